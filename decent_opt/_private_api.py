@@ -396,6 +396,7 @@ ZERO3_WEIGHTS = PrivateApi(
 ZERO3_GRADIENTS = PrivateApi(
     "quantized gradients with ZeRO-3",
     {
+        "torch": ("_chunk_cat",),
         "deepspeed.runtime.zero.stage3": (
             *_members(_STAGE3, f"_{_STAGE3}__avg_scatter_grads _{_STAGE3}__reduce_and_partition_ipg_grads"),
             *_members(_STAGE3, "_get_fp32_grad_state_partition get_fp32_grad_partitions"),

@@ -23,7 +23,15 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._private_api import PROCESS_GROUPS
-from decent_opt.communication.groups import broken, end_dropped_groups, end_group, new_group, note_drop, set_time_limit
+from decent_opt.communication.groups import (
+    NCCL_CHANNELS,
+    broken,
+    end_dropped_groups,
+    end_group,
+    new_group,
+    note_drop,
+    set_time_limit,
+)
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.transport import Traffic, ring_all_reduce_bytes
 from decent_opt.communication.watchdog import RankStatus, StatusBoard, alarm
@@ -31,6 +39,9 @@ from decent_opt.errors import ConfigError, DecentError, PeerLost
 
 logger = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
+# torch 2.13 has renamed them.
+_all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+_reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 _ALLOCATION_FAILURE = re.compile(r"^.*(out of memory|Failed to CUDA .*alloc|/dev/shm).*$", re.MULTILINE)
 
 
@@ -64,6 +75,7 @@ class DistributedTransport:
         warn_after: Seconds after which a wait logs a warning that names the peer.
         members: The global ranks that take part, in order, if they are a subset of `process_group`.
         cpu_only: Whether it carries only objects and CPU tensors, which saves an NCCL communicator.
+        channels: The most thread blocks that NCCL may use.
 
     Attributes:
         progress: The worker's completed steps and rounds, which ranks can read after a failed wait for it.
@@ -89,6 +101,7 @@ class DistributedTransport:
         members: Sequence[int] | None = None,
         *,
         cpu_only: bool = False,
+        channels: int = NCCL_CHANNELS,
     ) -> None:
         PROCESS_GROUPS.check()
         if not dist.is_initialized():
@@ -102,7 +115,7 @@ class DistributedTransport:
         self.progress, self._board, self._group, self.message_thread = (0, 0), None, None, MessageThread()
         self.rank = self.in_world.index(dist.get_rank())
         with self._warn_when_slow(lambda: "the other ranks"):
-            create = partial(new_group, process_group, timeout, self.in_world, cpu_only=cpu_only)
+            create = partial(new_group, process_group, timeout, self.in_world, cpu_only=cpu_only, channels=channels)
             self._group = self._guarded(create, None, -1)
         self.size = dist.get_world_size(self.group)
         store = dist.PrefixStore(f"decent_opt {self.group.group_name}", dist.distributed_c10d._get_default_store())
@@ -175,6 +188,18 @@ class DistributedTransport:
     def broadcast_(self, tensors: Sequence[Tensor], source: int = 0) -> None:
         for tensor in tensors:
             self._collective(partial(dist.broadcast, tensor, group=self.group, group_src=source))
+
+    def all_gather_(self, output: Tensor, own: Tensor) -> None:
+        """Fill a flat tensor with every rank's part. `own` may be this rank's place in it."""
+        self._collective(partial(_all_gather, output, own, group=self.group))
+
+    def reduce_scatter_(self, own: Tensor, whole: Tensor) -> None:
+        """Write the sum of this rank's part of a flat tensor to `own`, which may be that part."""
+        self._collective(partial(_reduce_scatter, own, whole, group=self.group))
+
+    def reduce_(self, tensor: Tensor, target: int) -> None:
+        """Overwrite a tensor on the target rank with its sum."""
+        self._collective(partial(dist.reduce, tensor, group=self.group, group_dst=target))
 
     def gather(self, item: object) -> list[object]:
         items: list[object] = [None] * self.size

@@ -41,6 +41,8 @@ PATIENCE = 300.0  # seconds to wait for a late member, which may still be loadin
 # NCCL allocates 12 MiB per channel for every peer of a send or receive, and occupies one SM per channel while it waits.
 # Its default on NVSwitch is 32 channels, or 2.8 GB for seven peers. The variable NCCL_MAX_CTAS overrides this limit.
 NCCL_CHANNELS = 4
+# Collectives have one peer per channel. Those inside a host move the whole model, and need more SMs to fill NVLink.
+HOST_CHANNELS = 16
 _NCCL_BACKENDS = ("nccl", "nccl2", "nccl-lazy", "nccl-legacy")
 # Groups in which a call has failed.
 broken: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
@@ -55,6 +57,7 @@ def new_group(
     members: Sequence[int] | None = None,
     *,
     cpu_only: bool = False,
+    channels: int = NCCL_CHANNELS,
 ) -> dist.ProcessGroup:
     """Create a group with the same ranks, in the same order, as another. This is collective over those ranks.
 
@@ -67,6 +70,7 @@ def new_group(
         members: The global ranks to use instead of all ranks of `process_group`.
         cpu_only: Whether the group carries only objects and CPU tensors, and needs no NCCL communicator. From torch
             2.15, one is connected even if it is never used, which takes time and GPU memory outside torch's cache.
+        channels: The most thread blocks that NCCL may use.
 
     Raises:
         PeerLost: If a member does not arrive in time.
@@ -82,7 +86,7 @@ def new_group(
     limit = timedelta(seconds=patience)
     arguments: dict[str, Any] = {"timeout": limit, "group_desc": GROUP_DESCRIPTION}
     if torch_groups.BackendConfig(backends).get_device_backend_map().get("cuda") in _NCCL_BACKENDS:
-        arguments |= _nccl_arguments(process_group, limit)
+        arguments |= _nccl_arguments(process_group, limit, channels)
     make: Any = torch_groups._new_process_group_helper
     with _unbound(), told_to_gloo():
         group, _ = make(len(members), place, members, backends, store, name, **arguments)
@@ -141,10 +145,10 @@ def _backends(process_group: dist.ProcessGroup | None, cpu_only: bool) -> dist.B
     return dist.Backend(",".join(["cpu:gloo", *(f"{device}:{name}" for device, name in by_device.items())]))
 
 
-def _nccl_arguments(process_group: dist.ProcessGroup | None, limit: timedelta) -> dict[str, Any]:
+def _nccl_arguments(process_group: dist.ProcessGroup | None, limit: timedelta, channels: int) -> dict[str, Any]:
     """Return the arguments that limit the memory of a new NCCL communicator and select its device."""
     options: Any = dist.ProcessGroupNCCL.Options()
-    options.config.max_ctas = NCCL_CHANNELS
+    options.config.max_ctas = channels
     options._timeout = limit  # torch warns if it differs from the group's
     # NCCL2 connects at once, and would guess the device from the rank. Earlier backends connect at the first use on
     # that tensor's device, and naming one would make them connect communicators that are never used.

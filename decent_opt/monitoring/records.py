@@ -40,6 +40,7 @@ class RoundRecord:
         not_finite: The names of this worker's tensors that were infinite or NaN and that the exchange replaced.
         workers: The number of workers that took part, or 0 if it is unknown.
         overlapped_seconds: The time that the messages took in addition to `wait_seconds`, while training continued.
+        host_seconds: The time of the default method's exact collectives among the ranks of this host.
     """
 
     kind: str
@@ -58,6 +59,7 @@ class RoundRecord:
     not_finite: list[str] = field(default_factory=list)
     workers: int = 0
     overlapped_seconds: float = 0.0
+    host_seconds: float = 0.0
 
     @property
     def consensus_distance(self) -> float | None:

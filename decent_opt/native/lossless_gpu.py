@@ -6,6 +6,7 @@ launches on the current stream. For 16-bit floats, the scratch memory is twice a
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Any
 
 import torch
@@ -15,11 +16,12 @@ from decent_opt.native import gpu
 
 _BLOCK_BYTES = 8192
 _OPTIONS = {"num_warps": 8, "num_stages": 1}
+_spare_zeros: defaultdict[object, list[Tensor]] = defaultdict(list)  # by device and stream
 
 
 def checksum(data: Tensor) -> Tensor:
     """Return the hash of the bytes as an int64 scalar."""
-    total = data.new_full((), len(data), dtype=torch.int64)
+    total = _zero(data.device)
     if len(data):
         with gpu.on(data.device):
             _kernels().checksum[(_blocks(data),)](data, len(data), total, **_OPTIONS)
@@ -52,6 +54,14 @@ def decode_(body: Tensor, base: Tensor, is_half: bool) -> None:
         if is_half:
             ones = base.new_empty((blocks, _BLOCK_BYTES), dtype=torch.int16)  # two per element
             _kernels().decode_codes[(blocks,)](body, spans, base, len(base), ones, **_OPTIONS)
+
+
+def _zero(device: torch.device) -> Tensor:
+    """Return a new int64 zero. One launch fills many, because every all-gather takes several checksums."""
+    spare = _spare_zeros[device, gpu.current_stream(device)]
+    if not spare:
+        spare += torch.zeros(256, dtype=torch.int64, device=device).unbind()
+    return spare.pop()
 
 
 def _measure(new: Tensor, old: Tensor, is_half: bool) -> tuple[Tensor, tuple[Tensor, ...]]:

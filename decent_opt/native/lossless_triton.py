@@ -19,7 +19,7 @@ RICE = tl.constexpr(1664)
 
 @triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["data"])
 def checksum(data: tl.tensor, nbytes: tl.tensor, total: tl.tensor) -> None:
-    """Add the mixed words of a block to `total`. The sum wraps around, so the order of the programs does not matter."""
+    """Add a block's length and mixed words to `total`. The sum wraps around, so the order does not matter."""
     block, first, length = _block(nbytes)
     word = tl.arange(0, WORDS)
     if (data.to(tl.int64) % 8 == 0) & (length % 8 == 0):
@@ -30,7 +30,7 @@ def checksum(data: tl.tensor, nbytes: tl.tensor, total: tl.tensor) -> None:
     x = (x ^ (x >> 30)) * 0xBF58476D1CE4E5B9
     x = (x ^ (x >> 27)) * 0x94D049BB133111EB
     mixed = (x ^ (x >> 31)).to(tl.int64, bitcast=True)
-    tl.atomic_add(total, tl.sum(tl.where(8 * word < length, mixed, 0)), sem="relaxed")
+    tl.atomic_add(total, length + tl.sum(tl.where(8 * word < length, mixed, 0)), sem="relaxed")
 
 
 # -- encoding ------------------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ ranks of host h over all micro-batches, restricted to one owner's shard. An owne
 
 Q_h is the quantizer of `quantized_allreduce.py` for the shard's whole rows, and rounds all else to bfloat16. This file
 models vectors and matrices. A shard must have at most one whole row, or enough of them for quantization to save bytes.
+If S_h is held before it is quantized, it is rounded to bfloat16 after each micro-batch.
 """
 
 from __future__ import annotations
@@ -31,14 +32,22 @@ def reduce_scatter(
         bits: None for unquantized messages.
     """
     sums = [torch.stack([one.double() for rank in ranks for one in gradients[rank]]).sum(0) for ranks in hosts]
+    held = [_held([gradients[rank] for rank in ranks]) for ranks in hosts] if len(gradients[0]) > 1 else sums
     shards = []
     for owner, owned in enumerate(torch.arange(sums[0].numel()).split(list(sizes))):
         terms = [
-            total if owner in hosts[host] or bits is None else _received(total, owned, bits, host)
+            total if owner in hosts[host] or bits is None else _received(held[host], owned, bits, host)
             for host, total in enumerate(sums)
         ]
         shards.append(torch.stack(terms).sum(0).flatten()[owned])
     return shards
+
+
+def _held(by_rank: Sequence[Sequence[Tensor]]) -> Tensor:
+    total = torch.zeros((), dtype=torch.float64)
+    for micro_batch in zip(*by_rank, strict=True):
+        total = (total + torch.stack(micro_batch).double().sum(0)).bfloat16().double()
+    return total
 
 
 def _received(gradient: Tensor, owned: Tensor, bits: int, host: int) -> Tensor:

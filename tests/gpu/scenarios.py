@@ -85,8 +85,8 @@ SCENARIOS = {
     "decent_opt/algorithms/sharded/cache.py": [sharded_zero3],
     "decent_opt/buckets/host_copy.py": [onebit_sync, copies_of_dropped_tensors],
     "decent_opt/communication/background.py": [ddp_allreduce, exchanges_without_futures],
+    "decent_opt/communication/side_stream.py": [sharded_zero3],
     "integrations/_internal/ddp/block_routes.py": [ddp_blocks_in_bf16],
     "integrations/_internal/deepspeed/gradient_shards.py": [replicated_zero3_in_fp16],
-    "integrations/_internal/deepspeed/sharded/stage3_weights.py": [sharded_zero3],
     "integrations/_internal/fsdp1/backlog.py": [backlog_of_fsdp1],
 }

@@ -9,14 +9,13 @@ from functools import cache
 import pytest
 import torch
 
-from decent_opt.algorithms.sharded.reduce_scatter import Gradient
 from decent_opt.compression import lossless
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.theory.message_sizes import difference_bits
 from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import Job, Link, Processor
-from tests.algorithms.sharded.connected import TWO_BY_TWO, on_hosts
+from tests.algorithms.sharded.connected import TWO_BY_TWO, on_hosts, reduce
 
 WIDTH = 576
 RANK = 16
@@ -64,11 +63,8 @@ def counted(job: Job, hosts: list[list[int]], options: dict[str, int]) -> int:
             for micro in range(job.accumulation):
                 own = torch.cat([weight.view(job.workers, -1)[rank] for weight in (*frozen, *weights)])
                 collectives.weights.gather_(own.repeat(job.workers), [("layer", len(own))])
-                gradients = [
-                    Gradient(index, weight.shape, weight.flatten().clone().chunk(job.workers), torch.float32)
-                    for index, weight in enumerate(weights)
-                ]
-                collectives.gradients.reduce_(gradients, 1.0, hold=micro < job.accumulation - 1)
+                sizes = [[weight.numel() // job.workers] * job.workers for weight in weights]
+                reduce(collectives, dict(enumerate(weights)), sizes.__getitem__, hold=micro < job.accumulation - 1)
         return sent()
 
     return sum(on_hosts(hosts, work, lambda rank: options)[: job.gpus_per_host])

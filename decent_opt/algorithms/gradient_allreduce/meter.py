@@ -26,6 +26,7 @@ class StepCosts:
         gradient_bytes, message_bytes: The size of the dense gradients of the all-reduce, and of their message.
         other_plain_bytes: What the framework would have sent for sparse gradients and for shards, as this rank's share.
         has_weights, has_gradients: Whether the step has gathered weights, and whether it has reduced dense gradients.
+        host_seconds: The collectives inside this host.
         control_seconds: The waits for the shards' checksums and sizes. `traffic` has only their bytes.
     """
 
@@ -39,12 +40,14 @@ class StepCosts:
     has_weights: bool = False
     has_gradients: bool = False
     control_seconds: float = 0.0
+    host_seconds: float = 0.0
 
     def use_device_times(self, seconds: Mapping[str, float]) -> None:
         """Replace the host's times, which are those of launching kernels. Peer -1 stands for all peers."""
         self.traffic.wait_seconds = {-1: seconds["transfer"]} if "transfer" in seconds else {}
         self.encode_seconds = seconds.get("encode", 0.0)
         self.decode_seconds = seconds.get("decode", 0.0)
+        self.host_seconds = seconds.get("host", 0.0)
         self.blocked_seconds = seconds.get("exposed", seconds.get("blocked", 0.0))
 
     def record(self, step: int, method: str, workers: int) -> RoundRecord:
@@ -62,6 +65,7 @@ class StepCosts:
             compressor=method,
             workers=workers,
             overlapped_seconds=self.traffic.overlapped_seconds,
+            host_seconds=self.host_seconds,
         )
 
 
@@ -96,6 +100,14 @@ class Meter:
         with phase("decode"), self.timer.span("decode"):
             yield
         self.costs.decode_seconds += time.perf_counter() - began
+
+    @contextmanager
+    def inside_host(self) -> Iterator[None]:
+        """Time a collective among the ranks of this host."""
+        began = time.perf_counter()
+        with self.timer.span("host"):
+            yield
+        self.costs.host_seconds += time.perf_counter() - began
 
     @contextmanager
     def blocking(self) -> Iterator[None]:

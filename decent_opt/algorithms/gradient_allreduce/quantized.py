@@ -221,7 +221,8 @@ class QuantizedAllReduce:
             return
         for part in self._partitions(matrices, buffer.dtype, buffer.device):
             if self.intra_node is not None:
-                reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
+                with self.meter.inside_host():
+                    reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
             if self.lossless:
                 self._average_exactly(buffer[part.spans[0 if self.intra_node is None else self.intra_node.rank]])
             elif self.transport.size == 2:
@@ -229,7 +230,8 @@ class QuantizedAllReduce:
             elif self.transport.size > 2:
                 self._reduce_and_gather(buffer, part)
             if self.intra_node is not None:
-                all_gather_(self.intra_node, buffer, part.spans)
+                with self.meter.inside_host():
+                    all_gather_(self.intra_node, buffer, part.spans)
             self.meter.costs.gradient_bytes += part.numel * buffer.itemsize
             self.meter.costs.message_bytes += 0 if self.lossless else part.layout.nbytes
 

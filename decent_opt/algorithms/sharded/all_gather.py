@@ -3,7 +3,7 @@
     1. each rank copies the shards that it represents from its cache into the output
     2. owners and counterparts swap checksums of the shard and of the copy
     3. where they differ, the owner sends the difference from what it sent last, losslessly coded
-    4. the ranks of a host pass their own and their represented shards to each other
+    4. the ranks of a host all-gather their own and their represented shards, one host's rows at a time
 
 Only the content decides, because writes to `.data` bypass version counters and hooks. An owner that does not have its
 counterpart's copy sends the raw shard. The cache is therefore no state on which ranks must agree: any rank may lack or
@@ -11,28 +11,34 @@ drop any part of it at any time, and that costs only bandwidth. What is not cach
 
 Step 2 makes an all-gather *strict*: it is always right, but waits for the device and for the other hosts.
 `fast_path.py` takes that step once for all all-gathers of a pass.
+
+On a GPU, the cache's copies have a side stream, on which they overlap with the network and with step 4.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, partial
 
 import torch
 from torch import Tensor
 
 from decent_opt.algorithms.gradient_allreduce.meter import Meter
-from decent_opt.algorithms.sharded.cache import Piece, Segments, WeightCache, chunks, pieces_of, split
+from decent_opt.algorithms.sharded.cache import Pieces, Segments, WeightCache, chunks_of, pieces_of, split
 from decent_opt.algorithms.sharded.fast_path import FastPath, Sources
 from decent_opt.algorithms.sharded.group import Operation, ShardGroup
 from decent_opt.algorithms.sharded.memory import MemoryPool
 from decent_opt.algorithms.sharded.planned_updates import PlannedUpdates, to_integers
-from decent_opt.communication.transport import global_rank, send_and_receive
+from decent_opt.communication.side_stream import SideWork
+from decent_opt.communication.transport import global_rank
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement, PeerLost
 
-_STAGING_BYTES = 2**27  # of one exchange inside the host
+_COPIES = "copies of cached weights"
 
 
 class CachedAllGather:
-    """The all-gather over one group, and its cache. All work is ordered on the current stream."""
+    """The all-gather over one group, and its cache. The current stream waits for all work of a call."""
 
     def __init__(self, group: ShardGroup, memory: MemoryPool, meter: Meter) -> None:
         self._group = group
@@ -40,6 +46,8 @@ class CachedAllGather:
         self._cache = WeightCache(memory, group.rank)
         self._planned = PlannedUpdates(group, self._cache, meter)
         self._strict_bytes = 0
+        self._pieces_of = lru_cache(maxsize=4096)(pieces_of)
+        self._chunks_of = lru_cache(maxsize=4096)(chunks_of)
         self.fast_path = FastPath(group, self._cache, self._planned)
 
     @property
@@ -55,20 +63,33 @@ class CachedAllGather:
             sources: Where the fast path can read the segments ahead of time. Without them, the all-gather is strict.
         """
         group = self._group
+        device = output.device
         shards = self._begin(output)
-        all_pieces = pieces_of(segments, output.dtype)
-        follows_plan = self.fast_path.prepare(all_pieces, sources or {}, output.device)
-        for pieces, chunk in chunks(shards, all_pieces):
-            for owner in group.represented:
-                self._cache.load(pieces, owner, chunk[owner])
-            changed = self._update_(chunk, pieces, follows_plan)
-            self.fast_path.has_sent |= bool(changed)
-            for owner in group.owners:
-                if owner in changed or not self._cache.has(pieces, [owner]):
-                    self._cache.store(pieces, owner, chunk[owner])
+        pieces = self._pieces_of(tuple(segments), output.dtype)
+        follows_plan = self.fast_path.prepare(pieces, sources or {}, device)
+        changes = list(map(self._planned.plan.get, pieces))
+        is_planned = follows_plan and None not in changes  # on all ranks alike
+
+        # 1.
+        loads = {
+            host: SideWork(_COPIES, device, partial(self._load, shards, pieces, host)) for host in group.other_hosts
+        }
+        # 2. and 3.
+        stores = []
+        if not is_planned or any(changes):
+            stores = self._update_and_store_(shards, pieces, is_planned, loads[group.other_hosts[-1]].wait)
+        # 4.
+        self._gather_inside_host_(output, group.host)
+        for host, load in loads.items():
+            load.wait()
+            self._gather_inside_host_(output, host)
+
+        if is_planned:
+            self._planned.note_used(shards)
+        for store in stores:
+            store.wait()
         if follows_plan:
-            self.fast_path.watch(all_pieces)
-        self._gather_inside_host_(shards)
+            self.fast_path.watch(pieces)
 
     @torch.no_grad()
     def remember(self, shard: Tensor, segments: Segments) -> None:
@@ -80,17 +101,23 @@ class CachedAllGather:
     def refresh_(self, output: Tensor, segments: Segments) -> None:
         """Like `gather_`, for a buffer that holds the other ranks' previous shards, which then need no cache."""
         shards = self._begin(output)
-        all_pieces = pieces_of(segments, output.dtype)
+        all_pieces = self._pieces_of(tuple(segments), output.dtype)
         self._plan_refresh(shards, all_pieces)
-        for pieces, chunk in chunks(shards, all_pieces):
-            self._update_(chunk, pieces, follows_plan=True)
-        self._gather_inside_host_(shards)
+        for pieces, span in self._chunks_of(all_pieces):
+            is_planned = all(piece in self._planned.plan for piece in pieces)
+            self._update_(shards[:, span], pieces, is_planned, lambda: None)
+            if is_planned:
+                self._planned.note_used(shards[:, span])
+        for host in range(len(self._group.hosts)):
+            self._gather_inside_host_(output, host)
         if not self._planned.verify():
             raise Disagreement("The hosts have different weights after an all-gather, so a message arrived damaged.")
 
     def clear(self) -> None:
         """Drop the cache. This is not collective."""
         self._cache.clear()
+        self._pieces_of.cache_clear()
+        self._chunks_of.cache_clear()
         self.fast_path.clear()
 
     def _begin(self, output: Tensor) -> Tensor:
@@ -100,10 +127,10 @@ class CachedAllGather:
         self._cache.use_current_stream(output.device)
         shards = output.view(group.size, output.numel() // group.size)
         self._meter.costs.has_weights = True
-        self._meter.costs.other_plain_bytes += shards[1:].nbytes // len(group.local_ranks)
+        self._meter.costs.other_plain_bytes += (output.nbytes - output.nbytes // group.size) // len(group.local_ranks)
         return shards
 
-    def _plan_refresh(self, shards: Tensor, pieces: list[Piece]) -> None:
+    def _plan_refresh(self, shards: Tensor, pieces: Pieces) -> None:
         """Plan the pieces whose previous values are the same on all hosts."""
         group = self._group
         planned = self._planned
@@ -120,14 +147,46 @@ class CachedAllGather:
         by_host = planned.agree(pieces, numbers[: len(pieces)], numbers[len(pieces) :])
         planned.plan = {piece: sizes for piece, sizes in planned.plan.items() if len(set(by_host[piece])) == 1}
 
-    def _update_(self, shards: Tensor, pieces: list[Piece], follows_plan: bool) -> list[int]:
+    def _load(self, shards: Tensor, pieces: Pieces, host: int) -> None:
+        for owner in self._group.represented_on[host]:
+            self._cache.load(pieces, owner, shards[owner])
+
+    def _update_and_store_(
+        self, shards: Tensor, all_pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None]
+    ) -> list[SideWork]:
+        """Update the shards chunk by chunk, and start copying what is new to the cache."""
+        cache = self._cache
+        stores = []
+        for pieces, span in self._chunks_of(all_pieces):
+            for owner in self._update_(shards[:, span], pieces, is_planned, wait_for_loads):
+                self.fast_path.has_sent = True
+                if cache.has(all_pieces, owner):
+                    stores.append(
+                        SideWork(_COPIES, shards.device, partial(cache.store, pieces, owner, shards[owner, span]))
+                    )
+        for owner in self._group.owners:  # At once, so that a shard's pieces become neighbors in memory.
+            if not cache.has(all_pieces, owner):
+                stores.append(SideWork(_COPIES, shards.device, partial(cache.store, all_pieces, owner, shards[owner])))
+        return stores
+
+    def _update_(
+        self, shards: Tensor, pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None]
+    ) -> list[int]:
         """Bring the represented shards up to date, and return the owners of all shards that were sent or received."""
-        is_planned = follows_plan and all(piece in self._planned.plan for piece in pieces)
-        changed = self._planned.update_(shards, pieces) if is_planned else self._update_strictly_(shards, pieces)
+        if is_planned:
+            messages = self._planned.exchange(shards[self._group.rank], pieces)
+            wait_for_loads()
+            for owner, message in messages.items():
+                if owner != self._group.rank:
+                    self._planned.apply_(message, shards[owner], pieces, owner)
+            changed = list(messages)
+        else:
+            wait_for_loads()
+            changed = self._update_strictly_(shards, pieces)
         self._planned.mark_sent(pieces)
         return changed
 
-    def _update_strictly_(self, shards: Tensor, pieces: list[Piece]) -> list[int]:
+    def _update_strictly_(self, shards: Tensor, pieces: Pieces) -> list[int]:
         group = self._group
         own = shards[group.rank]
 
@@ -151,7 +210,7 @@ class CachedAllGather:
             self._decode_(message, shards[owner], owner)
         return [*senders, group.rank] if stale else senders
 
-    def _encode(self, own: Tensor, pieces: list[Piece], stale: dict[int, int]) -> dict[int, Tensor]:
+    def _encode(self, own: Tensor, pieces: Pieces, stale: dict[int, int]) -> dict[int, Tensor]:
         """Return a message for each counterpart, given the checksum of its outdated copy."""
         with self._meter.encoding():
             previous = self._cache.load(pieces, self._group.rank, torch.empty_like(own))
@@ -167,18 +226,8 @@ class CachedAllGather:
             sender = global_rank(self._group.weights, owner)
             raise PeerLost(f"The weights from rank {sender} arrived damaged. {error}", rank=owner, round=-1) from error
 
-    def _gather_inside_host_(self, shards: Tensor) -> None:
-        """Run step 4 through the staging memory. Outputs that NCCL has seen would pile up, as `Scratch` explains."""
+    def _gather_inside_host_(self, output: Tensor, host: int) -> None:
         group = self._group
-        if not group.local_peers:
-            return
-        turns = [turn for host in range(len(group.hosts)) for turn in group.turns(host)]
-        for part in shards.split(_STAGING_BYTES // (len(group.local_ranks) * shards.itemsize), dim=1):
-            for turn in turns:
-                receives = dict(zip(turn, group.staging(part, [part.shape[1]] * len(turn)), strict=True))
-                sends = {}
-                if group.rank in turn:
-                    sends = dict.fromkeys(group.local_peers, receives.pop(group.rank).copy_(part[turn[group.rank]]))
-                send_and_receive(group.weights, sends, receives)
-                if receives:
-                    torch._foreach_copy_([part[turn[peer]] for peer in receives], list(receives.values()))
+        if group.local_peers and (numel := output.numel()):
+            with self._meter.inside_host():
+                group.host_weights.all_gather_(output, range(0, numel + 1, numel // group.size), host)

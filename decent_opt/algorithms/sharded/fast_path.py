@@ -16,6 +16,9 @@ Only passes that gather communicate, because ranks may run different numbers of 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import partial
+from itertools import accumulate
+from operator import sub
 
 import torch
 from torch import Tensor
@@ -165,19 +168,20 @@ class FastPath:
         return checksums, [piece for piece in pieces if checksums[piece] != cached[piece]]
 
     def _can_plan(self, piece: Piece) -> bool:
-        is_readable = sum(map(len, self._sources[piece]())) >= piece.start + piece.numel
-        return is_readable and self._cache.has([piece], self._group.owners)
+        is_readable = sum(map(Tensor.numel, self._sources[piece]())) >= piece.start + piece.numel
+        return is_readable and all(map(partial(self._cache.has, (piece,)), self._group.owners))
 
     def _read(self, piece: Piece) -> Tensor:
         """Return this rank's piece as an all-gather would see it now."""
-        parts = []
-        start = piece.start
-        for tensor in self._sources[piece]():
-            if len(part := tensor[max(0, start) : max(0, start + piece.numel)]):
-                parts.append(part.to(self._device, non_blocking=True))
-            start -= len(tensor)
+        parts = self._sources[piece]()
+        sizes = list(map(Tensor.numel, parts))
+        if sum(sizes) > piece.numel:
+            starts = accumulate(sizes, sub, initial=piece.start)
+            parts = [part[max(0, i) : max(0, i + piece.numel)] for part, i in zip(parts, starts, strict=False)]
+            parts = [part for part in parts if part.numel()]
+            sizes = list(map(Tensor.numel, parts))
         if len(parts) == 1:
-            return parts[0].to(piece.dtype)
-        values = parts[0].new_empty(piece.numel, dtype=piece.dtype)
-        torch._foreach_copy_(values.split([len(part) for part in parts]), parts)
+            return parts[0].to(self._device, non_blocking=True).to(piece.dtype)
+        values = torch.empty(piece.numel, dtype=piece.dtype, device=self._device)
+        torch._foreach_copy_(values.split_with_sizes(sizes), list(parts), non_blocking=True)
         return values

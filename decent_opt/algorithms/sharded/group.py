@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from enum import IntEnum
 from functools import cached_property, partial
+from itertools import accumulate
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -19,9 +20,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
+from decent_opt.algorithms.sharded.host import Host
 from decent_opt.algorithms.sharded.outbox import Outbox
 from decent_opt.communication import Traffic, Transport, agreement, time_limit
 from decent_opt.communication.distributed import DistributedTransport
+from decent_opt.communication.groups import HOST_CHANNELS
 from decent_opt.communication.hosts import consecutive_ranks, find_hosts, ranks_by_name
 from decent_opt.communication.survey import survey
 from decent_opt.communication.transport import global_rank, send_and_receive
@@ -63,9 +66,11 @@ class ShardGroup:
 
     Attributes:
         host: The index of this rank's host.
+        other_hosts: The other hosts, beginning with the next one.
         local_peers: The other ranks of this host.
         counterparts: This rank's counterparts on the other hosts.
         represented: The ranks of other hosts whose counterpart this rank is. With equal hosts they are `counterparts`.
+        represented_on: Those on each host, and this rank itself on its own.
         owners: This rank and those that it represents.
     """
 
@@ -74,12 +79,14 @@ class ShardGroup:
         self.control = control
         self.rank = control.rank
         self.size = control.size
-        self.host = next(host for host, ranks in enumerate(hosts) if self.rank in ranks)
+        self.host_of = {rank: host for host, ranks in enumerate(hosts) for rank in ranks}
+        self.host = self.host_of[self.rank]
+        self.other_hosts = [*range(self.host + 1, len(hosts)), *range(self.host)]
         self.local_ranks = hosts[self.host]
         self.local_peers = [rank for rank in self.local_ranks if rank != self.rank]
-        others = [host for host in range(len(hosts)) if host != self.host]
-        self.counterparts = [self.counterpart_on(host) for host in others]
-        self.represented = [turn[self.rank] for host in others for turn in self.turns(host) if self.rank in turn]
+        self.counterparts = [self.counterpart_on(host) for host in self.other_hosts]
+        self.represented_on = [ranks[self.local_ranks.index(self.rank) :: len(self.local_ranks)] for ranks in hosts]
+        self.represented = [owner for host in self.other_hosts for owner in self.represented_on[host]]
         self.network = replace(survey(control, None), workers=len(hosts), hosts=len(hosts), remote_share=1.0)
         self.owners = [self.rank, *self.represented]
         self._connect = connect
@@ -87,17 +94,38 @@ class ShardGroup:
         self._remote_peers = sorted({*self.counterparts, *self.represented})
         self._neighbors = [*self.local_peers, *self._remote_peers]
         self._devices: set[torch.device] = set()
+        self._host_messages: dict[torch.device, Transport] = {}
         self._control_traffic = Traffic()
+
+    # Each connection costs GPU memory, so it is made at its first use, which is collective over its ranks. Weights and
+    # gradients have separate ones, because frameworks run them on different streams.
 
     @cached_property
     def weights(self) -> Transport:
-        """The connection of the all-gather. The first use is collective, since a communicator costs GPU memory."""
+        """The all-gather's connection between hosts."""
         return self._connect()
 
     @cached_property
     def gradients(self) -> Transport:
-        """The same for the reduce-scatter, which frameworks run on another stream."""
+        """The reduce-scatter's connection between hosts."""
         return self._connect()
+
+    @cached_property
+    def host_weights(self) -> Host:
+        """The all-gather's collectives inside this host."""
+        return Host(self._connect_host(channels=HOST_CHANNELS), self.hosts)
+
+    @cached_property
+    def host_gradients(self) -> Host:
+        """The reduce-scatter's collectives inside this host."""
+        return Host(self._connect_host(channels=HOST_CHANNELS), self.hosts)
+
+    def host_messages(self, device: torch.device) -> Transport:
+        """Return the connection for Muon's sends inside this host, whose ranks are local ones."""
+        if device not in self._host_messages:
+            self._host_messages[device] = self._connect_host()
+            _warm_up(self._host_messages[device], device)
+        return self._host_messages[device]
 
     @cached_property
     def outbox(self) -> Outbox:
@@ -109,25 +137,18 @@ class ShardGroup:
         ranks = self.hosts[host]
         return ranks[self.local_ranks.index(self.rank) % len(ranks)]
 
-    def turns(self, host: int) -> list[dict[int, int]]:
-        """Map this host's ranks to those of `host` that they represent. A larger host takes several such turns."""
-        owners = self.hosts[host]
-        firsts = range(0, len(owners), len(self.local_ranks))
-        return [dict(zip(self.local_ranks, owners[first:], strict=False)) for first in firsts]
-
     def use_device(self, device: torch.device) -> None:
-        """Make NCCL connect its communicators, in a first call in which all ranks must take part."""
-        transports = self.weights, self.gradients
-        if device.type != "cpu" and device not in self._devices:
+        """Connect the hosts for tensors on this device. The first call is collective."""
+        if device not in self._devices:
             self._devices.add(device)
-            for transport in transports:
-                transport.average_([torch.zeros(1, device=device)])
+            _warm_up(self.weights, device)
+            _warm_up(self.gradients, device)
 
-    def staging(self, like: Tensor, sizes: Sequence[int]) -> list[Tensor]:
-        """Return aligned buffers of these lengths, which are valid until the next call on this stream."""
-        padded = [size + -size % _ALIGNMENT for size in sizes]
-        memory = self._scratch.take(like, max(1, sum(padded)) * like.itemsize).view(like.dtype)
-        return [part[:size] for part, size in zip(memory[: sum(padded)].split(padded), sizes, strict=True)]
+    def staging(self, device: torch.device, sizes: Sequence[int]) -> list[Tensor]:
+        """Return aligned uint8 buffers of these lengths, which are valid until the next call on this stream."""
+        spans = aligned(sizes)
+        memory = self._scratch.take(torch.empty(0, device=device), spans[-1].stop)
+        return [memory[span] for span in spans]
 
     def sum_by_host(self, operation: Operation, values: Sequence[int], count: int) -> list[list[int]]:
         """Return each host's wrapping sums of a few integers, in one round trip between hosts.
@@ -190,6 +211,10 @@ class ShardGroup:
         self._control_traffic = Traffic()
         return traffic
 
+    def _connect_host(self, **options: int) -> Transport:
+        """Connect only this host's ranks, which on a wider communicator would get as few channels as the network."""
+        return self._connect(members=[global_rank(self.control, rank) for rank in self.local_ranks], **options)
+
     def _begin(self, operation: Operation, size: int, values: Mapping[int, Sequence[int]]) -> dict[int, list[int]]:
         """Swap a few integers with each of these peers, and verify that it begins the same operation."""
         headers = {
@@ -223,6 +248,18 @@ class ShardGroup:
         if traffic.sent or traffic.received:
             self._control_traffic.include(traffic)
         return {peer: values.tolist() for peer, values in incoming.items()}
+
+
+def aligned(sizes: Sequence[int]) -> list[slice]:
+    """Return consecutive spans of these lengths, which begin where the kernels can read messages."""
+    starts = accumulate((size + -size % _ALIGNMENT for size in sizes), initial=0)
+    return [slice(start, start + size) for start, size in zip(starts, sizes, strict=False)]
+
+
+def _warm_up(transport: Transport, device: torch.device) -> None:
+    """Make NCCL connect, in a first call in which all ranks take part. Some may later have nothing to send."""
+    if device.type != "cpu":
+        transport.average_([torch.zeros(1, device=device)])
 
 
 def _wrapping_sum(rows: Iterable[Sequence[int]]) -> list[int]:

@@ -1,6 +1,6 @@
 """Bring each sharded matrix to one rank of its group, the owner, and return the shards of the owner's result.
 
-Both exchanges use communicators that exist already, and are ordered on the current stream.
+Both exchanges are ordered on the current stream.
 """
 
 from __future__ import annotations
@@ -140,18 +140,22 @@ class DirectExchange:
                 part.copy_(source)
         del receives[self.rank]
         own = sends.pop(self.rank)
-        self._send_and_receive(sends, receives)
+        self._send_and_receive(sends, dict(receives), like.device)
         for rank, message in (receives | {self.rank: own}).items():
             for part, target in _parts(message, targets[rank]):
                 target.copy_(part)
 
-    def _send_and_receive(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> None:
+    def _send_and_receive(self, sends: dict[int, Tensor], receives: dict[int, Tensor], device: torch.device) -> None:
+        group = self._group
         meter = self._meter
+        if group.local_peers:
+            places = {group.local_ranks.index(peer): peer for peer in group.local_peers}
+            local_sends = {place: sends.pop(peer) for place, peer in places.items()}
+            local_receives = {place: receives.pop(peer) for place, peer in places.items()}
+            with meter.inside_host():
+                send_and_receive(group.host_messages(device), local_sends, local_receives)
         with meter.blocking(), meter.waiting():
-            traffic = send_and_receive(self._group.weights, sends, receives)
-        for peer in self._group.local_peers:
-            traffic.sent.pop(peer, None)
-            traffic.received.pop(peer, None)
+            traffic = send_and_receive(group.weights, sends, receives)
         meter.costs.traffic.include(traffic)
         # A lower bound, because what DTensor would send depends on the shapes and on the version of torch.
         meter.costs.other_plain_bytes += sum(traffic.sent.values())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from weakref import WeakSet
@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 _SHARE = 0.5  # of the available host memory. The rest is for data loaders, checkpoints and the page cache.
 _SLAB_BYTES = 2**28
-_ALIGNMENT = 256
+_ALIGNMENT = 16
 
 pools: WeakSet[MemoryPool] = WeakSet()  # The models of a process share its budget.
 
@@ -95,6 +95,22 @@ class MemoryPool:
             return float("inf")
         available = min(pool._available for pool in pools)  # A later model may have taken memory for itself.
         return _SHARE * (available / self.ranks_on_host - sum(pool.reserved_bytes for pool in pools))
+
+
+@torch.inference_mode(False)
+def joined(starts: Sequence[int], buffers: Sequence[Tensor]) -> list[tuple[int, Tensor]]:
+    """Join buffers that are neighbors both in memory and where they are copied to, so that one copy serves them."""
+    runs: list[tuple[int, Tensor]] = []
+    for start, buffer in zip(starts, buffers, strict=True):
+        if runs:
+            first, last = runs[-1]
+            shares_slab = last.untyped_storage().data_ptr() == buffer.untyped_storage().data_ptr()
+            distances = start - first, buffer.storage_offset() - last.storage_offset()
+            if shares_slab and last.dtype == buffer.dtype and distances == (last.numel(), last.numel()):
+                runs[-1] = first, last.as_strided([last.numel() + buffer.numel()], [1])
+                continue
+        runs.append((start, buffer))
+    return runs
 
 
 def available_host_bytes(root: Path = Path("/")) -> int:

@@ -50,15 +50,36 @@ class PlannedUpdates:
         }
         return {piece: [of_host[index] for of_host in sums] for index, piece in enumerate(pieces)}
 
-    def update_(self, shards: Tensor, pieces: Sequence[Piece]) -> list[int]:
-        """Bring the represented shards up to date, and return the owners of all shards that were sent or received."""
+    def exchange(self, own: Tensor, pieces: Sequence[Piece]) -> dict[int, Tensor]:
+        """Swap the planned differences. Return each message that was sent or received by its owner, for `apply_`."""
         group = self._group
-        sizes = {owner: [self.plan[piece].get(owner, 0) for piece in pieces] for owner in group.owners}
-        changed = [owner for owner in group.owners if any(sizes[owner])]
-        if changed:
-            self._exchange_(shards, pieces, sizes)
-        self._unverified += [lossless.checksum(shards[owner]) for owner in group.owners]
-        return changed
+        sizes = [sum(self._sizes(pieces, owner)) for owner in group.owners]
+        if not any(sizes):
+            return {}
+        messages = dict(zip(group.owners, group.staging(own.device, sizes), strict=True))
+        message = messages[group.rank]
+        with self._meter.encoding():
+            bodies = message.split_with_sizes(self._sizes(pieces, group.rank))
+            for (piece, values), body in zip(split(own, pieces), bodies, strict=True):
+                if body.numel():
+                    lossless.encode_body(values, self._previous(piece, values), body)
+        self.sent_bytes += message.numel() * len(group.counterparts)
+        received = {owner: messages[owner] for owner in group.represented}
+        with self._meter.blocking():
+            self._meter.send_and_receive(group.weights, dict.fromkeys(group.counterparts, message), received)
+        return {owner: message for owner, message in messages.items() if message.numel()}
+
+    def apply_(self, message: Tensor, copy: Tensor, pieces: Sequence[Piece], owner: int) -> None:
+        """Bring the copy of a represented shard up to date."""
+        with self._meter.decoding():
+            bodies = message.split_with_sizes(self._sizes(pieces, owner))
+            for (_, values), body in zip(split(copy, pieces), bodies, strict=True):
+                if body.numel():
+                    lossless.decode_body_(body, values)
+
+    def note_used(self, shards: Tensor) -> None:
+        """Leave the checksums of planned shards for `verify`."""
+        self._unverified += [lossless.checksum(shards[owner]) for owner in self._group.owners]
 
     def mark_sent(self, pieces: Iterable[Piece]) -> None:
         """Note that all copies of these pieces are up to date."""
@@ -78,27 +99,11 @@ class PlannedUpdates:
         first, *others = group.sum_by_host(Operation.VERIFICATION, [total], len(updates))
         return all(other == first for other in others)
 
-    def _exchange_(self, shards: Tensor, pieces: Sequence[Piece], sizes: dict[int, list[int]]) -> None:
-        group = self._group
-        buffers = group.staging(shards.new_empty(0, dtype=torch.uint8), [sum(own) for own in sizes.values()])
-        received = dict(zip(sizes, buffers, strict=True))
-        message = received.pop(group.rank)
-        with self._meter.encoding():
-            bodies = message.split(sizes[group.rank])
-            for (piece, own), body in zip(split(shards[group.rank], pieces), bodies, strict=True):
-                if len(body):
-                    lossless.encode_body(own, self._previous(piece, own), body)
-        self.sent_bytes += len(message) * len(group.counterparts)
-        with self._meter.blocking():
-            self._meter.send_and_receive(group.weights, dict.fromkeys(group.counterparts, message), received)
-        with self._meter.decoding():
-            for owner, buffer in received.items():
-                for (_, copy), body in zip(split(shards[owner], pieces), buffer.split(sizes[owner]), strict=True):
-                    if len(body):
-                        lossless.decode_body_(body, copy)
+    def _sizes(self, pieces: Sequence[Piece], owner: int) -> list[int]:
+        return [self.plan[piece].get(owner, 0) for piece in pieces]
 
     def _previous(self, piece: Piece, own: Tensor) -> Tensor:
-        return self._cache.load([piece], self._group.rank, torch.empty_like(own))
+        return self._cache.load((piece,), self._group.rank, torch.empty_like(own))
 
 
 def to_integers(scalars: Iterable[Tensor]) -> list[int]:

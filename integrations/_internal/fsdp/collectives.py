@@ -14,7 +14,7 @@ import inspect
 import logging
 from collections import Counter, deque
 from collections.abc import Callable
-from functools import cache, partial, wraps
+from functools import cache, lru_cache, partial, wraps
 from typing import Any, NamedTuple
 
 import torch
@@ -27,7 +27,8 @@ from decent_opt._private_api import FSDP_COLLECTIVES
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import Sources
-from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
+from decent_opt.algorithms.sharded.reduce_scatter import CACHED_LAYOUTS
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp.grad_access import GradientWatch
@@ -102,6 +103,7 @@ class _Adapter:
         self._requests: set[bool] = set()  # whether each reduction of this pass was asked to hold
         self._is_completing = False
         self._is_in_backward = False
+        self._layout_of = lru_cache(CACHED_LAYOUTS)(_gradient_layout)
         self._advice = _AccumulationAdvice(sharded)
         for group in groups:
             for parameter in group.fsdp_params:
@@ -133,25 +135,27 @@ class _Adapter:
         earlier = [self._incomplete[p].arguments for p in parameters if p in self._incomplete]
         if any(call["gradient_divide_factor"] != arguments["gradient_divide_factor"] for call in earlier):
             self.complete()  # FSDP2 may divide after the collective, and would apply the new factor to the held part.
-        for parameter in parameters:
-            self._incomplete.pop(parameter, None)
+        for parameter in self._incomplete.keys() & parameters:
+            del self._incomplete[parameter]
             self._watch.remove(parameter.sharded_param)
 
         # HSDP keeps the result of such a reduction to itself until the next all-reduce, so nobody can access it.
         is_hidden = arguments["all_reduce_group"] is not None and not arguments["all_reduce_grads"]
         hold = self._is_asked_to_hold(arguments) and (is_hidden or not _has_hooks(arguments))
+        # FSDP2 empties this list.
+        gradients = [(gradient.shape, gradient.dtype) for gradient in arguments["unsharded_grads"]] if hold else []
         repeat = arguments | {"all_reduce_grads": True, "partial_reduce_output": None}
-        records = [_Incomplete(repeat, gradient.shape, gradient.dtype) for gradient in arguments["unsharded_grads"]]
+        layout_of = partial(self._layout_of, tuple(parameters), collectives.group.size)
         factor = arguments["gradient_divide_factor"]
-        scatter = partial(_reduce_scatter, collectives, parameters, factor, hold, self._is_completing)
+        scatter = partial(_reduce_scatter, collectives, layout_of, factor, hold, self._is_completing)
         arguments["reduce_scatter_comm"] = _Communication(arguments["reduce_scatter_comm"], scatter)
         result = original(**arguments)
+
         if not hold:
             self._advice.count_exchange(parameters[0])
-
-        for parameter, record in zip(parameters, records, strict=True):
-            if collectives.gradients.holds(parameter) and not is_hidden:
-                self._incomplete[parameter] = record
+        elif collectives.gradients.holds(parameters[0]) and not is_hidden:
+            for parameter, (shape, dtype) in zip(parameters, gradients, strict=True):
+                self._incomplete[parameter] = _Incomplete(repeat, shape, dtype)
                 self._watch.add(parameter.sharded_param)
         return result
 
@@ -264,11 +268,12 @@ def _all_gather(
     collectives: Collectives, parameters: list[FSDPParam], output_tensor: Tensor, input_tensor: Tensor, **_: Any
 ) -> None:
     # The input is a view of the output, which makes this copy free.
-    output_tensor.view(collectives.group.size, len(input_tensor))[collectives.group.rank].copy_(input_tensor)
+    numel = input_tensor.numel()
+    output_tensor.narrow(0, collectives.group.rank * numel, numel).copy_(input_tensor)
     key = parameters[0]
     is_readable = all(map(_gathers_its_shard, parameters))
     sources: Sources = {key: partial(_shards_of, parameters, input_tensor.dtype)}
-    collectives.weights.gather_(output_tensor, [(key, len(input_tensor))], sources if is_readable else None)
+    collectives.weights.gather_(output_tensor, [(key, numel)], sources if is_readable else None)
 
 
 def _shards_of(parameters: list[FSDPParam], dtype: torch.dtype) -> list[Tensor]:
@@ -287,7 +292,7 @@ def _gathers_its_shard(parameter: FSDPParam) -> bool:
 
 def _reduce_scatter(
     collectives: Collectives,
-    parameters: list[FSDPParam],
+    layout_of: Callable[[torch.dtype], BufferLayout],
     divide_factor: float | None,
     hold: bool,
     is_extra: bool,
@@ -296,23 +301,25 @@ def _reduce_scatter(
     op: Any,
     **_: Any,
 ) -> None:
-    """Reduce a buffer that has, for each rank in turn, the zero-padded shards of all parameters."""
-    size = collectives.group.size
-    by_rank = input_tensor.view(size, len(output_tensor))
-    shapes = [parameter.padded_sharded_param_size for parameter in parameters]
-    by_parameter = by_rank.split([shape.numel() for shape in shapes], dim=1)
-    gradients = []
-    for parameter, shape, shards in zip(parameters, shapes, by_parameter, strict=True):
-        dtype = torch.promote_types(parameter.sharded_param.dtype, input_tensor.dtype)
-        gradients.append(Gradient(parameter, (size * shape[0], *shape[1:]), shards.unbind(), dtype))
     if op == dist.ReduceOp.SUM:
         scale = 1.0
     elif op == dist.ReduceOp.AVG or divide_factor is None:
-        scale = 1 / size
+        scale = 1 / collectives.group.size
     else:  # PREMUL_SUM
         scale = 1 / divide_factor
-    collectives.gradients.reduce_(gradients, scale, hold, is_extra)
-    output_tensor.copy_(by_rank[collectives.group.rank])
+    collectives.gradients.reduce_(layout_of(input_tensor.dtype), input_tensor, output_tensor, scale, hold, is_extra)
+
+
+def _gradient_layout(parameters: tuple[FSDPParam, ...], ranks: int, dtype: torch.dtype) -> BufferLayout:
+    """Return the layout of a buffer that has, for each rank in turn, the zero-padded shards of all parameters."""
+    gradients = []
+    for parameter in parameters:
+        shape = parameter.padded_sharded_param_size
+        accumulation_dtype = torch.promote_types(parameter.sharded_param.dtype, dtype)
+        gradients.append(
+            Gradient(parameter, (ranks * shape[0], *shape[1:]), (shape.numel(),) * ranks, accumulation_dtype)
+        )
+    return BufferLayout.packed(gradients, dtype)
 
 
 @cache  # to warn only once
@@ -346,7 +353,7 @@ def _patch_collectives() -> None:
 
 def _routed(original: Callable[..., Any], method: Callable[..., Any]) -> Callable[..., Any]:
     """Pass a function's calls to their parameters' adapter, with arguments by name, because their order varies."""
-    signature = inspect.signature(original)
+    names = list(inspect.signature(original).parameters)
     method = torch.compiler.disable(method)
 
     @wraps(original)
@@ -354,6 +361,6 @@ def _routed(original: Callable[..., Any], method: Callable[..., Any]) -> Callabl
         adapter = getattr(fsdp_params[0], _ADAPTER, None) if fsdp_params else None
         if adapter is None:
             return original(fsdp_params, *args, **kwargs)
-        return method(adapter, original, signature.bind(fsdp_params, *args, **kwargs).arguments)
+        return method(adapter, original, dict(zip(names, (fsdp_params, *args), strict=False)) | kwargs)
 
     return call

@@ -13,7 +13,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from functools import cache, partial, wraps
+from functools import cache, lru_cache, partial, wraps
 from typing import Any
 
 import torch
@@ -26,12 +26,18 @@ from decent_opt._private_api import FSDP1, FSDP1_HYBRID
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import Sources
+from decent_opt.algorithms.sharded.reduce_scatter import CACHED_LAYOUTS
 from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
-from decent_opt.integrations._internal.fsdp1.flat_parameters import gradients_in, matrices_in, next_shard
+from decent_opt.integrations._internal.fsdp1.flat_parameters import (
+    gradient_layout,
+    matrices_in,
+    next_shard,
+    trained_parameters,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -104,6 +110,7 @@ class Adapter:
             if unit._handle.uses_sharded_strategy:
                 self.sharded.over(unit.process_group)
         self._backlog = Backlog()
+        self._layout_of = lru_cache(CACHED_LAYOUTS)(gradient_layout)
         self._has_reduced = False  # in this backward pass
         self._is_bypassed = False  # by the latest reduction
 
@@ -160,10 +167,9 @@ class Adapter:
         if collectives is None:
             getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)(output, gradient, group=group)
             return
-        by_rank = gradient.view(collectives.group.size, len(output))
-        if gradients := gradients_in(handle, by_rank):
-            collectives.gradients.reduce_(gradients, scale=1.0, hold=False)
-        output.copy_(by_rank[collectives.group.rank])
+        trained = tuple(trained_parameters(handle))  # A script may freeze parameters at any time.
+        layout = self._layout_of(handle, trained, collectives.group.size, len(output), gradient.dtype)
+        collectives.gradients.reduce_(layout, gradient.view(-1), output, scale=1.0, hold=False)
         self._backlog.add(output.device)
 
     def _all_reduce(self, handle: Any, gradient: Tensor, group: dist.ProcessGroup) -> None:

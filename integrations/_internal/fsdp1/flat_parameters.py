@@ -10,26 +10,31 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt._private_api import FSDP1_SHARDS
-from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 
+Parameters = tuple[tuple[int, torch.Size], ...]  # their offsets and shapes
 
-def gradients_in(handle: Any, by_rank: Tensor) -> list[Gradient]:
-    """Return views of the trained parameters' gradients, given the padded flat gradient with a row per rank."""
-    flat = by_rank.view(-1)
+
+def gradient_layout(handle: Any, trained: Parameters, ranks: int, width: int, dtype: torch.dtype) -> BufferLayout:
+    """Locate the trained parameters in a unit's padded flat gradient, of which each rank owns `width` elements."""
     gradients = []
-    for offset, shape in _trained_parameters(handle):
-        cuts = (_clamp(rank * by_rank.shape[1] - offset, shape) for rank in range(len(by_rank) + 1))
-        shards = flat.narrow(0, offset, shape.numel()).split([stop - start for start, stop in pairwise(cuts)])
-        gradients.append(Gradient((handle, offset), shape, shards, flat.dtype))
-    return gradients
+    for offset, shape in trained:
+        cuts = (_clamp(rank * width - offset, shape) for rank in range(ranks + 1))
+        sizes = tuple(stop - start for start, stop in pairwise(cuts))
+        gradients.append(Gradient((handle, offset), tuple(shape), sizes, dtype))
+
+    def offsets(owner: int) -> list[int]:
+        return [max(0, offset - owner * width) for offset, _ in trained]
+
+    return BufferLayout(gradients, dtype, [width] * ranks, offsets)
 
 
 def matrices_in(handle: Any, shard: Tensor) -> list[Matrix]:
     """Locate the trained parameters' gradients in this rank's shard, which is the whole gradient with `NO_SHARD`."""
     first = handle.rank * len(shard) if handle.uses_sharded_strategy else 0
     matrices = []
-    for offset, shape in _trained_parameters(handle):
+    for offset, shape in trained_parameters(handle):
         start = _clamp(first - offset, shape)
         stop = _clamp(first + len(shard) - offset, shape)
         matrices += matrices_of_slice(shape, start, stop, offset + start - first)
@@ -59,7 +64,7 @@ def next_shard(handle: Any) -> list[Tensor]:
     return [*parts, shard[stop:]]
 
 
-def _trained_parameters(handle: Any) -> Iterator[tuple[int, torch.Size]]:
+def trained_parameters(handle: Any) -> Iterator[tuple[int, torch.Size]]:
     """Yield the offsets and shapes. FSDP1 also reduces gradients for a unit's frozen parameters, but discards them."""
     flat = handle.flat_param
     starts = accumulate(flat._numels_with_padding[:-1], initial=0)

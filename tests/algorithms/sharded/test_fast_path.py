@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.algorithms.sharded import all_gather, cache, fast_path
+from decent_opt.algorithms.sharded import cache, fast_path
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement
 from tests.algorithms.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts
@@ -28,7 +28,6 @@ def round_trips(group, expected):
 @pytest.mark.parametrize(("hosts", "layers"), [*((hosts, 2) for hosts in LAYOUTS), (TWO_BY_TWO, 6)], ids=str)
 def test_round_trips_do_not_grow_with_the_model(monkeypatch, hosts, layers):
     monkeypatch.setattr(cache, "CHUNK_BYTES", 16_000)
-    monkeypatch.setattr(all_gather, "_STAGING_BYTES", 30_000)
 
     def work(rank, collectives, sent):
         model = Layers(collectives, layers)

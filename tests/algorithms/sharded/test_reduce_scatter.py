@@ -1,12 +1,13 @@
 """The quantized reduce-scatter matches its reference, and held gradients arrive exactly once."""
 
+import math
+
 import pytest
 import torch
 
-from decent_opt.algorithms.sharded import messages
-from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.algorithms.sharded import held, host, messages
 from decent_opt.simulation.sharded_collectives import reduce_scatter
-from tests.algorithms.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts
+from tests.algorithms.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts, reduce
 
 SHAPES = {"matrix": (97, 300), "vector": (13,), "skipped": (120, 64)}  # The last micro-batch does not use the third.
 MICRO_BATCHES = 3
@@ -34,14 +35,14 @@ def accumulate(rank, collectives, sent, posts=False):
     totals = {name: torch.zeros(sizes_of(name, ranks)[rank]) for name in SHAPES}
     traffic = []
     for micro in range(MICRO_BATCHES):
-        shards = {n: gradient_of(n, rank, micro).flatten().split(sizes_of(n, ranks)) for n in used_in(micro)}
-        gradients = [Gradient(name, SHAPES[name], parts, torch.float32) for name, parts in shards.items()]
-        collectives.gradients.reduce_(gradients, 1.0, hold=posts or micro < MICRO_BATCHES - 1)
+        gradients = {name: gradient_of(name, rank, micro) for name in used_in(micro)}
+        hold = posts or micro < MICRO_BATCHES - 1
+        shards = reduce(collectives, gradients, lambda name: sizes_of(name, ranks), hold=hold)
         if posts and micro == MICRO_BATCHES - 1:
             for name in shards:
                 collectives.gradients.post_held([name])
-        for name, parts in shards.items():
-            totals[name] += parts[rank]
+        for name, shard in shards.items():
+            totals[name] += shard
         traffic.append(sent())
     for name, values in collectives.gradients.send_held():
         totals[name] += values
@@ -76,8 +77,8 @@ def test_gradients_that_leave_in_the_background_match_the_reference(hosts):
 
 @pytest.mark.parametrize("limit", [200, 1000])
 def test_small_batches_give_the_same_sum(monkeypatch, limit):
-    monkeypatch.setattr(messages, "BATCH_ELEMENTS", limit)
-    monkeypatch.setattr("decent_opt.algorithms.sharded.reduce_scatter.plan", messages.plan.__wrapped__)
+    monkeypatch.setattr(messages, "PIECE_ELEMENTS", limit)
+    monkeypatch.setattr(host, "SEND_ELEMENTS", limit)
     assert_matches_reference(on_hosts(LAYOUTS[-1], accumulate, lambda rank: {"lossless": True}), LAYOUTS[-1], None)
 
 
@@ -90,8 +91,7 @@ def test_no_rank_holds_if_one_lacks_the_memory():
 @pytest.mark.parametrize(("shape", "bits"), [((4, 4096), 16), ((4096,), 16), ((8, 130), 16), ((1024, 512), 4.13)])
 def test_no_shard_takes_more_than_16_bits(shape, bits):
     def work(rank, collectives, sent):
-        shards = torch.ones(shape).flatten().chunk(4)
-        collectives.gradients.reduce_([Gradient(0, shape, shards, torch.float32)], 0.25, hold=False)
+        shards = reduce(collectives, {0: torch.ones(shape)}, lambda _: [math.prod(shape) // 4] * 4, 0.25)
         return 8 * sent() / len(shards[0])
 
     assert on_hosts(TWO_BY_TWO, work) == pytest.approx([bits] * 4, abs=0.01)
@@ -102,12 +102,52 @@ def test_no_shard_takes_more_than_16_bits(shape, bits):
 def test_a_held_infinity_reaches_its_owner_unless_it_is_dropped(shape, is_dropped):
     def work(rank, collectives, sent):
         for hold in (True, False):
-            shards = torch.ones(shape, dtype=torch.float16).flatten().chunk(4)
+            gradient = torch.ones(shape, dtype=torch.float16)
             if hold and rank == 3:
-                shards[0][0] = torch.inf
-            collectives.gradients.reduce_([Gradient(0, shape, shards, torch.float16)], 0.25, hold)
+                gradient.view(-1)[0] = torch.inf
+            shards = reduce(collectives, {0: gradient}, lambda _: [math.prod(shape) // 4] * 4, 0.25, hold)
             if is_dropped:
                 collectives.gradients.drop()
-        return bool(shards[rank].isfinite().all())
+        return bool(shards[0].isfinite().all())
 
     assert on_hosts(TWO_BY_TWO, work) == [is_dropped, True, True, True]
+
+
+def test_a_float16_sum_does_not_overflow_where_its_mean_fits():
+    def work(rank, collectives, sent):
+        gradient = torch.full((64,), 49152.0, dtype=torch.float16)
+        return reduce(collectives, {0: gradient}, lambda _: [16] * 4, 0.25)[0].unique().tolist()
+
+    assert on_hosts(TWO_BY_TWO, work) == [[49152.0]] * 4
+
+
+@pytest.mark.parametrize(("options", "bytes_per_element"), [({}, 2), ({"lossless": True}, 4)], ids=str)
+def test_sums_are_held_in_bfloat16_for_a_limited_time_unless_they_are_lossless(options, bytes_per_element):
+    def work(rank, collectives, sent):
+        total = torch.zeros(8)
+        sending = []
+        for micro in range(1, 301):
+            total += reduce(collectives, {0: torch.ones(16)}, lambda _: [8, 8], hold=micro < 300)[0]
+            sending += [micro] * bool(sent())
+        return total.unique().tolist(), sending, collectives.gradients._held._memory.nbytes
+
+    # In bfloat16, 256 + 1 is 256.
+    sending = [300] if options else [held.MAX_MICRO_BATCHES, 2 * held.MAX_MICRO_BATCHES, 300]
+    assert on_hosts([[0], [1]], work, lambda rank: options) == [([600], sending, 8 * bytes_per_element)] * 2
+
+
+@pytest.mark.parametrize("hosts", [TWO_BY_TWO, LAYOUTS[-1]], ids=str)
+def test_a_gradient_may_join_held_ones_in_any_micro_batch(monkeypatch, hosts):
+    monkeypatch.setattr(messages, "PIECE_ELEMENTS", 3000)
+
+    def work(rank, collectives, sent):
+        ranks = collectives.group.size
+        totals = dict.fromkeys(SHAPES, 0)
+        for micro, names in enumerate([["vector"], ["matrix", "vector"], ["matrix"], ["skipped", "vector", "matrix"]]):
+            gradients = {name: torch.ones(SHAPES[name]) for name in names}
+            shards = reduce(collectives, gradients, lambda name: sizes_of(name, ranks), 1 / ranks, hold=micro < 3)
+            totals |= {name: totals[name] + shard for name, shard in shards.items()}
+        for name, count in zip(SHAPES, (3, 3, 1), strict=True):
+            torch.testing.assert_close(totals[name], torch.full_like(totals[name], count))
+
+    on_hosts(hosts, work, lambda rank: {"lossless": True})

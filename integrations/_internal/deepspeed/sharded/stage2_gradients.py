@@ -8,18 +8,39 @@ that pass, before DeepSpeed computes norms or checks for an overflow.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from functools import lru_cache
+from itertools import accumulate
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._private_api import ZERO2_GRADIENTS
-from decent_opt.algorithms.sharded.collectives import ShardedCollectives
-from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.algorithms.gradient_allreduce.batching import batched
+from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
+from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
+from decent_opt.algorithms.sharded.reduce_scatter import CACHED_LAYOUTS
 from decent_opt.communication.network_interface import nccl_may_use_rdma
 from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
 from decent_opt.integrations._internal.hooks import call_after, call_around, call_before
+
+_PACKED_ELEMENTS = 2**25  # which bounds the copy of a bucket. A larger gradient needs none.
+
+_Place = tuple[int, int, int]  # a parameter's group, its index there, and DeepSpeed's ID for it
+
+
+class _Packing(NamedTuple):
+    """How some gradients of a bucket become a buffer with a row per owner.
+
+    Attributes:
+        parts: The index of a gradient and a span of it, for each shard in the buffer's order.
+        own: Those that this rank owns.
+    """
+
+    layout: BufferLayout
+    parts: list[tuple[int, slice]]
+    own: list[tuple[int, slice]]
 
 
 class Stage2Gradients(HeldGradients):
@@ -37,6 +58,7 @@ class Stage2Gradients(HeldGradients):
         # Background messages use gloo. Beside RDMA, that could cost far more than the overlap saves.
         has_rdma = engine.device.type != "cpu" and nccl_may_use_rdma()
         self._overlaps = not any(sharded.active[0].group.control.gather(has_rdma))
+        self._packing_of = lru_cache(CACHED_LAYOUTS)(self._make_packing)
         # These settings only choose between collectives that give each rank the same partition.
         zero.reduce_scatter = True
         zero.use_multi_rank_bucket_allreduce = True
@@ -67,16 +89,41 @@ class Stage2Gradients(HeldGradients):
                 # Pipeline stages partition a tied weight differently, so quantization would let its copies drift apart.
                 dist.all_reduce(values.detach(), group=process_group)
             else:
-                shards = values.detach().view(-1).split(self._sizes(group, number, values.numel()))
-                accumulation_dtype = torch.promote_types(zero.gradient_accumulation_dtype, values.dtype)
-                gradients.append(Gradient((group, index), values.shape, shards, accumulation_dtype))
-        if gradients:
-            collectives.gradients.reduce_(gradients, 1.0, self._holds)
+                gradients.append(((group, index, number), values.detach().view(-1)))
+        for batch in batched(gradients, lambda gradient: gradient[1].numel(), _PACKED_ELEMENTS):
+            self._reduce_packed(collectives, *zip(*batch, strict=True))
         if self._overlaps and self._sends_this_pass():
-            collectives.gradients.post_held(gradient.key for gradient in gradients)
+            collectives.gradients.post_held(place[:2] for place, _ in gradients)
         for _, values, *accumulators in slices:
             if accumulators and accumulators[0] is not None:
                 accumulators[0].add_(values)
+
+    def _reduce_packed(self, collectives: Collectives, places: tuple[_Place, ...], flats: Sequence[Tensor]) -> None:
+        rank = collectives.group.rank
+        layout, parts, own = self._packing_of(places, flats[0].dtype, rank)
+        if not parts:
+            return
+        buffer = flats[0] if len(flats) == 1 else torch.cat([flats[index][span] for index, span in parts])
+        row = layout.row(buffer, rank)
+        collectives.gradients.reduce_(layout, buffer, row, 1.0, self._holds)
+        if own and len(flats) > 1:
+            targets = [flats[index][span] for index, span in own]
+            torch._foreach_copy_(targets, row.split_with_sizes(list(map(Tensor.numel, targets))))
+
+    def _make_packing(self, places: tuple[_Place, ...], dtype: torch.dtype, rank: int) -> _Packing:
+        zero = self._zero
+        accumulation_dtype = torch.promote_types(zero.gradient_accumulation_dtype, dtype)
+        gradients = []
+        for group, index, number in places:
+            shape = zero.bit16_groups[group][index].shape
+            sizes = self._sizes(group, number, shape.numel())
+            gradients.append(Gradient((group, index), tuple(shape), tuple(sizes), accumulation_dtype))
+        rows: list[list[tuple[int, slice]]] = [[] for _ in gradients[0].sizes]
+        for index, gradient in enumerate(gradients):
+            for row, size, stop in zip(rows, gradient.sizes, accumulate(gradient.sizes), strict=True):
+                if size:
+                    row.append((index, slice(stop - size, stop)))
+        return _Packing(BufferLayout.packed(gradients, dtype), [part for row in rows for part in row], rows[rank])
 
     def _sizes(self, group: int, number: int, numel: int) -> list[int]:
         """Return how many elements of a parameter each rank owns."""

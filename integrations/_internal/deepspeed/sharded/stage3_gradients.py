@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -9,7 +11,9 @@ from torch import Tensor
 
 from decent_opt._private_api import ZERO3_GRADIENTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
-from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.algorithms.sharded.group import ShardGroup
+from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
+from decent_opt.algorithms.sharded.reduce_scatter import CACHED_LAYOUTS
 from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
 from decent_opt.integrations._internal.hooks import call_around, call_before
 
@@ -28,6 +32,7 @@ class Stage3Gradients(HeldGradients):
         super().__init__(engine, sharded)
         zero = self._zero
         self._parameters = {p.ds_id: p for group in zero.fp16_groups for p in group}
+        self._layout_of = lru_cache(CACHED_LAYOUTS)(self._make_layout)
         zero.reduce_scatter = True  # The alternative, an all-reduce, gives each rank the same shard.
         call_around(zero, _REDUCE_SCATTER, self._reduce)
         call_before(zero, "independent_gradient_partition_epilogue", self._end_backward)
@@ -42,18 +47,33 @@ class Stage3Gradients(HeldGradients):
         if collectives is None:
             return list(plain(parameters, dtype))
         size = collectives.group.size
-        gradients = []
-        for parameter in parameters:
-            flat = parameter.grad.to(dtype).view(-1)
-            shards = flat.tensor_split([rank * parameter.partition_numel() for rank in range(1, size)])
-            accumulation_dtype = torch.promote_types(zero.gradient_accumulation_dtype, parameter.dtype)
-            gradients.append(Gradient(parameter.ds_id, parameter.ds_shape, shards, accumulation_dtype))
+        layout, spans = self._layout_of(tuple(map(attrgetter("ds_id"), parameters)), dtype, collectives.group)
+        flats = [parameter.grad.to(dtype).view(-1) for parameter in parameters if parameter.ds_numel]
+        if not flats:
+            return [parameter.grad.view(-1) for parameter in parameters]
+        buffer = flats[0]
+        if len(flats) > 1 or buffer.numel() != layout.bounds[-1]:  # DeepSpeed's own reduce-scatter packs too.
+            buffer = torch._chunk_cat(flats, 0, size).view(-1)
         scale = 1 / size
         if hasattr(zero, "_gradient_averaging_world_size"):  # Older versions always divide by the group's size.
             scale = zero.sequence_parallel_size / zero._gradient_averaging_world_size(parameters, size)
         hold = self._sharded.config.micro_batches != 1 and not self._engine.is_gradient_accumulation_boundary()
-        collectives.gradients.reduce_(gradients, scale, hold)
-        return [gradient.shards[collectives.group.rank] for gradient in gradients]
+        own = layout.row(buffer, collectives.group.rank)
+        collectives.gradients.reduce_(layout, buffer, own, scale, hold)
+        return [own[start:stop] for start, stop in spans]
+
+    def _make_layout(
+        self, ids: tuple[int, ...], dtype: torch.dtype, group: ShardGroup
+    ) -> tuple[BufferLayout, list[tuple[int, int]]]:
+        """Return the layout of a bucket, and where its gradients' shards are in this rank's row."""
+        gradients = []
+        for parameter in map(self._parameters.__getitem__, ids):
+            width = parameter.partition_numel()
+            sizes = tuple(max(0, min(width, parameter.ds_numel - rank * width)) for rank in range(group.size))
+            accumulation_dtype = torch.promote_types(self._zero.gradient_accumulation_dtype, parameter.dtype)
+            gradients.append(Gradient(parameter.ds_id, tuple(parameter.ds_shape), sizes, accumulation_dtype))
+        layout = BufferLayout.padded(gradients, dtype)
+        return layout, layout.spans(group.rank)
 
     def _end_backward(self) -> None:
         if self._engine.is_gradient_accumulation_boundary():

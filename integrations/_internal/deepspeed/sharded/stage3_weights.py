@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from itertools import groupby
 from typing import Any
 
@@ -21,6 +21,7 @@ from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import Sources
+from decent_opt.communication.side_stream import SideWork
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.hooks import call_around
 
@@ -53,7 +54,7 @@ class _DeferredGather:
     def __init__(self, plain: Callable[..., Any], input_tensor: Tensor, output_tensor: Tensor, group: Any = None):
         self._plain = plain
         self._arguments: tuple[Tensor, Tensor, Any] | None = (input_tensor, output_tensor, group)
-        self._work: Any = None  # of a plain all-gather, or of ours on a GPU
+        self._work: Any = None
 
     def start(self, parameters: Sequence[Any]) -> None:
         if self._arguments is None:
@@ -69,41 +70,13 @@ class _DeferredGather:
         segments = [(p.ds_id, factor * p.ds_tensor.ds_numel) for p in parameters]
         sources = {p.ds_id: partial(_shard_of, p) for p in parameters if p.ds_secondary_tensor is None}
         gather = partial(_gather_, collectives, output, shard, segments, sources)
-        if output.is_cpu:
-            gather()
-        else:
-            self._work = _SideStreamWork(gather, output.device)
+        # Every module waits for all work on DeepSpeed's stream, so prefetches there would not overlap with compute.
+        self._work = SideWork("ZeRO-3's all-gathers", output.device, gather)
 
     def wait(self) -> None:
         self.start([])
         if self._work is not None:
             self._work.wait()
-
-
-class _SideStreamWork:
-    """Runs an all-gather on a stream of its own, as NCCL does.
-
-    Every module waits for all work on DeepSpeed's stream, so prefetches there would not overlap with compute.
-    """
-
-    def __init__(self, gather: Callable[[], None], device: torch.device) -> None:
-        self._gather: object = gather  # keeps its tensors alive
-        self._device = device
-        accelerator = torch.get_device_module(device)
-        stream = _side_stream(device)
-        stream.wait_stream(accelerator.current_stream(device))
-        with accelerator.stream(stream):
-            gather()
-        self._done = stream.record_event()
-
-    def wait(self) -> None:
-        torch.get_device_module(self._device).current_stream(self._device).wait_event(self._done)
-        self._gather = None
-
-
-@cache
-def _side_stream(device: torch.device) -> Any:
-    return torch.get_device_module(device).Stream(device, priority=-1)
 
 
 class _RecordedGathers:

@@ -1,0 +1,76 @@
+"""Where the gradients are in the flat buffer of a reduce-scatter, which has one row per owner.
+
+An adapter builds the layout of a buffer once, and passes the same object in every call, because all plans depend on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from decent_opt.algorithms.sharded.host import Bounds
+
+
+class Gradient(NamedTuple):
+    """One parameter's gradient, without its values.
+
+    Attributes:
+        key: Identifies the parameter across micro-batches. It need not agree between ranks.
+        sizes: For each rank, the number of elements that it owns. They are consecutive in a tensor of this `shape`.
+        accumulation_dtype: The dtype in which the framework sums micro-batches.
+    """
+
+    key: Hashable
+    shape: tuple[int, ...]
+    sizes: tuple[int, ...]
+    accumulation_dtype: torch.dtype
+
+
+class BufferLayout:
+    """A buffer in which each owner's row has its shards of these gradients in order, possibly with gaps.
+
+    Args:
+        widths: The length of each row.
+        offsets: Returns where each gradient's shard begins in an owner's row.
+    """
+
+    def __init__(
+        self,
+        gradients: Sequence[Gradient],
+        dtype: torch.dtype,
+        widths: Sequence[int],
+        offsets: Callable[[int], Iterable[int]],
+    ) -> None:
+        self.gradients = gradients
+        self.dtype = dtype
+        self.offsets = offsets
+        self.bounds: Bounds = list(accumulate(widths, initial=0))
+        if min(widths) == max(widths) > 0:
+            self.bounds = range(0, sum(widths) + 1, widths[0])
+        self.nbytes = sum(sum(gradient.sizes) for gradient in gradients) * dtype.itemsize
+        self.by_key = {gradient.key: (gradient, dtype) for gradient in gradients}
+
+    @classmethod
+    def packed(cls, gradients: Sequence[Gradient], dtype: torch.dtype) -> BufferLayout:
+        """Return the layout without gaps."""
+        rows = list(zip(*(gradient.sizes for gradient in gradients), strict=True))
+        return cls(gradients, dtype, list(map(sum, rows)), lambda owner: accumulate(rows[owner][:-1], initial=0))
+
+    @classmethod
+    def padded(cls, gradients: Sequence[Gradient], dtype: torch.dtype) -> BufferLayout:
+        """Return the layout in which each shard is padded to the largest one of its gradient."""
+        *offsets, width = accumulate((max(gradient.sizes) for gradient in gradients), initial=0)
+        return cls(gradients, dtype, [width] * len(gradients[0].sizes), lambda owner: offsets)
+
+    def row(self, buffer: Tensor, owner: int) -> Tensor:
+        """Return an owner's row of a buffer."""
+        return buffer[self.bounds[owner] : self.bounds[owner + 1]]
+
+    def spans(self, owner: int) -> list[tuple[int, int]]:
+        """Return the start and stop of each gradient's shard in an owner's row."""
+        starts = zip(self.offsets(owner), self.gradients, strict=True)
+        return [(start, start + gradient.sizes[owner]) for start, gradient in starts]
