@@ -162,7 +162,7 @@ def fsdp1(strategy="FULL_SHARD", layers=2, **settings):
 
 
 def zero(stage, dtype="bf16", after_step=lambda model: None):
-    """Train with ZeRO. As in a large model, stage 3 gathers and prefetches in each pass."""
+    """Return the update of each step with ZeRO. As in a large model, stage 3 gathers and prefetches in each pass."""
     import deepspeed
 
     small_deepspeed.ready()
@@ -173,11 +173,19 @@ def zero(stage, dtype="bf16", after_step=lambda model: None):
         "train_micro_batch_size_per_gpu": 8,
         "gradient_accumulation_steps": 2,
         dtype: {"enabled": True},
+        "zero_allow_untested_optimizer": True,
         "zero_optimization": {"stage": stage, "overlap_comm": True, **sizes},
     }
     model = network()
-    engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.AdamW(model.parameters()), config=config)
-    for x in batches(model[0].weight).flatten(0, 1):
-        engine.backward(engine(x).float().square().mean())
-        engine.step()
-        after_step(model)
+    engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.SGD(model.parameters(), 0.1), config=config)
+    masters = getattr(
+        engine.optimizer, "fp32_partitioned_groups_flat" if stage == 3 else "single_partition_of_fp32_groups"
+    )
+    history = [flat(masters)]
+    for batch in batches(model[0].weight):
+        for x in batch:
+            engine.backward(engine(x).float().square().mean())
+            engine.step()
+            after_step(model)
+        history.append(flat(masters))
+    return torch.stack(history).diff(dim=0).cpu()

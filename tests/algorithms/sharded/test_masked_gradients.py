@@ -3,8 +3,7 @@
 import pytest
 import torch
 
-from decent_opt.algorithms.sharded.reduce_scatter import Gradient
-from tests.algorithms.sharded.connected import LAYOUTS, on_hosts
+from tests.algorithms.sharded.connected import LAYOUTS, on_hosts, reduce
 from tests.helpers.masks import MASKS, zeros_of
 
 SHAPE = (97, 300)  # shards end inside rows
@@ -12,11 +11,11 @@ SHAPE = (97, 300)  # shards end inside rows
 
 def reduce_masked(rank, collectives, sent):
     generator = torch.Generator().manual_seed(rank)
-    gradients = [torch.randn(SHAPE, generator=generator) * ~zeros_of(mask, *SHAPE) for mask in MASKS]
-    shards = [gradient.flatten().tensor_split(collectives.group.size) for gradient in gradients]
-    named = [Gradient(mask, SHAPE, parts, torch.float32) for mask, parts in zip(MASKS, shards, strict=True)]
-    collectives.gradients.reduce_(named, 1.0, hold=False)
-    return [parts[rank] for parts in shards]
+    sizes = [len(shard) for shard in torch.empty(SHAPE).flatten().tensor_split(collectives.group.size)]
+    for hold in (True, False):
+        gradients = {mask: torch.randn(SHAPE, generator=generator) * ~zeros_of(mask, *SHAPE) for mask in MASKS}
+        shards = reduce(collectives, gradients, lambda _: sizes, hold=hold)
+    return list(shards.values())
 
 
 @pytest.mark.parametrize("hosts", LAYOUTS[:2], ids=str)

@@ -17,6 +17,7 @@ from decent_opt.algorithms.sharded.outbox import Outbox
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
 from decent_opt.monitoring import announcements
+from tests.helpers.native_path import native_path, natively
 from tests.helpers.reports import fresh_reports
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.sharded_engines import BF16, build, deepspeed, masters
@@ -224,6 +225,13 @@ def test_a_held_overflow_skips_one_step(deepspeed_ranks, stage, zero):
     deepspeed_ranks.run(compare, 4, (overflowing, stage, {}, zero, settings, 0.1))  # the quantizer's error
 
 
+@pytest.mark.parametrize("stage", [pytest.param(1, marks=long), 2, 3])
+def test_held_gradients_and_overflows_on_the_native_path(deepspeed_ranks, stage):
+    deepspeed_ranks.run(natively, 4, (compare, windows, stage, LOSSLESS, {}, {"gradient_clipping": 0.3}, 1e-4))
+    settings = {"fp16": {"enabled": True, "initial_scale_power": 8}}
+    deepspeed_ranks.run(natively, 4, (compare, overflowing, stage, {}, {}, settings, 0.1))
+
+
 def accessing(engine, rank):
     found = []
     for micro in range(3):
@@ -335,3 +343,26 @@ def resumed(rank, stage, folder):
 @pytest.mark.parametrize("stage", [pytest.param(1, marks=long), 2, pytest.param(3, marks=long)])
 def test_checkpoints_move_both_ways_and_resume_bit_exactly_on_three_hosts(deepspeed_ranks, tmp_path, stage):
     deepspeed_ranks.run(resumed, 3, (stage, tmp_path))
+
+
+def resumed_natively(rank, stage, folder):
+    """Return the reductions and the result of the second step, without and with an interruption."""
+    found = []
+    for resumes in (False, True):
+        with native_path() as reductions:
+            engine = build(stage, {}, **BF16)
+            if resumes:
+                engine.load_checkpoint(folder)
+            else:
+                train(engine, rank, range(1))
+                engine.save_checkpoint(folder)
+            reductions.clear()
+            train(engine, rank, range(1, 2))
+        found.append((reductions, masters(engine).tolist()))
+    return found
+
+
+@pytest.mark.parametrize("stage", [pytest.param(1, marks=long), pytest.param(2, marks=long), 3])
+def test_a_resumed_run_issues_the_same_native_reductions(deepspeed_ranks, tmp_path, stage):
+    for uninterrupted, resumed in deepspeed_ranks.run(resumed_natively, 4, (stage, tmp_path)):
+        assert uninterrupted[0] and resumed == uninterrupted

@@ -30,6 +30,7 @@ from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.fsdp import collectives
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 from decent_opt.testing import RankPool
+from tests.helpers.native_path import native_path, natively
 from tests.helpers.reports import fresh_reports
 
 BF16 = {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)}
@@ -301,6 +302,11 @@ def test_a_held_overflow_skips_one_step_and_divide_factors_may_change(own_ranks)
     own_ranks.run(overflow, 4)
 
 
+def test_held_gradients_and_overflows_on_the_native_path(own_ranks):
+    assert own_ranks.run(natively, 4, (held_gradients, "1-D", {}, False)) == [8] * 4
+    own_ranks.run(natively, 4, (overflow,))
+
+
 @contextlib.contextmanager
 def own_report():
     """Capture the report. An unfinished run of an earlier test would otherwise report for this one."""
@@ -365,28 +371,35 @@ def test_the_report_counts_every_message_between_hosts(own_ranks):
     assert plain[0] == plain[1] < plain[2]
 
 
-def resumed(rank, folder, options):
+def resumed(rank, folder, options, host_size=1):
     found = []
     for resumes in (False, True):
         model = build(**BF16)
         optimizer = decentralize(
-            model, torch.optim.AdamW(model.parameters()), host_size=1, **({} if resumes else options)
+            model, torch.optim.AdamW(model.parameters()), host_size=host_size, **({} if resumes else options)
         )
         if resumes:
             checkpoint.load(folder, model=model, optimizer=optimizer)
         for step in range(resumes, 3):
-            loss_of(model, step).backward()
+            with native_path() as reductions:
+                loss_of(model, step).backward()
             optimizer.step()
             optimizer.zero_grad()
             if step == 0:
                 checkpoint.save(folder, model=model, optimizer=optimizer)
-        found.append(local(model.parameters()))
-    assert torch.equal(*found)
+            if step == 1:
+                found.append(reductions)
+        found.append(local(model.parameters()).tolist())
+    assert found[:2] == found[2:] and bool(found[0]) == (host_size > 1)
 
 
 @pytest.mark.parametrize("options", [{"bits": 2}, {"lossless": True}], ids=str)
 def test_three_hosts_resume_bit_exactly_with_the_saved_options(own_ranks, tmp_path, options):
     own_ranks.run(resumed, 3, (tmp_path / "saved", options))
+
+
+def test_a_resumed_run_issues_the_same_native_reductions(own_ranks, tmp_path):
+    own_ranks.run(resumed, 4, (tmp_path / "saved", {}, 2))
 
 
 def advised(rank):
