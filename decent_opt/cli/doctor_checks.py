@@ -20,8 +20,9 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import buckets
 from decent_opt.algorithms import onebit
 from decent_opt.algorithms.gradient_allreduce import intra_node
-from decent_opt.cli import doctor_sharded
-from decent_opt.communication import connect
+from decent_opt.algorithms.sharded.group import ShardGroup, shard_group
+from decent_opt.cli import doctor_collectives, doctor_sharded
+from decent_opt.communication import Transport, connect
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox
 from decent_opt.compression.fused import Fused
@@ -61,6 +62,8 @@ def all_checks() -> Iterator[tuple[str, Check]]:
         yield f"training: {algorithm}", partial(_check_training, algorithm)
     yield "sharding: FSDP2", partial(_check_sharding, "torch", doctor_sharded.train_fsdp)
     yield "sharding: ZeRO-3", partial(_check_sharding, "deepspeed", doctor_sharded.train_zero3)
+    yield "collectives: inside a host", _time_inside_host
+    yield "collectives: across hosts", _time_across_hosts
 
 
 # -- kernels -------------------------------------------------------------------------------------------------------
@@ -246,20 +249,13 @@ def _check_sharding(
     package: str, train: Callable[[torch.device, DecentConfig | None], doctor_sharded.Run], device: torch.device
 ) -> str:
     """Train a model that is sharded over all ranks with and without decent-opt, and compare the runs. Collective."""
-    if not dist.is_initialized() or (device.type == "cuda" and dist.get_backend() == "gloo"):
-        raise CheckSkipped("needs torchrun with two or more ranks, NCCL, and a GPU for each rank")
+    _require_ranks(device)
     with closing(connect(timeout=TIMEOUT, cpu_only=True)) as transport:
         if not all(transport.gather(find_spec(package) is not None)):
             raise CheckSkipped(f"needs {package} on every host")
-        options = {"timeout": TIMEOUT, "report": False, "micro_batches": doctor_sharded.MICRO_BATCHES}
-        hosts = len(find_hosts(transport))
-        layout = f"{hosts} hosts"
-        if hosts == 1:  # Nothing is compressed inside a host.
-            hosts = next(count for count in range(2, transport.size + 1) if transport.size % count == 0)
-            options["host_size"] = transport.size // hosts
-            layout = f"{hosts} emulated hosts"
+        config, layout = _sharded_config(transport)
         plain = train(device, None)
-        run = train(device, DecentConfig.load({"algorithm": "allreduce", **options}).mark_merged())
+        run = train(device, config)
         digests = transport.gather(_digest(run.weights))
         has_sent = any(transport.gather(run.bytes_sent))
 
@@ -276,3 +272,68 @@ def _check_sharding(
     if not error <= 0.1:  # Correct runs on CPUs differ by about one percent.
         raise CheckFailed(found)
     return found
+
+
+def _require_ranks(device: torch.device) -> None:
+    if not dist.is_initialized() or (device.type == "cuda" and dist.get_backend() == "gloo"):
+        raise CheckSkipped("needs torchrun with two or more ranks, NCCL, and a GPU for each rank")
+
+
+def _sharded_config(transport: Transport) -> tuple[DecentConfig, str]:
+    """Return the options for a model that is sharded over all ranks, and a description of the hosts. Collective."""
+    options = {"timeout": TIMEOUT, "report": False, "micro_batches": doctor_sharded.MICRO_BATCHES}
+    hosts = len(find_hosts(transport))
+    layout = f"{hosts} hosts"
+    if hosts == 1:  # Nothing is compressed inside a host.
+        hosts = next(count for count in range(2, transport.size + 1) if transport.size % count == 0)
+        options["host_size"] = transport.size // hosts
+        layout = f"{hosts} emulated hosts"
+    return DecentConfig.load({"algorithm": "allreduce", **options}).mark_merged(), layout
+
+
+# -- collectives ---------------------------------------------------------------------------------------------------
+
+
+def _time_inside_host(device: torch.device) -> str:
+    group, config, layout = _connect_shards(device)
+    if len(group.hosts) == group.size:
+        raise CheckSkipped(f"needs a host with two or more ranks, got {layout} with one each")
+    measurement = doctor_collectives.inside_host(group, config, device)
+    gigabytes = measurement.parameters * doctor_collectives.DTYPE.itemsize / 1e9
+    speeds = {name: f"{gigabytes / seconds:.3g}" for name, seconds in measurement.seconds.items()}
+    return (
+        f"{layout}; {_checked_size(measurement)}; "
+        f"all-gather {speeds['all-gather']} GB/s (plain: {speeds['plain all-gather']}); "
+        f"reduce-scatter {speeds['reduce-scatter']} GB/s (plain: {speeds['plain reduce-scatter']})"
+    )
+
+
+def _time_across_hosts(device: torch.device) -> str:
+    group, config, layout = _connect_shards(device)
+    measurement = doctor_collectives.across_hosts(group, config, device)
+    times = {name: f"{1000 * seconds:.1f}" for name, seconds in measurement.seconds.items()}
+    return (
+        f"{layout}; {_checked_size(measurement)}; "
+        f"all-gather {times['all-gather']} ms, cached {times['cached all-gather']} "
+        f"(plain: {times['plain all-gather']}); "
+        f"reduce-scatter {times['reduce-scatter']} ms, held {times['held reduce-scatter']} "
+        f"(plain: {times['plain reduce-scatter']})"
+    )
+
+
+def _connect_shards(device: torch.device) -> tuple[ShardGroup, DecentConfig, str]:
+    """Return the connections that training would use over all ranks, and `_sharded_config`. Collective."""
+    _require_ranks(device)
+    with closing(connect(timeout=TIMEOUT, cpu_only=True)) as transport:
+        config, layout = _sharded_config(transport)
+    group = shard_group(None, config)
+    assert group is not None  # There are several hosts, if only emulated ones.
+    return group, config, layout
+
+
+def _checked_size(measurement: doctor_collectives.Measurement) -> str:
+    """Describe the size that was measured, or raise if a result was wrong."""
+    size = f"{measurement.parameters / 1e6:.3g}M parameters"
+    if measurement.problems:
+        raise CheckFailed(f"{size}: {'; '.join(measurement.problems)}")
+    return size if measurement.limit is None else f"{size} (limited by {measurement.limit})"

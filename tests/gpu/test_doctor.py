@@ -6,6 +6,7 @@ import re
 import socket
 import subprocess
 import sys
+from functools import partial
 from importlib.util import find_spec
 from unittest import mock
 
@@ -14,9 +15,11 @@ import torch
 from emulated_gpu.activation import is_active
 from typer.testing import CliRunner
 
-from decent_opt.cli import app, doctor_checks
+from decent_opt.cli import app, doctor_checks, doctor_collectives, doctor_gpu
 from decent_opt.compression import hadamard
 from decent_opt.native import gpu, hadamard_gpu
+from decent_opt.testing import RankPool
+from tests.gpu.frameworks import on_hosts
 from tests.helpers.doctor import results_in
 
 pytest.importorskip("triton")
@@ -44,7 +47,8 @@ def test_doctor_passes_alone_and_under_torchrun(processes: int) -> None:
     assert ("2 ranks on 1 host" if processes == 2 else "2 virtual workers") in done.stdout
     expected = {name: "ok" for name, _ in doctor_checks.all_checks()}
     if processes == 1 or not (is_active() or torch.cuda.device_count() > 1):  # NCCL needs a GPU for each rank.
-        expected["sharding: FSDP2"] = expected["sharding: ZeRO-3"] = "skip"
+        expected["sharding: FSDP2"] = expected["sharding: ZeRO-3"] = expected["collectives: across hosts"] = "skip"
+    expected["collectives: inside a host"] = "skip"  # Two ranks are two emulated hosts.
     if find_spec("deepspeed") is None:
         expected["sharding: ZeRO-3"] = "skip"
     assert {name: status for name, (status, _) in results_in(done.stdout).items()} == expected
@@ -52,14 +56,39 @@ def test_doctor_passes_alone_and_under_torchrun(processes: int) -> None:
 
 
 def test_one_process_trains_and_times_both_methods_and_skips_sharding() -> None:
-    code, output = doctor("throughput|training|sharding")
+    code, output = doctor("throughput|training|sharding|collectives")
     results = results_in(output)
     assert code == 0 and "4 of 4 checks passed" in output, output
     assert re.search(r"device:   1 x .+, \d+ GiB, compute capability \d+\.\d\nworkers:  2 virtual workers", output)
     assert results["training: allreduce"][1].endswith("replicas bit-identical")
     assert re.fullmatch(r"encode \S+, decode \S+, copy \S+ GB/s of float32", results["throughput: onebit"][1])
-    status, found = results["sharding: FSDP2"]
-    assert status == "skip" and found.startswith("needs torchrun")
+    for name in ("sharding: FSDP2", "collectives: inside a host", "collectives: across hosts"):
+        status, found = results[name]
+        assert status == "skip" and found.startswith("needs torchrun")
+
+
+def time_collectives(free_bytes_of_rank_1: int) -> list[tuple[bool | None, str]]:
+    checks = [check for name, check in doctor_checks.all_checks() if name.startswith("collectives")]
+    free = free_bytes_of_rank_1 if torch.distributed.get_rank() == 1 else 2**40
+    with (
+        mock.patch.multiple(doctor_collectives, LAYER_PARAMETERS=2**18, BUDGET_SECONDS=1e9, _REPEATS=1),
+        mock.patch.object(torch.cuda, "mem_get_info", return_value=(free, 2**40)),
+    ):
+        return [doctor_gpu._attempt(check, torch.device("cuda", 0)) for check in checks]
+
+
+@pytest.mark.emulated
+@pytest.mark.parametrize(
+    ("hosts", "free_bytes", "start"),
+    [
+        ((0, 0, 0, 0), 2**40, "2 emulated hosts; 0.262M parameters; all-gather "),
+        ((0, 0, 1), 2**20, "2 hosts; 0.0614M parameters (limited by free GPU memory); all-gather "),
+    ],
+)
+def test_collectives_are_timed_over_nccl(ranks: RankPool, hosts: tuple[int, ...], free_bytes: int, start: str) -> None:
+    first, *others = on_hosts(ranks, partial(time_collectives, free_bytes), hosts)
+    assert all(passed and found.startswith(start) for passed, found in first), first
+    assert others == [first] * len(others)
 
 
 def test_a_kernel_with_wrong_values_fails_its_check_and_the_others_still_run() -> None:
