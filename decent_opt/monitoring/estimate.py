@@ -7,6 +7,8 @@
 Only min(w, e) is charged to the bandwidth. The rest of w is latency or a slower peer, for which any engine would wait.
 With r = t - c - min(w, e), the engine is estimated to take r + max(0, P - 2 (t - c - w) / 3): it may overlap its
 all-reduce with the whole backward pass, which errs in its favor.
+
+Collectives inside the host stay part of r. The engine has them too, and how much of ours overlaps is not measured.
 """
 
 from __future__ import annotations
@@ -80,6 +82,7 @@ class Costs:
     codec_seconds: float = 0.0
     sent_bytes: int = 0
     plain_bytes: int = 0
+    host_seconds: float = 0.0
 
     def include(self, other: Costs) -> None:
         """Add other costs to these."""
@@ -94,6 +97,11 @@ class Costs:
     def wait_share(self) -> float:
         """The share of the time that was spent waiting for messages."""
         return min(1.0, self.wait_seconds / self.seconds)
+
+    @property
+    def host_share(self) -> float:
+        """The share of the time in which collectives ran inside the host, overlapped with compute or not."""
+        return min(1.0, self.host_seconds / self.seconds)
 
 
 def baseline(engine: str | None) -> str:

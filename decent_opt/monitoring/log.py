@@ -18,8 +18,9 @@ class LogSummary:
         step 80, round 10: sent 1.3 MB, 0.12 of an all-reduce at every step; waited 4.0 % of the time, longest for
         rank 3 (0.012 s); distance to the average 0.53
 
-    The bytes and the waiting time cover everything since the previous line, including gradient averaging. The consensus
+    The bytes and the times cover everything since the previous line, including gradient averaging. The consensus
     distance is the last record's estimate (see `RoundRecord`), and reading it synchronizes with the accelerator once.
+    Collectives inside the host are mentioned if the method measures them.
 
     Args:
         every: The number of rounds per line, N.
@@ -28,6 +29,8 @@ class LogSummary:
     Raises:
         ConfigError: If `every` is not an integer >= 1.
     """
+
+    _host_seconds = 0.0  # for sinks in older pickles
 
     def __init__(self, every: int = 100, level: int = logging.INFO) -> None:
         self.every, self.level = checked_every(every), level
@@ -42,6 +45,7 @@ class LogSummary:
                 return  # a resumed run: the number of steps that this exchange covers is unknown
         self._sent += sum(record.bytes_sent.values())
         self._waits.update(record.wait_seconds)
+        self._host_seconds += record.host_seconds
         if record.kind == "gradient" and record.compressor is None:  # a quantized all-reduce counts as a round
             return
         self._rounds += 1
@@ -55,6 +59,7 @@ class LogSummary:
     def _restart(self) -> None:
         self._began = time.perf_counter()
         self._sent = self._rounds = 0
+        self._host_seconds = 0.0
         self._waits: Counter[int] = Counter()  # seconds per peer
 
     def _line(self, record: RoundRecord, since: int) -> str:
@@ -62,11 +67,15 @@ class LogSummary:
         line = f"{position}: sent {self._sent / 1e6:.4g} MB"
         if all_reduce := record.allreduce_bytes * (record.step - since):
             line += f", {self._sent / all_reduce:.2g} of an all-reduce at every step"
-        share = sum(self._waits.values()) / max(time.perf_counter() - self._began, 1e-9)
+        elapsed = max(time.perf_counter() - self._began, 1e-9)
+        share = sum(self._waits.values()) / elapsed
         line += f"; waited {100 * share:.1f} % of the time"
         if self._waits:
             peer, seconds = self._waits.most_common(1)[0]
             line += f", longest for {'all together' if peer < 0 else f'rank {peer}'} ({seconds:.3g} s)"
+        if self._host_seconds:
+            host_share = min(1.0, self._host_seconds / elapsed)
+            line += f"; collectives inside the host ran {100 * host_share:.1f} % of the time"
         if (distance := record.consensus_distance) is not None:
             line += f"; distance to the average {distance:.3g}"
         return line

@@ -24,6 +24,7 @@ class Prometheus:
     """Exports metrics that are labeled by rank and, except for the gauges, by the kind of exchange.
 
         decent_opt_exchanges_total, decent_opt_bytes_sent_total, decent_opt_bytes_received_total     counters
+        decent_opt_host_seconds_total                                                                counter
         decent_opt_wait_seconds                                                                      histogram
         decent_opt_step, decent_opt_round, decent_opt_consensus_distance                             gauges
 
@@ -61,6 +62,8 @@ class Prometheus:
         self._of["bytes_sent"].labels(*labels).inc(sum(record.bytes_sent.values()))
         self._of["bytes_received"].labels(*labels).inc(sum(record.bytes_received.values()))
         self._of["wait_seconds"].labels(*labels).observe(sum(record.wait_seconds.values()))
+        if record.host_seconds:  # Only the default method measures it.
+            self._of["host_seconds"].labels(*labels).inc(record.host_seconds)
         self._of["step"].labels(self.rank).set(record.step)
         if record.round >= 0:
             self._of["round"].labels(self.rank).set(record.round)
@@ -77,6 +80,7 @@ def _make(client: Any, registry: Any) -> dict[str, Any]:
         "exchanges": "Rounds and averaged gradients.",
         "bytes_sent": "Bytes sent by this worker.",
         "bytes_received": "Bytes received by this worker.",
+        "host_seconds": "Seconds of collectives inside this host, which may overlap with compute.",
     }
     gauges = {
         "step": "Optimizer steps finished.",

@@ -40,7 +40,8 @@ class RoundRecord:
         not_finite: The names of this worker's tensors that were infinite or NaN and that the exchange replaced.
         workers: The number of workers that took part, or 0 if it is unknown.
         overlapped_seconds: The time that the messages took in addition to `wait_seconds`, while training continued.
-        host_seconds: The time of the default method's exact collectives among the ranks of this host.
+        host_seconds: The time of the default method's exact collectives among the ranks of this host. It may overlap
+            with compute and with the other times, and includes waiting for a slower rank of the host.
     """
 
     kind: str
@@ -76,6 +77,7 @@ class RoundRecord:
             "encode_seconds": self.encode_seconds,
             "wait_seconds": sum(self.wait_seconds.values()),
             "decode_seconds": self.decode_seconds,
+            "host_seconds": self.host_seconds or None,  # Only the default method measures it.
             "distance_to_average": self.consensus_distance,
         }
         return {name: value for name, value in found.items() if value is not None}
@@ -129,6 +131,7 @@ class Monitor:
             codec_seconds=record.encode_seconds + record.decode_seconds,
             sent_bytes=sum(record.bytes_sent.values()),
             plain_bytes=record.allreduce_bytes,
+            host_seconds=record.host_seconds,
         )
         is_round = record.kind != "gradient" or record.compressor is None
         self.report.add(costs, waited + record.overlapped_seconds if record.wait_seconds else None, is_round)

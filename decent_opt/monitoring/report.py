@@ -40,6 +40,7 @@ _TRAFFIC_STEPS = 20  # before the host's traffic is judged, unless the run ends 
 _STEADY_STEPS = 40  # overlapped steps that advice on sending less needs
 _PAUSE_RATIO = 10  # a step that computes this many times longer than usual contains a pause, such as an evaluation
 _MIN_PAUSE_SECONDS = 1.0
+_NOTABLE_HOST_SHARE = 0.1  # of the time, from which the summary mentions the collectives inside the host
 _PATIENCE = 8  # steps after which a model reports by itself if the one that reported for it has not stepped
 
 
@@ -265,6 +266,8 @@ class RunReport:
         if not (self._is_early_done and self._has_times):
             return {}
         found = {"decent/wait_share": self._timed.wait_share}
+        if self._timed.host_seconds:
+            found["decent/host_share"] = self._timed.host_share
         if (ratio := self._speedup()) is not None:
             found["decent/estimated_speedup"] = ratio
         return found
@@ -415,6 +418,8 @@ class RunReport:
             line += f"; waited for {awaited} {self._timed.wait_share:.0%} of the time"
             if self._timed.wait_share >= SLOW and self._bandwidth.waits_for_slower_rank:
                 line += " (mostly for a slower rank)"
+            if self._timed.host_share >= _NOTABLE_HOST_SHARE:
+                line += f"; collectives inside the host ran {self._timed.host_share:.0%} of the time"
             # Before the other ranks' estimates are known, a slow peer would look like a slow network.
             knows_peers = self._is_early_done or self._bandwidth.knows_peers
             if knows_peers and (ratio := self._speedup()) is not None:

@@ -13,8 +13,8 @@ from decent_opt.monitoring.sinks import checked_every
 class TensorBoard:
     """Writes the scalars "decent_opt/<kind>/..." by training step.
 
-    They are the MB sent and received, the ratio to an all-reduce, the seconds spent encoding, waiting and decoding, and
-    the distance to the average.
+    They are the MB sent and received, the ratio to an all-reduce, the seconds spent encoding, waiting, decoding and
+    in collectives inside the host, and the distance to the average.
 
     Args:
         writer: A `SummaryWriter`, or a folder in which to create one (then call `close`). Give each rank its own.

@@ -51,6 +51,7 @@ class Simulated:
 
     def __init__(self, method: Method = ALLREDUCE, network: Network = NETWORK) -> None:
         self.now = 0.0
+        self.host_seconds = 0.0
         self.method = method
         self.monitor = Monitor()
         self.report = self.monitor.report = RunReport(lambda: self.now)
@@ -61,7 +62,7 @@ class Simulated:
         record = RoundRecord("gradient", 0, -1, {1: 10**6}, {}, 8 * 10**6, 0.0, {1: wait})
         for _ in range(steps):
             self.now += compute + wait
-            self.monitor.emit(replace(record, overlapped_seconds=overlapped))
+            self.monitor.emit(replace(record, overlapped_seconds=overlapped, host_seconds=self.host_seconds))
             self.report.end_step(lambda: self.method, is_steady)
 
 
@@ -165,11 +166,26 @@ def test_an_unpickled_report_continues(is_old: bool) -> None:
     if is_old:
         state["_samples"] = state.pop("_bandwidth")._samples
         del state["plain_scale"]
+        for old in (*run.monitor.records, *(value for value in state.values() if isinstance(value, Costs))):
+            del vars(old)["host_seconds"]
     run.monitor = pickle.loads(pickle.dumps(run.monitor))
     run.report = run.monitor.report
     run.report._clock = clock
+    assert run.monitor.records[0].as_dict()["host_seconds"] == 0
     run.train(30, compute=0.3, wait=0.1)
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
+
+
+@pytest.mark.parametrize(("seconds", "share", "is_notable"), [(0.02, 0.05, False), (0.12, 0.3, True), (0.6, 1, True)])
+def test_the_time_inside_the_host_is_reported_and_leaves_the_estimate_alone(
+    capsys: pytest.CaptureFixture[str], seconds: float, share: float, is_notable: bool
+) -> None:
+    run = Simulated()
+    run.host_seconds = seconds  # Several streams together can take longer than the step.
+    run.train(50, compute=0.3, wait=0.1)
+    expected = {"decent/wait_share": 0.25, "decent/host_share": share, "decent/estimated_speedup": 2.25}
+    assert run.report.metrics() == pytest.approx(expected)
+    assert (f"; collectives inside the host ran {share:.0%} of the time; " in lines(capsys)[1]) == is_notable
 
 
 def test_a_short_run_ends_with_an_estimate(capsys: pytest.CaptureFixture[str]) -> None:

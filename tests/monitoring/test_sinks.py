@@ -76,6 +76,23 @@ def test_each_quantized_all_reduce_is_a_round(caplog: pytest.LogCaptureFixture) 
     assert line.startswith("step 2: sent 0.002 MB, 0.12 of an all-reduce at every step; ")
 
 
+@pytest.mark.parametrize("is_old", [False, True])
+def test_the_log_has_the_time_inside_the_host(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, is_old: bool
+) -> None:
+    caplog.set_level(logging.INFO, "decent_opt")
+    clock = iter([0.0, 5.0, 5.0, 8.0, 8.0])
+    monkeypatch.setattr("decent_opt.monitoring.log.time.perf_counter", lambda: next(clock))
+    sink = LogSummary(every=2)
+    if is_old:  # as from an older pickle
+        del vars(sink)["_host_seconds"]
+    for number, seconds in enumerate([0.25, 0.75, 0.0, 0.0]):
+        sink(record(10 * (number + 1), number, host_seconds=seconds))
+    first, second = lines(caplog)
+    assert first.endswith("; collectives inside the host ran 20.0 % of the time")
+    assert "host" not in second
+
+
 def test_a_resumed_run_begins_at_its_first_record(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "decent_opt")
     sink = LogSummary(every=1)
@@ -149,6 +166,12 @@ def test_scalars_of_a_writer_at_every_so_many_records_of_a_kind() -> None:
     assert not any("gradient" in tag and ("all_reduce" in tag or "distance" in tag) for tag, _, _ in writer.scalars)
 
 
+def test_scalars_have_the_time_inside_the_host() -> None:
+    writer = Writer()
+    TensorBoard(writer)(RoundRecord("gradient", 3, -1, host_seconds=0.5))
+    assert ("decent_opt/gradient/host_seconds", 0.5, 3) in writer.scalars
+
+
 def test_a_folder_that_tensorboard_reads(tmp_path: Path) -> None:
     pytest.importorskip("tensorboard", reason="requires the package tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -216,9 +239,10 @@ def test_new_sink_of_same_rank_continues_counters() -> None:
     for _ in range(2):
         sink = Prometheus(0, registry)
         assert str(registry.get_sample_value("decent_opt_consensus_distance", {"rank": "0"})) == "nan"
-        sink(record(distance=torch.tensor(2.0)))
+        sink(record(distance=torch.tensor(2.0), host_seconds=0.25))
         assert registry.get_sample_value("decent_opt_consensus_distance", {"rank": "0"}) == 2.0
     assert registry.get_sample_value("decent_opt_bytes_sent_total", {"rank": "0", "kind": "gossip"}) == 2000
+    assert registry.get_sample_value("decent_opt_host_seconds_total", {"rank": "0", "kind": "gossip"}) == 0.5
 
 
 def test_without_prometheus_client(monkeypatch: pytest.MonkeyPatch) -> None:
