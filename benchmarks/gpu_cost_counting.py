@@ -93,6 +93,10 @@ class CountingDevice(Device):
 
     def _run(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         name = func.overloadpacket.__name__
+        if name == "_foreach_copy_" and self.holds(args[0][0]) != self.holds(args[1][0]):
+            for pair in zip(*args[:2], strict=True):  # CUDA fuses only copies within a device.
+                self._run(torch.ops.aten.copy_.default, (*pair, *args[2:]), {})
+            return None
         inputs = _tensors((args, tuple(kwargs.values())))
         reads_device = any(map(self.holds, inputs))
         on_device = reads_device if kwargs.get("device") is None else kwargs["device"].type == "cuda"
@@ -263,6 +267,8 @@ def _distinct_bytes(tensor: Tensor) -> int:
 
 def _kernels(name: str, args: Any) -> int:
     """Return the launches of an operation. With mixed dtypes, a foreach operation falls back to one per tensor."""
+    if name == "_chunk_cat":  # It uploads a table of addresses first.
+        return 2
     if not name.startswith("_foreach") or name == "_foreach_copy_":
         return 1
     dtypes = {tensor.dtype for tensor in _tensors([argument for argument in args if isinstance(argument, list)])}

@@ -18,6 +18,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 from benchmarks.gpu_cost_counting import HEAD, CountingDevice
 from benchmarks.gpu_cost_memory import Arena
 from benchmarks.gpu_cost_step import StubTransport
+from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
 
 HOST_SIZE = 8
 WEIGHTS = torch.bfloat16  # of the all-gather
@@ -28,7 +29,7 @@ class ShardedDevice(CountingDevice):
 
     Attributes:
         difference_bits: The assumed size of a coded difference, per weight.
-        transfers: Bytes over PCIe and the network, and round trips, by their names in `gpu_cost_sharded_step.Costs`.
+        transfers: The counts that `Work` lacks, by their names in `gpu_cost_sharded_step.Costs`.
     """
 
     def __init__(self) -> None:
@@ -40,6 +41,7 @@ class ShardedDevice(CountingDevice):
 
     def launch_triton(self, kernel: Any, grid: Any, *args: Any, **kwargs: Any) -> None:
         super().launch_triton(kernel, grid, *args, **kwargs)
+        self.transfers["triton_bytes"] += sum(argument.nbytes for argument in args if isinstance(argument, Tensor))
         with _disable_current_modes():
             match kernel.fn.__name__, args:
                 case "checksum", (data, _, total):
@@ -53,8 +55,10 @@ class ShardedDevice(CountingDevice):
         result = super()._run(func, args, kwargs)
         if func is torch.ops.aten._foreach_copy_.default:  # packs a piece
             args[0][0][:1].copy_(args[1][0][:1])
-        elif func is torch.ops.aten.zero_.default:  # stands in for a piece that is not cached
-            result[:1].zero_()
+        elif func is torch.ops.aten.copy_.default and args[0].dtype == args[1].dtype == WEIGHTS:
+            stamps(args[0]).copy_(stamps(args[1]))  # One copy may cover several pieces.
+        elif func is torch.ops.aten.zero_.default:  # stands in for pieces that are not cached
+            stamps(result).zero_()
         elif func is torch.ops.aten.cat.default:  # joins a header and a body
             result[:HEAD].copy_(torch.cat([part[:HEAD] for part in args[0]])[:HEAD])
         return result
@@ -63,9 +67,6 @@ class ShardedDevice(CountingDevice):
         super()._count_transfer(source, target, non_blocking)
         name, host = ("upload_bytes", source) if self.holds(target) else ("download_bytes", target)
         self.transfers[name] += host.nbytes
-        if source.dtype != target.dtype:  # A non-blocking copy converts on the GPU, through a temporary tensor.
-            self.launch("_to_copy")
-            self.memory.zeros(host.shape, host.stride(), host.dtype)
 
     def _cuda_patches(self) -> dict[str, Any]:
         patches = super()._cuda_patches()
@@ -90,7 +91,9 @@ class EchoTransport(StubTransport):
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Any:
         remote = {peer: message for peer, message in sends.items() if peer >= HOST_SIZE}
         if any(buffer.is_cuda for buffer in (*sends.values(), *receives.values())):
-            self._device.launch("nccl")  # a batch is one kernel
+            if len(remote) < len(sends):
+                raise RuntimeError("With NCCL, the GPUs of a host must use its collectives, but got a send.")
+            self._launch("nccl sends", *sends.values(), *receives.values())  # a batch is one kernel
             self._device.transfers["network_bytes"] += sum(map(len, remote.values()))
             for peer in remote.keys() & receives.keys():
                 with _disable_current_modes():
@@ -102,6 +105,21 @@ class EchoTransport(StubTransport):
                     buffer.copy_(sends[peer])
         return self
 
+    def all_gather_(self, output: Tensor, own: Tensor) -> None:
+        self._launch("nccl all-gather", output, own)
+
+    def reduce_scatter_(self, own: Tensor, whole: Tensor) -> None:
+        self._launch("nccl reduce-scatter", own, whole)
+
     def gather(self, item: object) -> list[object]:
         self._device.transfers["round_trips"] += 1
         return super().gather(item)
+
+    def _launch(self, name: str, *buffers: Tensor) -> None:
+        self._device.launch(name)
+        self._device.transfers["nccl_bytes"] += sum(buffer.nbytes for buffer in buffers)
+
+
+def stamps(shard: Tensor) -> Tensor:
+    """Return the first element of each piece of a flat shard."""
+    return shard[:: CHUNK_BYTES // WEIGHTS.itemsize]

@@ -3,36 +3,43 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
 from benchmarks.gpu_cost_device import CUDA
-from benchmarks.gpu_cost_sharded_device import HOST_SIZE, WEIGHTS, EchoTransport, ShardedDevice
+from benchmarks.gpu_cost_sharded_device import HOST_SIZE, WEIGHTS, EchoTransport, ShardedDevice, stamps
 from benchmarks.gpu_cost_step import Shapes, isolated
 from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.group import ShardGroup
-from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
 from decent_opt.config import DecentConfig
 
 
 class Costs(NamedTuple):
-    """What the collectives ask of one rank in a part of a step."""
+    """What the collectives ask of one rank in a part of a step. The first three sizes are traffic in GPU memory."""
 
-    launches: int
+    operations: Counter[str]  # launches by name
     syncs: int
-    round_trips: int = 0
+    torch_bytes: int
+    triton_bytes: int = 0
+    nccl_bytes: int = 0
     upload_bytes: int = 0
     download_bytes: int = 0
     network_bytes: int = 0
+    round_trips: int = 0
+
+    @property
+    def launches(self) -> int:
+        return self.operations.total()
 
 
 class Segment:
@@ -58,12 +65,13 @@ class Schedule:
     reductions: list[list[Segment]]
     persistent: list[Segment]  # gathered once, after the optimizer's step
     gradient_dtype: torch.dtype
+    packs: bool  # whether the parameters have separate buffers, so that the adapter must copy some
 
 
 def fsdp2(shapes: Shapes, ranks: int) -> Schedule:
     """Return a segment per layer, with float32 shards and gradients. The root stays gathered for the backward pass."""
     root, *layers = [[Segment(group, ranks, torch.float32)] for group in shapes]
-    return Schedule([root, *layers], layers[::-1], [*layers[::-1], root], [], torch.float32)
+    return Schedule([root, *layers], layers[::-1], [*layers[::-1], root], [], torch.float32, packs=False)
 
 
 def zero3(shapes: Shapes, ranks: int) -> Schedule:
@@ -77,7 +85,7 @@ def zero3(shapes: Shapes, ranks: int) -> Schedule:
 
     gathers = buckets([segment for segment in segments if len(segment.shapes[0]) > 1])
     norms = [segment for segment in segments if len(segment.shapes[0]) == 1]
-    return Schedule(gathers, gathers[::-1], buckets(segments[::-1]), norms, WEIGHTS)
+    return Schedule(gathers, gathers[::-1], buckets(segments[::-1]), norms, WEIGHTS, packs=True)
 
 
 LAYOUTS = {"fsdp2": fsdp2, "zero3": zero3}
@@ -86,10 +94,11 @@ LAYOUTS = {"fsdp2": fsdp2, "zero3": zero3}
 class ShardedRank:
     """Rank 0 of a model that is sharded over all GPUs. Create it with `sharded_rank`."""
 
-    def __init__(self, schedule: Schedule, transport: EchoTransport, device: ShardedDevice) -> None:
+    def __init__(self, schedule: Schedule, hosts: int, device: ShardedDevice) -> None:
         self.device = device
         self._schedule = schedule
-        self._ranks = transport.size
+        self._ranks = hosts * HOST_SIZE
+        self._layouts = list(map(self._layout_of, schedule.reductions))
         self._gather_stream = torch.cuda.Stream()
         self._reduce_stream = torch.cuda.Stream()
 
@@ -101,9 +110,9 @@ class ShardedRank:
         self._framework_bytes = device.memory.take_peak()
 
         config = DecentConfig(algorithm="allreduce", report=False, cache_gb=1e6)  # not this machine's budget
-        hosts = [list(range(first, first + HOST_SIZE)) for first in range(0, self._ranks, HOST_SIZE)]
+        by_host = [list(range(first, first + HOST_SIZE)) for first in range(0, self._ranks, HOST_SIZE)]
         self.sharded = ShardedCollectives(config, QuantizedAllReduce.of_one_replica(config), "a benchmark")
-        self._collectives = self.sharded.add(ShardGroup(hosts, transport, lambda **_: transport))
+        self._collectives = self.sharded.add(ShardGroup(by_host, self._connect(), self._connect))
         self._change_weights()
         self._take_costs()
 
@@ -122,8 +131,8 @@ class ShardedRank:
             for segments in self._schedule.backward:
                 self._gather(segments)
         with torch.cuda.stream(self._reduce_stream):
-            for segments in self._schedule.reductions:
-                self._reduce(segments, hold)
+            for layout in self._layouts:
+                self._reduce(layout, hold)
         self.sharded.end_pass(is_backward=True)
         return self._take_costs()
 
@@ -139,20 +148,33 @@ class ShardedRank:
         """Return the peak GPU memory since the last call, without the framework's buffers."""
         return self.device.memory.take_peak() - self._framework_bytes
 
+    def _connect(self, members: Sequence[int] | None = None, **_: Any) -> EchoTransport:
+        return EchoTransport(self._ranks if members is None else len(members), self.device)
+
+    def _layout_of(self, segments: list[Segment]) -> BufferLayout:
+        dtype = self._schedule.gradient_dtype
+        gradients = [
+            Gradient((segment, index), shape, (math.prod(shape) // self._ranks,) * self._ranks, dtype)
+            for segment in segments
+            for index, shape in enumerate(segment.shapes)
+        ]
+        return BufferLayout.packed(gradients, dtype)
+
     def _gather(self, segments: list[Segment]) -> None:
         sizes = [segment.numel for segment in segments]
         output = self._output[: self._ranks * sum(sizes)]
+        if self._schedule.packs and len(segments) == 1:  # DeepSpeed copies only coalesced shards into the output.
+            output[: sizes[0]].copy_(segments[0].flat)
         self._stamp(output[: sum(sizes)].split(sizes))
         lengths = list(zip(segments, sizes, strict=True))
         self._collectives.weights.gather_(output, lengths, {segment: segment.shards for segment in segments})
 
-    def _reduce(self, segments: list[Segment], hold: bool) -> None:
-        gradients = []
-        for segment in segments:
-            for index, shape in enumerate(segment.shapes):
-                shards = self._gradients[: math.prod(shape)].chunk(self._ranks)
-                gradients.append(Gradient((segment, index), shape, shards, self._gradients.dtype))
-        self._collectives.gradients.reduce_(gradients, 1 / self._ranks, hold)
+    def _reduce(self, layout: BufferLayout, hold: bool) -> None:
+        buffer = self._gradients[: layout.bounds[-1]]
+        if self._schedule.packs and len(layout.gradients) > 1:
+            flats = buffer.split([sum(gradient.sizes) for gradient in layout.gradients])
+            buffer = torch._chunk_cat(flats, 0, self._ranks).view(-1)
+        self._collectives.gradients.reduce_(layout, buffer, layout.row(buffer, 0), 1 / self._ranks, hold)
 
     def _change_weights(self) -> None:
         self.device.step += 1
@@ -162,11 +184,11 @@ class ShardedRank:
         """Write the step's number into the first element of each piece, without counting it."""
         with _disable_current_modes():
             for shard in shards:
-                shard[:: CHUNK_BYTES // WEIGHTS.itemsize].fill_(self.device.step)
+                stamps(shard).fill_(self.device.step)
 
     def _take_costs(self) -> Costs:
         work = self.device.take_work()
-        costs = Costs(work.launches.total(), work.syncs.total(), **self.device.transfers)
+        costs = Costs(work.launches, work.syncs.total(), work.torch_bytes.total(), **self.device.transfers)
         self.device.transfers.clear()
         return costs
 
@@ -175,8 +197,8 @@ class ShardedRank:
 def sharded_rank(shapes: Shapes, layout: str, hosts: int) -> Iterator[ShardedRank]:
     """Yield a rank with an empty cache on a new device."""
     device = ShardedDevice()
-    with isolated(device), closing(EchoTransport(hosts * HOST_SIZE, device)) as transport:
-        rank = ShardedRank(LAYOUTS[layout](shapes, transport.size), transport, device)
+    with isolated(device):
+        rank = ShardedRank(LAYOUTS[layout](shapes, hosts * HOST_SIZE), hosts, device)
         try:
             yield rank
         finally:

@@ -38,7 +38,9 @@ SHARDS = 8  # of a replica under FSDP2
 DDP_BUCKET_BYTES = 25 * 2**20  # DDP's default
 SHRINK = 128  # divides each dimension of the parameters, and the columns of the all-reduce's matrices
 
-_CACHING_FOLDERS = tuple(f"decent_opt.{name}." for name in ("native", "compression", "buckets", "algorithms"))
+_CACHING_MODULES = tuple(
+    f"decent_opt.{name}" for name in ("native", "compression", "buckets", "algorithms", "communication.side_stream")
+)
 _COMPILES_C = ("decent_opt.native.build", "decent_opt.native.cpu", "decent_opt.native.hadamard_cpu")
 
 Shapes = Sequence[Sequence[tuple[int, ...]]]
@@ -290,7 +292,7 @@ def _shards(shapes: Shapes) -> Shapes:
 def _clear_caches() -> None:
     """Drop the tables and streams that the package has cached for a device, since each rank has a new one."""
     for name, module in list(sys.modules.items()):
-        if name.startswith(_CACHING_FOLDERS):
+        if name.startswith(_CACHING_MODULES):
             for value in vars(module).values():
                 if hasattr(value, "cache_clear") and value.__module__ not in _COMPILES_C:
                     value.cache_clear()

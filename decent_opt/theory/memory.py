@@ -5,7 +5,7 @@ If the model is sharded inside a host, each GPU holds only its share of all per-
 
 from __future__ import annotations
 
-from decent_opt.communication.groups import NCCL_CHANNELS
+from decent_opt.communication.groups import HOST_CHANNELS, NCCL_CHANNELS
 from decent_opt.theory.time import BUCKET, Job
 
 MOMENTS = {"adamw": 2, "sgd": 1, "muon": 1}  # optimizer state tensors per parameter; SGD is assumed to use momentum
@@ -16,8 +16,7 @@ ZERO3_SUB_GROUP = 1e9  # the parameters that ZeRO-3 steps at once, `sub_group_si
 NCCL_BUFFER = 12 * 2**20  # bytes per peer and channel
 
 # The peak bytes of the sharded collectives' buffers, as counted by `python -m benchmarks.gpu_cost sharded`.
-FSDP2_STAGING = 0.87e9
-ZERO_STAGING = 0.62e9
+STAGING = 0.47e9
 
 
 def training(job: Job, sharded: bool, shard_state: bool = False) -> float:
@@ -62,9 +61,18 @@ def _with_zero(job: Job) -> float:
 
 
 def staging(job: Job) -> float:
-    """Return the bytes of the sharded collectives' buffers, including those of their two NCCL communicators."""
-    buffers = min(ZERO_STAGING if job.uses_zero else FSDP2_STAGING, 2 * job.gathered_bytes)
-    return buffers + 2 * (job.gpus_per_host - 1) * NCCL_CHANNELS * NCCL_BUFFER
+    """Return the bytes of the sharded collectives' buffers, including NCCL's."""
+    return min(STAGING, 2 * job.gathered_bytes) + nccl_buffers(job.gpus_per_host)
+
+
+def nccl_buffers(gpus_per_host: int) -> int:
+    """Return the bytes of the sharded collectives' NCCL buffers, without NVLS and the communicators' fixed cost.
+
+    Weights and gradients each have two communicators. The host's is a ring. The one between hosts connects with an
+    all-reduce, whose tree gives a GPU up to two neighbors in its host. Buffers for the network are in host memory.
+    """
+    peers = gpus_per_host - 1
+    return 2 * (min(peers, 1) * HOST_CHANNELS + min(peers, 2) * NCCL_CHANNELS) * NCCL_BUFFER
 
 
 def unsharded_layers(job: Job) -> float:

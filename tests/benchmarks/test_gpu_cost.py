@@ -72,6 +72,19 @@ def test_the_device_counts_known_operations_exactly() -> None:
     assert x.is_cpu
 
 
+def test_a_foreach_copy_is_fused_only_within_the_device() -> None:
+    device = CountingDevice()
+    with device.installed():
+        on_device = torch.empty(3, 2 * SMALL, device=CUDA).unbind()
+        on_host = torch.empty(3, 2 * SMALL, pin_memory=True).unbind()
+        torch._foreach_copy_(on_device, on_host, non_blocking=True)
+        torch._foreach_copy_(on_host[:2], on_device[:2])
+        torch._foreach_copy_(on_device, on_device[::-1])
+        work = device.take_work()
+    assert work.launches == {"copy to device": 3, "copy to host": 2, "_foreach_copy_": 1}
+    assert work.syncs == {"copy to host": 2}
+
+
 def test_a_skipped_copy_to_the_host_reads_as_zeros() -> None:
     """The 1-bit sync finds tables with rare rows in such a copy, so stale memory would change the counts."""
     torch.use_deterministic_algorithms(True)  # fills uninitialized memory with NaN

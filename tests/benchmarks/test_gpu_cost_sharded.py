@@ -1,8 +1,10 @@
-"""The counted costs of the sharded collectives match what follows from their design."""
+"""The counted costs of the sharded collectives match what follows from their design, and the manual."""
 
 from __future__ import annotations
 
+import re
 import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -11,8 +13,11 @@ if sys.platform != "linux" or torch.cuda.is_available():
     pytest.skip("the simulated GPU needs Linux and Triton's interpreter", allow_module_level=True)
 pytest.importorskip("triton")
 
-from benchmarks.gpu_cost_sharded import HOSTS, MODELS, count, extrapolate
+from benchmarks.gpu_cost_sharded import HOSTS, MODELS, count
+from benchmarks.gpu_cost_sharded_device import HOST_SIZE
+from decent_opt.theory.memory import nccl_buffers
 
+BENCHMARKS = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"
 WIDTH = 4096
 ROOT = [(WIDTH, WIDTH), (WIDTH, WIDTH), (WIDTH,)]
 LAYER = [(WIDTH // 2, WIDTH), (WIDTH // 2, WIDTH), (WIDTH,)]
@@ -30,7 +35,7 @@ def test_waits_and_bytes_follow_from_the_design(layout: str, hosts: int, gathers
     others = hosts - 1
     shard = 2 * 3 * WIDTH**2 / (8 * hosts)
     loaded = others * shard * gathered / 3
-    held = others * shard * (2 if layout == "fsdp2" else 1)
+    held = others * shard  # in bfloat16, whatever the framework reduces in
     uploads = [loaded + 2 * shard, loaded + held, loaded + held]  # The old shard is read to measure and to encode.
     # The tolerances allow for the norms, and for the codecs' scales.
     assert [part.upload_bytes for part in fast] == pytest.approx(uploads, rel=1e-3)
@@ -40,14 +45,40 @@ def test_waits_and_bytes_follow_from_the_design(layout: str, hosts: int, gathers
     assert counts.pinned_bytes >= hosts * shard + held
 
 
+def test_a_call_takes_one_native_collective_per_host() -> None:
+    middle = count([ROOT, LAYER], "fsdp2", 3, steps=["fast"]).steps["fast"].parts[1]
+    collectives = {name: launches for name, launches in middle.operations.items() if name.startswith("nccl")}
+    assert collectives == {"nccl all-gather": 3 * 3, "nccl reduce-scatter": 2 * 3}
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("layout", ["fsdp2", "zero3"])
-def test_the_extrapolation_matches_a_count_of_all_layers(layout: str) -> None:
-    arguments = MODELS["8B"][:4], layout, HOSTS["8B"]
-    counted = count(*arguments)
-    extrapolated = extrapolate(*arguments)
-    assert extrapolated.pinned_bytes == pytest.approx(counted.pinned_bytes, abs=1e6)  # temporary tables
-    for name, step in counted.steps.items():
-        assert extrapolated.steps[name].parts == step.parts
-        assert extrapolated.steps[name].gpu_bytes == pytest.approx(step.gpu_bytes, abs=1e6)
-        assert 0 < step.gpu_bytes < 1e9
+@pytest.mark.parametrize(
+    ("model", "layout", "most_launches", "most_gigabytes"),
+    [
+        ("8B", "FSDP2", 700, {"torch_bytes": 20}),
+        ("8B", "ZeRO-3", 4000, {}),
+        ("70B", "FSDP2", 3500, {"upload_bytes": 40, "download_bytes": 13.5}),
+    ],
+)
+def test_the_counts_are_those_of_the_manual(
+    model: str, layout: str, most_launches: int, most_gigabytes: dict[str, float]
+) -> None:
+    """The limits are those of a middle micro-batch."""
+    counts = count(MODELS[model], layout.lower().replace("-", ""), HOSTS[model], steps=["fast"])
+    parts = counts.steps["fast"].parts[:3]
+    assert parts[1].launches <= most_launches
+    for name, limit in most_gigabytes.items():
+        assert getattr(parts[1], name) <= 1e9 * limit, name
+    peaks = [counts.steps[name].gpu_bytes for name in ("fast", "first")]
+    assert max(peaks) + nccl_buffers(HOST_SIZE) <= 1.2e9
+
+    lines = re.findall(rf"^\| {model}, {layout} \| (.+) \|$", BENCHMARKS.read_text("utf-8"), re.MULTILINE)
+    (_, *calls), _, moved, sizes = (line.split(" | ") for line in lines)
+    # The tolerances allow for rounding, and for other versions of torch.
+    for name, cell in zip(("launches", "syncs", "round_trips"), calls, strict=True):
+        assert [getattr(part, name) for part in parts] == pytest.approx(list(map(int, cell.split("/"))), rel=0.01), name
+    for name, cell in zip(("torch", "triton", "nccl", "upload", "download"), moved, strict=True):
+        found = [getattr(part, f"{name}_bytes") / 1e9 for part in parts]
+        assert found == pytest.approx(list(map(float, cell.split("/"))), rel=0.01, abs=0.06), name
+    found = [nbytes / 1e9 for nbytes in (*peaks, nccl_buffers(HOST_SIZE), counts.pinned_bytes)]
+    assert found == pytest.approx(list(map(float, sizes)), rel=0.02)
