@@ -9,7 +9,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from decent_opt.theory import memory
-from decent_opt.theory.time import Job
+from decent_opt.theory.time import BFLOAT16, Job
+
+MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `algorithms/sharded/held.py`
 
 
 class HostUse(NamedTuple):
@@ -20,10 +22,17 @@ class HostUse(NamedTuple):
     download: float = 0.0
 
 
-def cache(job: Job) -> HostUse:
+def held(job: Job, lossless: bool) -> float:
+    """Return the bytes of the whole model's held gradients, which only `lossless` keeps in the framework's dtype."""
+    if not lossless:
+        return BFLOAT16 * job.trained
+    return job.scattered_bytes if job.uses_zero else job.gradient_bytes
+
+
+def cache(job: Job, lossless: bool = False) -> HostUse:
     """Return the use by the weight cache and the held gradients of a model that is sharded over all GPUs."""
     others = (job.hosts - 1) / job.workers  # the share of the model that a rank's counterparts own
-    held = others * (job.scattered_bytes if job.uses_zero else job.gradient_bytes)
+    sums = others * held(job, lossless)
     if job.engine == "zero2":  # The other shards are on the GPU anyway, and the last micro-batch is held too.
         own = job.scattered_bytes / job.workers
         cached = own
@@ -37,7 +46,7 @@ def cache(job: Job) -> HostUse:
         loaded = others * job.all_gather_bytes
         holds = job.reductions - 1
     # The rank's previous shard is read twice: to measure the difference, and to encode it.
-    return HostUse(cached + min(holds, 1) * held, loaded + 2 * own + holds * held, changed + holds * held)
+    return HostUse(cached + min(holds, 1) * sums, loaded + 2 * own + holds * sums, changed + holds * sums)
 
 
 def offloaded(job: Job, shards: int) -> HostUse:

@@ -6,6 +6,7 @@ The formulas are in `time` and `memory`, the device's costs in `overhead`, and t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -323,8 +324,9 @@ def across_hosts(job: Job) -> Iterator[Method]:
         options: dict[str, Any] = {"algorithm": "allreduce", **width}
         if job.reductions > 1 and not job.uses_zero:  # a plain FSDP2 loop does not know its last micro-batch
             options["micro_batches"] = job.accumulation
+        sends = 1 if key == LOSSLESS else math.ceil(job.reductions / host_memory.MAX_MICRO_BATCHES)
         exchange = Exchange(
-            sent=to_other_hosts(job, size),
+            sent=sends * to_other_hosts(job, size),
             messages=job.hosts - 1,
             codec=COPIES["allreduce"] / job.gpus_per_host,
             when="backward",
@@ -332,7 +334,7 @@ def across_hosts(job: Job) -> Iterator[Method]:
             same_backend=True,
         )
         yield Method(f"{key}, host cache", exchange, memory.staging(job), key, options, mixes="world")
-        on_gpu = memory.staging(job) + host_memory.cache(job).nbytes
+        on_gpu = memory.staging(job) + host_memory.cache(job, key == LOSSLESS).nbytes
         yield Method(f"{key}, GPU cache", exchange, on_gpu, key, options | {"cache_device": "gpu"}, mixes="world")
 
 

@@ -1,4 +1,4 @@
-"""What each method costs the device per exchange, apart from the network. The planner reads these only from here.
+"""What each method costs the device per exchange, apart from the network and from `sharded_overhead.py`.
 
 None of it has been timed on a GPU. For the 1-bit sync and the quantized all-reduce, `gpu_costs.json` has what was
 counted on a simulated GPU; `python -m benchmarks.gpu_cost --write` refreshes it. `COPIES` was measured on CPUs, and for

@@ -1,7 +1,7 @@
 """Rank the methods by their estimated time to DDP's loss, and recommend one.
 
 `methods` lists the candidates, and `evidence` has the measured losses. The formulas are in `time`, `message_sizes`,
-`memory` and `host_memory`.
+`memory`, `host_memory` and `sharded_overhead`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import reduce
 
 from decent_opt.config.default_exchange import waiting_rounds
-from decent_opt.theory import host_memory, memory, message_sizes
+from decent_opt.theory import host_memory, memory, message_sizes, sharded_overhead
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
 from decent_opt.theory.methods import (
     DEFAULT_BITS,
@@ -188,12 +188,14 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         link = replace(link, inside=min(link.inside, rate))
         sent += _inside_bytes(run, method)
 
-    # A pass copies each layer from host memory and then gathers it. Together, they overlap with compute.
-    cache = host_memory.cache(run) if method.caches_on_host else host_memory.HostUse()
+    cache = host_memory.cache(run, method.key == LOSSLESS) if method.caches_on_host else host_memory.HostUse()
     offloaded = host_memory.offloaded(run, _shards(run, method))
-    copied = max(cache.upload + offloaded.upload, cache.download + offloaded.download)
-    pcie_seconds = copied / processor.pcie if processor.is_gpu else 0.0
-    passes = replace(run, step=max(job.step, inside_host(run, link, method) + pcie_seconds))
+    pcie_seconds = _pcie_seconds(processor, cache, offloaded)
+    # A pass copies an offloaded layer and then gathers it. The cache's copies overlap with the host's collectives,
+    # unless those also use PCIe.
+    in_turn = pcie_seconds if link.inside <= processor.pcie else _pcie_seconds(processor, offloaded)
+    transfers = max(inside_host(run, link, method) + in_turn, pcie_seconds)
+    passes = replace(run, step=max(_compute_seconds(run, processor, method), transfers))
     seconds = max(_with_exchange(passes, link, processor, method, group_hosts), sent / max(rate, link.rate))
     repeated = seconds if method.baseline and method.mixes == "world" else passes.step
 
@@ -237,6 +239,21 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     )
 
 
+def _pcie_seconds(processor: Processor, *uses: host_memory.HostUse) -> float:
+    """Return the time per step of the copies in the busier direction."""
+    copied = max(sum(use.upload for use in uses), sum(use.download for use in uses))
+    return copied / processor.pcie if processor.is_gpu else 0.0
+
+
+def _compute_seconds(job: Job, processor: Processor, method: Method) -> float:
+    """Return the time of a step's kernels or of their launches, including those of the sharded collectives."""
+    if not (method.cached and processor.is_gpu):
+        return job.step
+    traffic = sharded_overhead.traffic(job, method.key == LOSSLESS, method.caches_on_host)
+    # Their streams have priority, so their kernels displace the model's. A copy reads and writes.
+    return max(job.step + traffic / 2 / processor.copies, sharded_overhead.cpu_seconds(job))
+
+
 def _as_run(job: Job, method: Method) -> Job:
     """Return the job as a method runs it. HSDP is FSDP2's, even if the other rows use ZeRO."""
     return in_layout(replace(job, engine="fsdp2") if method.name == SHARDED_DDP else job, method.mixes)
@@ -245,7 +262,9 @@ def _as_run(job: Job, method: Method) -> Job:
 def _with_exchange(job: Job, link: Link, processor: Processor, method: Method, group_hosts: int) -> float:
     """Return the mean step time with a method's exchange, which the `group_hosts` hosts of a shard group share."""
     host_seconds = 0.0
-    if processor.is_gpu and (method.quantized or (method.local_steps and method.family in ("onebit", "cpd"))):
+    if processor.is_gpu and method.cached:  # `_compute_seconds` includes the codec, which overlaps with the network.
+        method = replace(method, exchange=replace(method.exchange, codec=0.0))
+    elif processor.is_gpu and (method.quantized or (method.local_steps and method.family in ("onebit", "cpd"))):
         method, host_seconds = _with_counted_cost(job, processor, method)
     broadcast = job.gradient_bytes / link.inside if method.shard_state else 0.0  # after the step, so not overlapped
     local = replace(job, step=job.step + broadcast)
@@ -290,8 +309,7 @@ def _wait_for_weights(job: Job, transfer: float, latency: float) -> float:
 def _with_counted_cost(job: Job, processor: Processor, method: Method) -> tuple[Method, float]:
     """Return the method with its counted memory traffic, and the seconds per exchange that the GPU waits for the host.
 
-    Only the default 1-bit sync with AdamW was counted. Its variants and `cpd` are assumed to cost the same, and
-    sharding across hosts as much as the all-reduce between host shards.
+    Only the default 1-bit sync with AdamW was counted. Its variants and `cpd` are assumed to cost the same.
     """
     family = "allreduce" if method.quantized else "onebit"
     cost = gpu_cost(family, method.held(job), method.sharded, job.trains_in_bf16)

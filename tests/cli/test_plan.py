@@ -77,13 +77,17 @@ TWO_PCS = "--parameters 1.5B --gpu rtx4090 --tokens 64K --hosts 2 --bandwidth 1g
 ONE_HOST = "--parameters 1.5B --tokens 64K --hosts 1 --gpus-per-host 8"
 
 
-def test_llama_8b_on_two_hosts_with_8_h100_at_10_gbit() -> None:
-    text, found = asked(LLAMA)
-    assert re.fullmatch(r"Use onebit: an estimated 2\.\dx faster than plain HSDP\.", found["recommendation"])
+def test_a_slower_network_makes_onebit_worth_its_costs() -> None:
+    text, found = asked(LLAMA.replace("10gbit", "4gbit"))
+    assert re.fullmatch(r"Use onebit: an estimated [45](\.\d)?x faster than plain HSDP\.", found["recommendation"])
     assert launched(found["command"]) == (DecentConfig(algorithm="onebit"), "2", "8")
     assert "must use FSDP2" in text
     assert re.search(r"as fast as the default.* GB more memory per GPU.*replicas that differ", found["tradeoff"])
     assert found["tradeoff"] in " ".join(text.split())
+
+
+def test_llama_8b_on_two_hosts_with_8_h100_at_10_gbit() -> None:
+    _, found = asked(LLAMA)
     compute = 6 * 8e9 * 1e6 / (16 * 0.4 * 989e12)
     assert found["job"]["step"] == pytest.approx(compute)
     hsdp, fsdp = found["by_name"]["HSDP"], found["by_name"]["FSDP/ZeRO-3"]
@@ -161,11 +165,11 @@ def test_if_only_fsdp_fits_it_is_recommended_with_a_warning_and_a_way_to_do_bett
     text, _ = asked(f"{LARGE} --host-memory 200gb")
     assert text.startswith("Use plain FSDP/ZeRO-3: the methods estimated to be faster do not fit in memory.")
     assert "Warning: the GPUs would idle 99% of the time" in text
-    assert "would fit with 350 GB of host memory" in text
+    assert "would fit with 245 GB of host memory" in text
 
 
 def test_the_default_is_preferred_to_a_slightly_faster_method() -> None:
-    _, found = asked(f"{LLAMA} --engine zero3")
+    _, found = asked(LLAMA)
     best, second = found["rows"][:2]
     assert best["default"] and second["time_to_loss_over_ddp"] < best["time_to_loss_over_ddp"]
     assert found["tradeoff"] is None and found["warning"] is None

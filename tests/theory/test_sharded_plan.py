@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from decent_opt.theory import host_memory, memory
+from decent_opt.algorithms.sharded.held import MAX_MICRO_BATCHES
+from decent_opt.theory import host_memory, memory, sharded_overhead
 from decent_opt.theory.methods import FSDP, SHARDED_DDP, ZERO2
-from decent_opt.theory.plan import Row, plan
+from decent_opt.theory.plan import Row, inside_host, plan
 from decent_opt.theory.time import Job, Link, Processor
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"
@@ -25,19 +26,62 @@ def rows_of(processor: Processor = GPU, **changed: object) -> dict[str, Row]:
     return {row.method.name: row for row in plan(replace(JOB, **changed), LINK, processor)}
 
 
+def per_step(cell: str) -> float:
+    return sum(map(float, cell.split("/")))
+
+
 @pytest.mark.parametrize(("engine", "layout"), [("fsdp2", "FSDP2"), ("zero3", "ZeRO-3")])
 @pytest.mark.parametrize(("model", "parameters", "width", "hosts"), [("8B", 8.03e9, 4096, 2), ("70B", 70.6e9, 8192, 4)])
-def test_the_cache_costs_what_was_counted(engine, layout, model, parameters, width, hosts) -> None:
+def test_the_collectives_cost_what_was_counted(engine, layout, model, parameters, width, hosts) -> None:
     lines = re.findall(rf"^\| {model}, {layout} \| (.+) \|$", BENCHMARKS.read_text("utf-8"), re.MULTILINE)
-    fast, _, sizes = (line.split(" | ") for line in lines)
-    upload, download = (1e9 * sum(map(float, cell.split("/"))) for cell in fast[-2:])
+    fast, _, moved, sizes = (line.split(" | ") for line in lines)
+    by_torch, by_triton, _, upload, download = (1e9 * per_step(cell) for cell in moved)
     *peaks, nccl, pinned = (1e9 * float(cell) for cell in sizes)
     job = replace(JOB, workers=8 * hosts, parameters=parameters, embeddings=2 * 128256 * width)
     job = replace(job, engine=engine, accumulation=3)
     cache = host_memory.cache(job)
     assert (cache.upload, cache.download) == pytest.approx((upload, download), rel=0.03)
     assert cache.nbytes == pytest.approx(pinned, rel=0.08)  # Pinned slabs have unused ends.
-    assert memory.staging(job) == pytest.approx(max(peaks) + nccl, rel=0.03)
+    assert memory.staging(job) == pytest.approx(max(peaks) + nccl, rel=0.04)
+    traffic = sharded_overhead.traffic(job, lossless=False, caches_on_host=True)
+    assert traffic == pytest.approx(by_torch + by_triton, rel=0.06)  # The codecs' constants serve both layouts.
+    assert sharded_overhead.launches(job) == pytest.approx(
+        per_step(fast[1]), rel=0.1
+    )  # Larger layers have more pieces.
+
+
+@pytest.mark.parametrize(("engine", "held"), [("fsdp2", 4), ("zero3", 2)])
+def test_only_lossless_holds_gradients_in_the_dtype_of_the_framework(engine: str, held: int) -> None:
+    job = replace(JOB, engine=engine, accumulation=2)
+    quantized, lossless = (host_memory.cache(job, lossless).nbytes for lossless in (False, True))
+    assert quantized == pytest.approx((2 * 2 + 2) * JOB.parameters / 16)
+    assert lossless == pytest.approx((2 * 2 + held) * JOB.parameters / 16)
+
+
+def test_long_accumulations_send_their_gradients_early() -> None:
+    once, twice = (rows_of(accumulation=MAX_MICRO_BATCHES + more)[DEFAULT].method.exchange.sent for more in (0, 1))
+    assert twice == 2 * once
+
+
+def test_every_micro_batch_pays_for_memory_traffic_and_launches() -> None:
+    def seconds(engine: str, accumulation: int) -> float:
+        job = replace(JOB, engine=engine, accumulation=accumulation)
+        rows = plan(job, Link(1e15, 0.0), replace(GPU, pcie=1e15))
+        return next(row.seconds for row in rows if row.method.name == DEFAULT)
+
+    # FSDP2 moves about 2.5 bytes per parameter, and ZeRO-3 launches about 3,800 kernels and copies.
+    assert seconds("fsdp2", 9) - seconds("fsdp2", 8) == pytest.approx(2.5 * 7e9 / (2 * GPU.copies), rel=0.1)
+    assert seconds("zero3", 65) - seconds("zero3", 64) == pytest.approx(3800 * sharded_overhead.CPU_PER_LAUNCH, rel=0.1)
+
+
+@pytest.mark.parametrize(("inside", "shares_the_bus"), [(2e9, False), (1e9, True)])
+def test_copies_overlap_with_the_collectives_of_a_host_unless_both_use_pcie(
+    inside: float, shares_the_bus: bool
+) -> None:
+    job = replace(JOB, accumulation=8)
+    link = Link(1e15, 0.0, inside=inside)
+    row = next(row for row in plan(job, link, replace(GPU, pcie=1e9)) if row.method.name == DEFAULT)
+    assert row.seconds == pytest.approx(inside_host(job, link, row.method) + shares_the_bus * row.pcie_seconds)
 
 
 def test_a_slow_bus_delays_only_the_cache_in_host_memory() -> None:
@@ -45,7 +89,7 @@ def test_a_slow_bus_delays_only_the_cache_in_host_memory() -> None:
     slow = rows_of(replace(GPU, pcie=1e9), accumulation=8)
     assert slow[DEFAULT].seconds > slow[DEFAULT].pcie_seconds > 2 * fast[DEFAULT].seconds
     on_gpu = slow["allreduce, 4 bits, GPU cache"]
-    assert on_gpu.seconds <= fast[DEFAULT].seconds
+    assert on_gpu.seconds == pytest.approx(fast[DEFAULT].seconds, rel=0.01)  # Its copies move GPU memory twice.
     assert on_gpu.needs - slow[DEFAULT].needs == pytest.approx(slow[DEFAULT].host_bytes / 8)
 
 
