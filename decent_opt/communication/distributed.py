@@ -189,17 +189,19 @@ class DistributedTransport:
         for tensor in tensors:
             self._collective(partial(dist.broadcast, tensor, group=self.group, group_src=source))
 
+    # These three serve NCCL, whose calls do not block the host, so there is no wait to warn about.
+
     def all_gather_(self, output: Tensor, own: Tensor) -> None:
         """Fill a flat tensor with every rank's part. `own` may be this rank's place in it."""
-        self._collective(partial(_all_gather, output, own, group=self.group))
+        self._guarded(partial(_all_gather, output, own, group=self.group), None, -1)
 
     def reduce_scatter_(self, own: Tensor, whole: Tensor) -> None:
         """Write the sum of this rank's part of a flat tensor to `own`, which may be that part."""
-        self._collective(partial(_reduce_scatter, own, whole, group=self.group))
+        self._guarded(partial(_reduce_scatter, own, whole, group=self.group), None, -1)
 
     def reduce_(self, tensor: Tensor, target: int) -> None:
         """Overwrite a tensor on the target rank with its sum."""
-        self._collective(partial(dist.reduce, tensor, group=self.group, group_dst=target))
+        self._guarded(partial(dist.reduce, tensor, group=self.group, group_dst=target), None, -1)
 
     def gather(self, item: object) -> list[object]:
         items: list[object] = [None] * self.size
@@ -283,13 +285,14 @@ class DistributedTransport:
     @contextmanager
     def _warn_when_slow(self, who: Callable[[], str], round: int = -1) -> Iterator[None]:
         # Waiting on the work with a short timeout is not an option: gloo closes the connection when it expires.
-        when = f" in round {round}" if round >= 0 else ""
-        done = threading.Event()
+        waiting = threading.Lock()  # An event would take ten times as long to create.
+        waiting.acquire()
 
         def tell() -> None:
             if (board := self._board) is not None:
                 board.write(RankStatus(*self.progress))
-            if not done.wait(max(0.0, self.warn_after - self.timeout / 2)):
+            if not waiting.acquire(timeout=max(0.0, self.warn_after - self.timeout / 2)):
+                when = f" in round {round}" if round >= 0 else ""
                 logger.warning(
                     "rank %d has waited %g s for %s%s", self.in_world[self.rank], self.warn_after, who(), when
                 )
@@ -299,7 +302,7 @@ class DistributedTransport:
             with alarm(min(self.warn_after, self.timeout / 2), tell):
                 yield
         finally:
-            done.set()
+            waiting.release()
 
 
 class DistributedPending:

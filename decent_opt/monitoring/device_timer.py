@@ -18,19 +18,20 @@ class DeviceTimer:
 
     Attributes:
         device: The device whose streams are timed.
+        is_timing: Whether this step is one of those that are timed.
     """
 
     def __init__(self) -> None:
         self.device: torch.device | None = None
         self._steps = 0
         self._spans: list[tuple[str, torch.cuda.Event, torch.cuda.Event]] = []
-        self._is_timing = False
+        self.is_timing = False
         self._seconds: dict[str, float] = {}
 
     @contextmanager
     def span(self, name: str) -> Iterator[None]:
         """Time the work that the block puts on the current stream, if this step is timed."""
-        if not self._is_timing or torch.cuda.is_current_stream_capturing():
+        if not self.is_timing or torch.cuda.is_current_stream_capturing():
             yield
             return
         start = self._event()
@@ -47,7 +48,7 @@ class DeviceTimer:
                 self._seconds[name] += start.elapsed_time(end) / 1000
             self._spans = []
         self._steps += 1
-        self._is_timing = self._steps % EVERY == 2 and not self._spans  # the first two steps connect and compile
+        self.is_timing = self._steps % EVERY == 2 and not self._spans  # the first two steps connect and compile
         return self._seconds
 
     def _event(self) -> torch.cuda.Event:

@@ -8,10 +8,10 @@ import torch
 from torch.profiler import record_function
 
 _NOTHING = nullcontext()
-_is_profiling = getattr(torch.autograd, "_profiler_enabled", lambda: True)
+is_profiling = getattr(torch.autograd, "_profiler_enabled", lambda: True)
 
 
 def phase(name: str) -> AbstractContextManager[object]:
     """Label the block as "decent_opt::<name>" if a profiler is active in this thread."""
     # Without a profiler, `record_function` still costs 10 us, which matters for small buckets. The check costs 0.3 us.
-    return record_function(f"decent_opt::{name}") if _is_profiling() else _NOTHING
+    return record_function(f"decent_opt::{name}") if is_profiling() else _NOTHING

@@ -22,9 +22,10 @@ def checksum(data: Tensor) -> Tensor:
 
 def encode(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
     """Return the body that turns `old` into `new`."""
-    blocks = -(-len(new) // _BLOCK_BYTES)
+    blocks = -(-new.shape[0] // _BLOCK_BYTES)
     sizes = new.new_empty(blocks, dtype=torch.int16)
-    body = new.new_empty(len(new) + 3 * blocks + 8)  # a flag and a size per block; bits are written 8 bytes at a time
+    # Each block has a flag and a size, and bits are written 8 bytes at a time.
+    body = new.new_empty(new.shape[0] + 3 * blocks + 8)
     pointers = (c_void_p(tensor.data_ptr()) for tensor in (old, sizes, body))
     return body[: kernel("lossless_encode", c_int64)(*_span(new), *pointers, c_int(is_half))]
 
@@ -35,4 +36,4 @@ def decode_(body: Tensor, base: Tensor, is_half: bool) -> None:
 
 
 def _span(data: Tensor) -> tuple[c_void_p, c_int64]:
-    return c_void_p(data.data_ptr()), c_int64(len(data))
+    return c_void_p(data.data_ptr()), c_int64(data.shape[0])

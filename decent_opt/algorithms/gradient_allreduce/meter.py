@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -15,7 +16,7 @@ from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.communication.transport import send_and_receive
 from decent_opt.monitoring import RoundRecord
 from decent_opt.monitoring.device_timer import DeviceTimer
-from decent_opt.monitoring.ranges import phase
+from decent_opt.monitoring.ranges import is_profiling, phase
 
 
 @dataclass
@@ -85,43 +86,25 @@ class Meter:
         ):
             self.timer.device = device
 
-    @contextmanager
-    def encoding(self) -> Iterator[None]:
+    def encoding(self) -> _Span:
         """Time the encoding of messages."""
-        began = time.perf_counter()
-        with phase("encode"), self.timer.span("encode"):
-            yield
-        self.costs.encode_seconds += time.perf_counter() - began
+        return _Span(self, "encode_seconds", "encode", "encode")
 
-    @contextmanager
-    def decoding(self) -> Iterator[None]:
+    def decoding(self) -> _Span:
         """Time the decoding of messages."""
-        began = time.perf_counter()
-        with phase("decode"), self.timer.span("decode"):
-            yield
-        self.costs.decode_seconds += time.perf_counter() - began
+        return _Span(self, "decode_seconds", "decode", "decode")
 
-    @contextmanager
-    def inside_host(self) -> Iterator[None]:
+    def inside_host(self) -> _Span:
         """Time a collective among the ranks of this host."""
-        began = time.perf_counter()
-        with self.timer.span("host"):
-            yield
-        self.costs.host_seconds += time.perf_counter() - began
+        return _Span(self, "host_seconds", "host")
 
-    @contextmanager
-    def blocking(self) -> Iterator[None]:
+    def blocking(self) -> _Span:
         """Time work for which training waits."""
-        began = time.perf_counter()
-        with self.timer.span("blocked"):
-            yield
-        self.costs.blocked_seconds += time.perf_counter() - began
+        return _Span(self, "blocked_seconds", "blocked")
 
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
+    def waiting(self) -> _Span:
         """Time a transfer on the device. Its `Traffic` has the host's time."""
-        with phase("wait"), self.timer.span("transfer"):
-            yield
+        return _Span(self, None, "transfer", "wait")
 
     def send_and_receive(
         self, transport: Transport, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
@@ -137,3 +120,28 @@ class Meter:
         if self.timer.device is not None:
             costs.use_device_times(self.timer.end_step())
         return costs
+
+
+class _Span:
+    """Adds the host's time for a block to a field of the costs, and names the block for the timer and the profiler.
+
+    Every collective has several, and nested generators would cost more than a small collective itself.
+    """
+
+    def __init__(self, meter: Meter, field: str | None, timed_as: str, profiled_as: str | None = None) -> None:
+        self._meter = meter
+        self._field = field
+        self._contexts: ExitStack | None = None
+        if meter.timer.is_timing or is_profiling():
+            self._contexts = ExitStack()
+            self._contexts.enter_context(nullcontext() if profiled_as is None else phase(profiled_as))
+            self._contexts.enter_context(meter.timer.span(timed_as))
+
+    def __enter__(self) -> None:
+        self._began = time.perf_counter()
+
+    def __exit__(self, *error: Any) -> None:
+        if self._contexts is not None:
+            self._contexts.__exit__(*error)
+        if self._field is not None:
+            self._meter.costs.__dict__[self._field] += time.perf_counter() - self._began

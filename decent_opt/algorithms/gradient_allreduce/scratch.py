@@ -21,7 +21,7 @@ class Scratch:
     def take(self, like: Tensor, nbytes: int) -> Tensor:
         """Return uninitialized bytes on the device of `like`. They are valid until the next call."""
         key = like.device, gpu.current_stream(like.device)
-        if key not in self._buffers or len(self._buffers[key]) < nbytes:
+        if key not in self._buffers or self._buffers[key].shape[0] < nbytes:
             self._buffers.pop(key, None)  # free it before allocating the larger one
             with torch.inference_mode(False):  # Training may reuse what an evaluation has allocated.
                 self._buffers[key] = like.new_empty(nbytes, dtype=torch.uint8)

@@ -225,6 +225,7 @@ class ShardedCollectives:
         so_far = Costs(
             wait_seconds=costs.blocked_seconds + costs.control_seconds,
             codec_seconds=costs.encode_seconds + costs.decode_seconds,
+            host_seconds=costs.host_seconds,
             sent_bytes=sum(costs.traffic.sent.values()),
             plain_bytes=costs.other_plain_bytes,
         )

@@ -15,6 +15,8 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import cache, lru_cache, partial, wraps
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -144,7 +146,7 @@ class _Adapter:
         hold = self._is_asked_to_hold(arguments) and (is_hidden or not _has_hooks(arguments))
         # FSDP2 empties this list.
         gradients = [(gradient.shape, gradient.dtype) for gradient in arguments["unsharded_grads"]] if hold else []
-        repeat = arguments | {"all_reduce_grads": True, "partial_reduce_output": None}
+        again = arguments | {"all_reduce_grads": True, "partial_reduce_output": None}
         layout_of = partial(self._layout_of, tuple(parameters), collectives.group.size)
         factor = arguments["gradient_divide_factor"]
         scatter = partial(_reduce_scatter, collectives, layout_of, factor, hold, self._is_completing)
@@ -155,7 +157,7 @@ class _Adapter:
             self._advice.count_exchange(parameters[0])
         elif collectives.gradients.holds(parameters[0]) and not is_hidden:
             for parameter, (shape, dtype) in zip(parameters, gradients, strict=True):
-                self._incomplete[parameter] = _Incomplete(repeat, shape, dtype)
+                self._incomplete[parameter] = _Incomplete(again, shape, dtype)
                 self._watch.add(parameter.sharded_param)
         return result
 
@@ -271,7 +273,7 @@ def _all_gather(
     numel = input_tensor.numel()
     output_tensor.narrow(0, collectives.group.rank * numel, numel).copy_(input_tensor)
     key = parameters[0]
-    is_readable = all(map(_gathers_its_shard, parameters))
+    is_readable = _gather_their_shards(parameters)
     sources: Sources = {key: partial(_shards_of, parameters, input_tensor.dtype)}
     collectives.weights.gather_(output_tensor, [(key, numel)], sources if is_readable else None)
 
@@ -284,10 +286,11 @@ def _shards_of(parameters: list[FSDPParam], dtype: torch.dtype) -> list[Tensor]:
     return [shard.to(p.param_dtype or shard.dtype).view(dtype) for p, shard in zip(parameters, shards, strict=True)]
 
 
-def _gathers_its_shard(parameter: FSDPParam) -> bool:
-    """Return False if an extension computes the input, or if the parameter was resharded to a smaller group."""
-    has_extension = hasattr(parameter._sharded_local_tensor, "fsdp_pre_all_gather")
-    return parameter.sharded_state.name == "SHARDED" and not has_extension
+def _gather_their_shards(parameters: list[FSDPParam]) -> bool:
+    """Return False if an extension computes an input, or if the parameters were resharded to a smaller group."""
+    shards = map(attrgetter("_sharded_local_tensor"), parameters)
+    has_extension = any(map(hasattr, shards, repeat("fsdp_pre_all_gather")))
+    return parameters[0].sharded_state.name == "SHARDED" and not has_extension
 
 
 def _reduce_scatter(

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import ref
 
 from torch import Tensor
 
 from decent_opt._patching import once, patch
 
 # By the parameter's ID, because an attribute of the parameter would be copied and pickled with it.
-_watches: WeakValueDictionary[int, GradientWatch] = WeakValueDictionary()
+# Every access to a gradient looks here, which would be several times slower with a `WeakValueDictionary`.
+_watches: dict[int, ref[GradientWatch]] = {}
 
 
 class GradientWatch:
@@ -24,12 +25,14 @@ class GradientWatch:
     def __init__(self, on_access: Callable[[], None]) -> None:
         self.on_access = on_access
         self._parameters: dict[int, Tensor] = {}  # keeps their IDs from being reused
+        self._reference = ref(self)
 
     def add(self, parameter: Tensor) -> None:
         """Start watching a parameter's gradient."""
-        _patch_grad()
+        if not self._parameters:
+            _patch_grad()
         self._parameters[id(parameter)] = parameter
-        _watches[id(parameter)] = self
+        _watches[id(parameter)] = self._reference
 
     def remove(self, parameter: Tensor) -> None:
         """Stop watching a parameter's gradient, if it is watched."""
@@ -46,7 +49,7 @@ def _patch_grad() -> None:
 
 def _notifying(access: Callable[..., Any]) -> Callable[..., Any]:
     def call(parameter: Tensor, *value: Any) -> Any:
-        if (watch := _watches.get(id(parameter))) is not None:
+        if _watches and (key := id(parameter)) in _watches and (watch := _watches[key]()) is not None:
             watch.on_access()
         return access(parameter, *value)
 

@@ -20,6 +20,7 @@ class RoundMetrics:
         decent/compression_ratio     bytes that a ring all-reduce at every step would have sent, over bytes sent
         decent/consensus_distance    estimated distance to the mean before the last round (see `RoundRecord`)
         decent/wait_share            the share of time spent waiting for the network, as in the run's report
+        decent/host_share            the share of time in which collectives ran inside the host
         decent/estimated_speedup     the estimated speed relative to a plain all-reduce, as in the run's report
 
     The counters are saved in checkpoints, so a resumed run continues from them.

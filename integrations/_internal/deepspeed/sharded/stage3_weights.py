@@ -142,13 +142,14 @@ def _patch_all_gathers() -> None:
 
 def _starting(construct: Callable[..., None]) -> Callable[..., None]:
     """Wrap the constructor of a handle, whose first arguments are the all-gather and one or several parameters."""
-    signature = inspect.signature(construct)
+    names = list(inspect.signature(construct).parameters)
 
     @wraps(construct)
     def construct_and_start(*args: Any, **kwargs: Any) -> None:
         construct(*args, **kwargs)
-        given = signature.bind(*args, **kwargs).arguments
-        _, gather, parameters, *_ = given.values()
+        given = dict(zip(names, args, strict=False)) | kwargs
+        gather = given[names[1]]
+        parameters = given[names[2]]
         if isinstance(gather, _DeferredGather):
             parameters = [parameters] if isinstance(parameters, Tensor) else parameters
             gather.start([] if given.get("quantization") else parameters)
