@@ -78,8 +78,8 @@ class Batch:
             torch._foreach_copy_([values[span] for span in self._rest], self._rest_of(message))
         return values
 
-    def _rest_of(self, message: Tensor) -> Sequence[Tensor]:
-        return message[self._layout.nbytes :].view(self._rest_dtype).split_with_sizes(self._rest_sizes)
+    def _rest_of(self, message: Tensor) -> list[Tensor]:
+        return list(message[self._layout.nbytes :].view(self._rest_dtype).split_with_sizes(self._rest_sizes))
 
 
 def batches_of(layout: BufferLayout, owner: int, bits: int | None) -> list[Batch]:

@@ -65,8 +65,9 @@ class PlannedUpdates:
                     lossless.encode_body(values, self._previous(piece, values), body)
         self.sent_bytes += message.numel() * len(group.counterparts)
         received = {owner: messages[owner] for owner in group.represented}
+        sends = dict.fromkeys(group.counterparts, message)
         with self._meter.blocking():
-            self._meter.send_and_receive(group.weights, dict.fromkeys(group.counterparts, message), received)
+            self._meter.send_and_receive(group.weights, sends, received)
         return {owner: message for owner, message in messages.items() if message.numel()}
 
     def apply_(self, message: Tensor, copy: Tensor, pieces: Sequence[Piece], owner: int) -> None:
