@@ -57,7 +57,7 @@ class PlannedUpdates:
         if not any(sizes):
             return {}
         messages = dict(zip(group.owners, group.staging(own.device, sizes), strict=True))
-        message = messages[group.rank]
+        message: Tensor = messages[group.rank]
         with self._meter.encoding():
             bodies = message.split_with_sizes(self._sizes(pieces, group.rank))
             for (piece, values), body in zip(split(own, pieces), bodies, strict=True):
