@@ -10,7 +10,6 @@ import hashlib
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from difflib import get_close_matches
 from functools import lru_cache
 from textwrap import shorten
 from typing import Any
@@ -38,6 +37,8 @@ ROLES = {
 }
 WEIGHTS = ("weight", "loss_weight", "loss")  # of a message, in OpenAI's, LLaMA-Factory's and ms-swift's files
 MEDIA = ("image", "images", "video", "videos", "audio", "audios")
+# Keys under which other datasets store a part of the chat -> the key that is read.
+OTHER_NAMES = {"system_prompt": "system", "system_message": "system", "input_text": "input", "chat_history": "history"}
 
 
 @dataclass(frozen=True)
@@ -127,7 +128,7 @@ def to_chat(row: dict[str, Any]) -> Chat:
     fields = _fields(row)
     if media := [key for key in MEDIA if fields.get(key)]:
         raise ValueError(f"a chat must contain only text, got {media[0]!r}")
-    _check_spelling(fields, ("system", "tools"))
+    _check_spelling(fields, ("tools",))
     completion = None
     if key := next((key for key in ("messages", "conversations", "conversation") if key in fields), None):
         prompt = _messages(fields, key)
@@ -143,8 +144,10 @@ def to_chat(row: dict[str, Any]) -> Chat:
             "a row must have 'messages' (OpenAI), 'conversations' (ShareGPT), 'instruction' and 'output' (Alpaca), or "
             f"'prompt' and 'completion', got the keys {list(row)}"
         )
-    if prompt[0]["role"] != "system" and (system := _text(fields, "system")):
-        prompt.insert(0, {"role": "system", "content": system})
+    if prompt[0]["role"] != "system":
+        _check_spelling(fields, ("system",))
+        if system := _text(fields, "system"):
+            prompt.insert(0, {"role": "system", "content": system})
     messages = prompt + (completion or [])
     if not any(message["role"] == "assistant" for message in completion or prompt):
         roles = [message["role"] for message in messages]
@@ -170,7 +173,15 @@ def _check_spelling(fields: dict[str, Any], optional: tuple[str, ...]) -> None:
 
 @lru_cache(maxsize=1024)  # Every row has the same keys.
 def _closest(key: str, names: tuple[str, ...]) -> str | None:
-    return next(iter(get_close_matches(key, names, n=1, cutoff=0.8)), None)  # "inputs", but not "input_ids"
+    return next((name for name in names if OTHER_NAMES.get(key) == name or _is_within_one_edit(key, name)), None)
+
+
+def _is_within_one_edit(first: str, second: str) -> bool:
+    """Return whether two words differ by at most one letter, or by two swapped neighbors."""
+    start = sum(first[:end] == second[:end] for end in range(1, len(first) + 1))  # the common prefix
+    a = first[start:]
+    b = second[start:]
+    return a[1:] == b or a == b[1:] or a[1:] == b[1:] or (a[:2] == b[1::-1] and a[2:] == b[2:])
 
 
 def _check_prompt_is_whole(fields: dict[str, Any], prompt: list[Message]) -> None:
@@ -250,7 +261,7 @@ def _message(fields: dict[str, Any]) -> Message:
     name = str(speaker).strip().lower()
     if name not in ROLES:
         raise ValueError(f"'role' or 'from' must be one of {', '.join(ROLES)}, got {speaker!r}")
-    if ROLES[name] == "assistant" and "tool_call_id" not in fields:  # This valid key is similar too.
+    if ROLES[name] == "assistant":
         _check_spelling(fields, ("tool_calls",))
     for key in WEIGHTS:
         if (weight := fields.pop(key, 1)) != 1 and ROLES[name] == "assistant":
@@ -279,7 +290,7 @@ def _tool_call(entry: Any) -> dict[str, Any]:
     function = _fields(call.get("function", call))
     if "name" not in function:
         raise ValueError(f"a tool call must have a 'name', got {entry!r:.60}")
-    others = [key for key, value in function.items() if value and key not in ("name", "id", "type", "index")]
+    others = [key for key, value in function.items() if value and str(value).startswith("{")]
     if others and "arguments" not in function:
         raise ValueError(f"a tool call must have its arguments in 'arguments', got {others[0]!r}")
     arguments = _decoded(function.get("arguments") or {}, "arguments")

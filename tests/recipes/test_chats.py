@@ -135,6 +135,7 @@ def test_common_file_variants(name: str, tmp_path: Path) -> None:
         (FORMATS["instruction"] | {"histroy": [["a", "b"]]}, "must be spelled 'history', got 'histroy'"),
         (FORMATS["messages"] | {"sytem": "a"}, "must be spelled 'system', got 'sytem'"),
         ({"messages": [USER, ASSISTANT | {"tool_call": CALL}]}, "must be spelled 'tool_calls', got 'tool_call'"),
+        (FORMATS["prompt"] | {"system_prompt": "a"}, "must be spelled 'system', got 'system_prompt'"),
         (FORMATS["prompt"] | {"input": "c"}, "a row with 'input' must have 'instruction' and 'output'"),
         (FORMATS["prompt"] | {"history": [["a", "b"]]}, "a row with 'history' must have 'instruction' and 'output'"),
         (
@@ -201,3 +202,15 @@ def test_recipes_for_plain_text_point_to_sft(name: str, ending: str, tmp_path: P
     file = write_lines(tmp_path / f"chats.{ending}", [FORMATS[name]] * 3)
     with pytest.raises(ConfigError, match=rf"line 1 has no text, only the keys .*'{name}'.*use the sft recipe"):
         read_text([file])
+
+
+@pytest.mark.parametrize("key", ["story", "stem", "subsystem", "system_id", "toolset", "input_ids"])
+@pytest.mark.parametrize("kind", ["instruction", "messages"])
+def test_a_column_that_only_resembles_a_key_is_ignored(kind: str, key: str) -> None:
+    assert to_chat(FORMATS[kind] | {key: "a"}) == to_chat(FORMATS[kind])
+
+
+def test_a_tool_call_needs_no_arguments() -> None:
+    answer = ASSISTANT | {"tool_calls": [{"name": "now", "call_id": "1"}], "tool_call_ids": ["1"]}
+    (call,) = to_chat({"messages": [USER, answer]}).messages[1]["tool_calls"]
+    assert call["function"] == {"name": "now", "arguments": {}}
