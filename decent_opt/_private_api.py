@@ -435,7 +435,11 @@ ZERO2_GRADIENTS = PrivateApi(
             *_members("DeepSpeedZeroOptimizer", "_link_all_hp_params allreduce_and_scatter copy_grads_in_partition"),
             *_members("DeepSpeedZeroOptimizer", "independent_gradient_partition_epilogue reduce_ipg_grads"),
             *_members("DeepSpeedZeroOptimizer()", "all_grad_tensors grad_start_offset ipg_buckets"),
-            *_members("DeepSpeedZeroOptimizer()", "param_to_partition_ids use_multi_rank_bucket_allreduce"),
+            *_members("DeepSpeedZeroOptimizer()", "sequence_parallel_size"),
+            *_members(
+                "DeepSpeedZeroOptimizer()",
+                "param_to_partition_ids use_multi_rank_bucket_allreduce",
+            ),
         ),
     },
 )

@@ -228,6 +228,6 @@ class CachedAllGather:
 
     def _gather_inside_host_(self, output: Tensor, host: int) -> None:
         group = self._group
-        if group.local_peers and (numel := output.numel()):
+        if group.has_host_connections and (numel := output.numel()):
             with self._meter.inside_host():
                 group.host_weights.all_gather_(output, range(0, numel + 1, numel // group.size), host)

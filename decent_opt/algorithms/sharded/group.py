@@ -68,6 +68,8 @@ class ShardGroup:
         host: The index of this rank's host.
         other_hosts: The other hosts, beginning with the next one.
         local_peers: The other ranks of this host.
+        has_host_connections: Whether any host has several ranks. A rank that is alone on its host then connects to
+            itself, because torch names a script's later groups after the number of groups that a rank is in.
         counterparts: This rank's counterparts on the other hosts.
         represented: The ranks of other hosts whose counterpart this rank is. With equal hosts they are `counterparts`.
         represented_on: Those on each host, and this rank itself on its own.
@@ -84,6 +86,7 @@ class ShardGroup:
         self.other_hosts = [*range(self.host + 1, len(hosts)), *range(self.host)]
         self.local_ranks = hosts[self.host]
         self.local_peers = [rank for rank in self.local_ranks if rank != self.rank]
+        self.has_host_connections = len(hosts) < self.size
         self.counterparts = [self.counterpart_on(host) for host in self.other_hosts]
         self.represented_on = [ranks[self.local_ranks.index(self.rank) :: len(self.local_ranks)] for ranks in hosts]
         self.represented = [owner for host in self.other_hosts for owner in self.represented_on[host]]
@@ -213,7 +216,8 @@ class ShardGroup:
 
     def _connect_host(self, **options: int) -> Transport:
         """Connect only this host's ranks, which on a wider communicator would get as few channels as the network."""
-        return self._connect(members=[global_rank(self.control, rank) for rank in self.local_ranks], **options)
+        members = [global_rank(self.control, rank) for rank in self.local_ranks]
+        return self._connect(members=members, cpu_only=not self.local_peers, **options)
 
     def _begin(self, operation: Operation, size: int, values: Mapping[int, Sequence[int]]) -> dict[int, list[int]]:
         """Swap a few integers with each of these peers, and verify that it begins the same operation."""
@@ -258,7 +262,7 @@ def aligned(sizes: Sequence[int]) -> list[slice]:
 
 def _warm_up(transport: Transport, device: torch.device) -> None:
     """Make NCCL connect, in a first call in which all ranks take part. Some may later have nothing to send."""
-    if device.type != "cpu":
+    if device.type != "cpu" and transport.size > 1:
         transport.average_([torch.zeros(1, device=device)])
 
 

@@ -7,9 +7,10 @@ so that the next batch is uploaded while the current one is added or encoded.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from functools import lru_cache, partial, reduce
+from functools import partial, reduce
 from operator import attrgetter
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -50,15 +51,15 @@ class HeldSums:
         self._is_lossless = False
         self._counts: dict[Hashable, int] = {}  # of micro-batches
         self._has_room: dict[Hashable, bool] = {}  # on all ranks
-        self._buffers: dict[tuple[Hashable, int, int], Tensor] = {}  # by key, owner and offset
-        self._runs = lru_cache(maxsize=16384)(self._find_runs)
+        self._buffers: dict[Hashable, Tensor] = {}  # by `_place`
+        self._known_runs: WeakKeyDictionary[Batch, dict[frozenset[Hashable], _Runs]] = WeakKeyDictionary()
         self._scratch = Scratch()
         self.gradients: dict[Hashable, tuple[Gradient, torch.dtype]] = {}
 
     def can_hold(self, layout: BufferLayout, batches: Sequence[Batch], device: torch.device, lossless: bool) -> bool:
         """Return whether all ranks can hold another micro-batch. The first call for a gradient is collective."""
         if lossless != self._is_lossless and not self.gradients:  # A checkpoint has changed the method.
-            self.clear()
+            self._has_room.clear()  # The buffers stay, because they cannot be returned to a pinned slab.
             self._is_lossless = lossless
         if not layout.by_key.keys() <= self._has_room.keys():
             new = layout.by_key.keys() - self._has_room.keys()
@@ -105,7 +106,7 @@ class HeldSums:
         self.drop(self._counts.keys())
         self._has_room.clear()
         self._buffers.clear()
-        self._runs.cache_clear()
+        self._known_runs.clear()
         self._scratch.clear()
 
     def _count(self, layout: BufferLayout) -> int:
@@ -135,9 +136,15 @@ class HeldSums:
             uploads[index].wait()
             yield total, bool(runs[index].buffers)
 
+    def _runs(self, batch: Batch, keys: frozenset[Hashable]) -> _Runs:
+        known = self._known_runs.setdefault(batch, {})
+        if keys not in known:
+            known[keys] = self._find_runs(batch, keys)
+        return known[keys]
+
     def _find_runs(self, batch: Batch, keys: frozenset[Hashable]) -> _Runs:
         pieces = [piece for piece in batch.pieces if piece.gradient.key in keys]
-        buffers = [self._buffers[piece.gradient.key, batch.owner, piece.matrix.offset] for piece in pieces]
+        buffers = [self._buffers[self._place(batch, piece)] for piece in pieces]
         runs = joined([piece.start - batch.span.start for piece in pieces], buffers)
         spans = [slice(start, start + buffer.numel()) for start, buffer in runs]
         dtype = reduce(torch.promote_types, map(self._dtype_of, batch.pieces))
@@ -146,11 +153,14 @@ class HeldSums:
     def _allocate(self, keys: set[Hashable], batches: Sequence[Batch], device: torch.device) -> bool:
         for batch in sorted(batches, key=attrgetter("owner")):  # so that a row's pieces are neighbors in memory
             for piece in batch.pieces:
-                if piece.gradient.key in keys:
+                if piece.gradient.key in keys and (place := self._place(batch, piece)) not in self._buffers:
                     if (buffer := self._memory.allocate(piece.matrix.numel, self._dtype_of(piece), device)) is None:
                         return False
-                    self._buffers[piece.gradient.key, batch.owner, piece.matrix.offset] = buffer
+                    self._buffers[place] = buffer
         return True
+
+    def _place(self, batch: Batch, piece: Piece) -> Hashable:
+        return piece.gradient.key, batch.owner, piece.matrix.offset, self._dtype_of(piece)
 
     def _dtype_of(self, piece: Piece) -> torch.dtype:
         return piece.gradient.accumulation_dtype if self._is_lossless else torch.bfloat16

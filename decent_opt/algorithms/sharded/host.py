@@ -37,6 +37,8 @@ class Host:
         self._rank = transport.rank
         size = transport.size
         self._turns = [[_Turn(owners[i : i + size], size) for i in range(0, len(owners), size)] for owners in hosts]
+        if size == 1:  # It stands for all rows.
+            self._turns = [[] for _ in hosts]
         self._scratch = Scratch()
 
     def all_gather_(self, buffer: Tensor, bounds: Bounds, host: int) -> None:

@@ -148,7 +148,7 @@ class DirectExchange:
     def _send_and_receive(self, sends: dict[int, Tensor], receives: dict[int, Tensor], device: torch.device) -> None:
         group = self._group
         meter = self._meter
-        if group.local_peers:
+        if group.has_host_connections:
             places = {group.local_ranks.index(peer): peer for peer in group.local_peers}
             local_sends = {place: sends.pop(peer) for place, peer in places.items()}
             local_receives = {place: receives.pop(peer) for place, peer in places.items()}

@@ -16,10 +16,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from functools import lru_cache, partial, reduce
+from functools import partial, reduce
 from itertools import groupby
 from operator import itemgetter
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -28,12 +29,11 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.held import HeldSums
 from decent_opt.algorithms.sharded.layout import BufferLayout
+from decent_opt.algorithms.sharded.layout_cache import LayoutCache
 from decent_opt.algorithms.sharded.memory import MemoryPool
 from decent_opt.algorithms.sharded.messages import Batch
 from decent_opt.algorithms.sharded.schedule import Schedule
 from decent_opt.communication.side_stream import SideWork
-
-CACHED_LAYOUTS = 4096  # Buckets vary with the parameters that a pass uses, as in a mixture of experts.
 
 Messages = Iterable[tuple[Batch, Tensor]]
 
@@ -52,8 +52,8 @@ class QuantizedReduceScatter:
         self._device = torch.device("cpu")
         self._held = HeldSums(group, memory)
         self._posted: list[Messages] = []  # on their way into host memory
-        self._schedules = lru_cache(CACHED_LAYOUTS)(partial(Schedule, group))
-        self._packed_layouts = lru_cache(CACHED_LAYOUTS)(BufferLayout.packed)
+        self._schedules: WeakKeyDictionary[BufferLayout, dict[int | None, Schedule]] = WeakKeyDictionary()  # by bits
+        self._packed_layouts = LayoutCache(BufferLayout.packed, lambda layout: layout)
 
     @property
     def is_holding(self) -> bool:
@@ -87,7 +87,7 @@ class QuantizedReduceScatter:
 
         # 1.
         def sum_rows(host: int) -> None:
-            if group.local_peers:
+            if group.has_host_connections:
                 with self._meter.inside_host():
                     group.host_gradients.reduce_scatter_(buffer, layout.bounds, host)
             if host == group.host and scale == 1:
@@ -158,11 +158,15 @@ class QuantizedReduceScatter:
         """Release the memory of a model whose training has ended."""
         self._held.clear()
         self._posted.clear()
-        self._schedules.cache_clear()
-        self._packed_layouts.cache_clear()
+        self._schedules.clear()
+        self._packed_layouts.clear()
 
     def _schedule(self, layout: BufferLayout) -> Schedule:
-        return self._schedules(layout, None if self._allreduce.lossless else self._allreduce.bits)
+        bits = None if self._allreduce.lossless else self._allreduce.bits
+        schedules = self._schedules.setdefault(layout, {})
+        if bits not in schedules:
+            schedules[bits] = Schedule(self._group, layout, bits)
+        return schedules[bits]
 
     def _layouts_of_held(self, keys: Iterable[Hashable]) -> list[BufferLayout]:
         """Return one layout for each dtype."""

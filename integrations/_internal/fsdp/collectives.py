@@ -14,7 +14,7 @@ import inspect
 import logging
 from collections import Counter, deque
 from collections.abc import Callable
-from functools import cache, lru_cache, partial, wraps
+from functools import cache, partial, wraps
 from itertools import repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -30,7 +30,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import Sources
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
-from decent_opt.algorithms.sharded.reduce_scatter import CACHED_LAYOUTS
+from decent_opt.algorithms.sharded.layout_cache import LayoutCache
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp.grad_access import GradientWatch
@@ -105,7 +105,7 @@ class _Adapter:
         self._requests: set[bool] = set()  # whether each reduction of this pass was asked to hold
         self._is_completing = False
         self._is_in_backward = False
-        self._layout_of = lru_cache(CACHED_LAYOUTS)(_gradient_layout)
+        self._layout_of = LayoutCache(_gradient_layout, lambda layout: layout)
         self._advice = _AccumulationAdvice(sharded)
         for group in groups:
             for parameter in group.fsdp_params:

@@ -13,7 +13,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from functools import cache, lru_cache, partial, wraps
+from functools import cache, partial, wraps
 from typing import Any
 
 import torch
@@ -26,7 +26,7 @@ from decent_opt._private_api import FSDP1, FSDP1_HYBRID
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import Sources
-from decent_opt.algorithms.sharded.reduce_scatter import CACHED_LAYOUTS
+from decent_opt.algorithms.sharded.layout_cache import LayoutCache
 from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.distributed import DistributedProxy
@@ -110,7 +110,7 @@ class Adapter:
             if unit._handle.uses_sharded_strategy:
                 self.sharded.over(unit.process_group)
         self._backlog = Backlog()
-        self._layout_of = lru_cache(CACHED_LAYOUTS)(gradient_layout)
+        self._layout_of = LayoutCache(gradient_layout, lambda layout: layout)
         self._has_reduced = False  # in this backward pass
         self._is_bypassed = False  # by the latest reduction
 

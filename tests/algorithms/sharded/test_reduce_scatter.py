@@ -1,11 +1,14 @@
 """The quantized reduce-scatter matches its reference, and held gradients arrive exactly once."""
 
+import itertools
 import math
 
 import pytest
 import torch
 
 from decent_opt.algorithms.sharded import held, host, messages
+from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
+from decent_opt.algorithms.sharded.layout_cache import LAYOUTS_PER_GRADIENT, LayoutCache
 from decent_opt.simulation.sharded_collectives import reduce_scatter
 from tests.algorithms.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts, reduce
 
@@ -151,3 +154,29 @@ def test_a_gradient_may_join_held_ones_in_any_micro_batch(monkeypatch, hosts):
             torch.testing.assert_close(totals[name], torch.full_like(totals[name], count))
 
     on_hosts(hosts, work, lambda rank: {"lossless": True})
+
+
+def test_changing_the_method_reuses_the_held_buffers():
+    def work(rank, collectives, sent):
+        charged = []
+        for lossless in (False, True, False, True):
+            vars(collectives.gradients._allreduce)["lossless"] = lossless
+            reduce(collectives, {0: torch.full((16,), 3.0)}, lambda _: [8, 8], hold=True)
+            assert [part.tolist() for _, part in collectives.gradients.send_held()] == [[3.0] * 8]
+            charged.append(collectives.gradients._held._memory.nbytes)
+        return charged
+
+    assert on_hosts([[0], [1]], work) == [[16, 48, 48, 48]] * 2
+
+
+def test_buckets_that_never_repeat_take_memory_proportional_to_the_model():
+    def work(rank, collectives, sent):
+        gradients = [Gradient(key, (4,), (2, 2), torch.float32) for key in range(9)]
+        layout_of = LayoutCache(BufferLayout.packed, lambda layout: layout)
+        steady = layout_of(tuple(gradients[:3]), torch.float32)
+        for bucket in itertools.combinations(gradients, 3):
+            assert layout_of(tuple(gradients[:3]), torch.float32) is steady
+            collectives.gradients.reduce_(layout_of(bucket, torch.float32), torch.ones(12), torch.empty(6), 1.0, True)
+        return len(collectives.gradients._schedules), len(collectives.gradients._held._known_runs)
+
+    assert on_hosts([[0], [1]], work) == [(3 * LAYOUTS_PER_GRADIENT,) * 2] * 2

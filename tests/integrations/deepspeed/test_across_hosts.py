@@ -13,6 +13,7 @@ import torch.distributed as dist
 from decent_opt import ConfigError
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.algorithms.sharded.group import ShardGroup, _groups
+from decent_opt.algorithms.sharded.host import Host
 from decent_opt.algorithms.sharded.outbox import Outbox
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
@@ -366,3 +367,15 @@ def resumed_natively(rank, stage, folder):
 def test_a_resumed_run_issues_the_same_native_reductions(deepspeed_ranks, tmp_path, stage):
     for uninterrupted, resumed in deepspeed_ranks.run(resumed_natively, 4, (stage, tmp_path)):
         assert uninterrupted[0] and resumed == uninterrupted
+
+
+def summed_dtypes(rank, stage):
+    settings = BF16 | {"communication_data_type": "fp32"}
+    with mock.patch.object(Host, "reduce_scatter_", autospec=True, side_effect=Host.reduce_scatter_) as summed:
+        compare(rank, lambda engine, rank: train(engine, rank, range(2)), stage, LOSSLESS, {}, settings, 0.02)
+    return {call.args[1].dtype for call in summed.call_args_list}
+
+
+@pytest.mark.parametrize("stage", [pytest.param(1, marks=long), 2, pytest.param(3, marks=long)])
+def test_gradients_are_summed_in_the_communication_dtype(deepspeed_ranks, stage):
+    assert deepspeed_ranks.run(summed_dtypes, 4, (stage,)) == [{torch.float32}] * 4

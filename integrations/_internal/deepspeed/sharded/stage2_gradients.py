@@ -8,8 +8,8 @@ that pass, before DeepSpeed computes norms or checks for an overflow.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import lru_cache
 from itertools import accumulate
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -20,12 +20,12 @@ from decent_opt._private_api import ZERO2_GRADIENTS
 from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
-from decent_opt.algorithms.sharded.reduce_scatter import CACHED_LAYOUTS
+from decent_opt.algorithms.sharded.layout_cache import LayoutCache
 from decent_opt.communication.network_interface import nccl_may_use_rdma
 from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
 from decent_opt.integrations._internal.hooks import call_after, call_around, call_before
 
-_PACKED_ELEMENTS = 2**25  # which bounds the copy of a bucket. A larger gradient needs none.
+_PACKED_ELEMENTS = 2**25  # which bounds the copy of a bucket. A larger gradient needs none, unless it is cast.
 
 _Place = tuple[int, int, int]  # a parameter's group, its index there, and DeepSpeed's ID for it
 
@@ -58,7 +58,7 @@ class Stage2Gradients(HeldGradients):
         # Background messages use gloo. Beside RDMA, that could cost far more than the overlap saves.
         has_rdma = engine.device.type != "cpu" and nccl_may_use_rdma()
         self._overlaps = not any(sharded.active[0].group.control.gather(has_rdma))
-        self._packing_of = lru_cache(CACHED_LAYOUTS)(self._make_packing)
+        self._packing_of = LayoutCache(self._make_packing, attrgetter("layout"))
         # These settings only choose between collectives that give each rank the same partition.
         zero.reduce_scatter = True
         zero.use_multi_rank_bucket_allreduce = True
@@ -90,23 +90,27 @@ class Stage2Gradients(HeldGradients):
                 dist.all_reduce(values.detach(), group=process_group)
             else:
                 gradients.append(((group, index, number), values.detach().view(-1)))
+        sum_dtype = torch.float32 if zero.sequence_parallel_size > 1 else dtype  # as in `allreduce_bucket`
         for batch in batched(gradients, lambda gradient: gradient[1].numel(), _PACKED_ELEMENTS):
-            self._reduce_packed(collectives, *zip(*batch, strict=True))
+            self._reduce_packed(collectives, sum_dtype, *zip(*batch, strict=True))
         if self._overlaps and self._sends_this_pass():
             collectives.gradients.post_held(place[:2] for place, _ in gradients)
         for _, values, *accumulators in slices:
             if accumulators and accumulators[0] is not None:
                 accumulators[0].add_(values)
 
-    def _reduce_packed(self, collectives: Collectives, places: tuple[_Place, ...], flats: Sequence[Tensor]) -> None:
+    def _reduce_packed(
+        self, collectives: Collectives, dtype: torch.dtype, places: tuple[_Place, ...], flats: Sequence[Tensor]
+    ) -> None:
         rank = collectives.group.rank
-        layout, parts, own = self._packing_of(places, flats[0].dtype, rank)
+        layout, parts, own = self._packing_of(places, dtype, rank)
         if not parts:
             return
         buffer = flats[0] if len(flats) == 1 else torch.cat([flats[index][span] for index, span in parts])
+        buffer = buffer.to(dtype)
         row = layout.row(buffer, rank)
         collectives.gradients.reduce_(layout, buffer, row, 1.0, self._holds)
-        if own and len(flats) > 1:
+        if own and buffer is not flats[0]:
             targets = [flats[index][span] for index, span in own]
             torch._foreach_copy_(targets, row.split_with_sizes(list(map(Tensor.numel, targets))))
 

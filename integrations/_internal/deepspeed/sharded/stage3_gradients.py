@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 import torch
@@ -13,7 +12,7 @@ from decent_opt._private_api import ZERO3_GRADIENTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
-from decent_opt.algorithms.sharded.reduce_scatter import CACHED_LAYOUTS
+from decent_opt.algorithms.sharded.layout_cache import LayoutCache
 from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
 from decent_opt.integrations._internal.hooks import call_around, call_before
 
@@ -32,7 +31,7 @@ class Stage3Gradients(HeldGradients):
         super().__init__(engine, sharded)
         zero = self._zero
         self._parameters = {p.ds_id: p for group in zero.fp16_groups for p in group}
-        self._layout_of = lru_cache(CACHED_LAYOUTS)(self._make_layout)
+        self._layout_of = LayoutCache(self._make_layout, itemgetter(0))
         zero.reduce_scatter = True  # The alternative, an all-reduce, gives each rank the same shard.
         call_around(zero, _REDUCE_SCATTER, self._reduce)
         call_before(zero, "independent_gradient_partition_epilogue", self._end_backward)
