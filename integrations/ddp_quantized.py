@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.config import DecentConfig
+from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.estimate import Usage
@@ -67,6 +68,7 @@ class QuantizedState:
         self.monitor.report.enabled = report
         self.monitor.report.usage = Usage.HOOK
         self._options: dict[str, Any] = {"host_size": host_size, "timeout": timeout}
+        warn_of_unused_command("QuantizedState", {"algorithm": "allreduce", "bits": bits, **self._options})
         self._allreduce: QuantizedAllReduce | None = self._connect(process_group)
         self._is_subgroup = dist.is_initialized() and self._allreduce.size < dist.get_world_size()
 

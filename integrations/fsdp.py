@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from functools import partial
 from typing import Any, overload
@@ -52,6 +52,7 @@ from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
 from decent_opt.integrations._internal.fsdp.shards import ShardedModel, check_parameters
 from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.islands import VARIABLE, decentralize_shards
+from decent_opt.monitoring import RoundRecord
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together
 from decent_opt.worker.base import wait_as_long_as
@@ -137,7 +138,7 @@ def decentralize(
             if method is not None:
                 _check_for_allreduce(model, optimizer, method.name)
         if method is not None:
-            return _with_allreduce(model, optimizer, mesh, method, config, options)
+            return _with_allreduce(model, optimizer, mesh, method, options.get("sinks", ()))
         with agreement(transport) as fingerprint:
             mesh = mesh_of(model) if mesh is None else mesh
             groups = shard_groups(model, mesh)
@@ -228,18 +229,15 @@ def _with_allreduce(
     optimizer: Any,
     mesh: DeviceMesh | None,
     method: ResolvedMethod,
-    config: Source,
-    options: dict[str, Any],
+    sinks: Iterable[Callable[[RoundRecord], object]],
 ) -> Decentralized | list[Decentralized]:
     """Attach the quantized all-reduce to the model, and return wrappers that only step the optimizers."""
-    sinks = options.pop("sinks", ())
-    options["algorithm"] = method.name
-    allreduce = quantize_all_reduce(model, mesh=mesh, config=config, sinks=sinks, **options)
+    allreduce = quantize_all_reduce(model, mesh=mesh, config=method.config, sinks=sinks)
     if method.reason != REQUESTED:
         allreduce.monitor.report.reason = method.reason
         allreduce.monitor.report.is_tunable = False
     wrap = together if isinstance(optimizer, Sequence) else Decentralized
-    return wrap(optimizer, model=model, allreduce=allreduce, config=config, **options)
+    return wrap(optimizer, model=model, allreduce=allreduce, config=method.config)
 
 
 def _checked_bases(optimizer: Any) -> list[torch.optim.Optimizer]:

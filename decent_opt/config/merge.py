@@ -14,16 +14,27 @@ import logging
 import os
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from decent_opt.config.fields import JOB_OPTIONS, DecentConfig, Source
 from decent_opt.config.layers import Layer, Priority, as_layers, process_layers
+from decent_opt.config.method import takes_preset
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
 Options = dict[str, Any]
+Sources = list[tuple[Layer, Options]]
+Build = Callable[[Options], DecentConfig]
+
+
+class _Loss(NamedTuple):
+    """An option that a source with a higher priority has overridden."""
+
+    name: str
+    loser: Layer
+    winner: Layer
 
 
 def merge(
@@ -59,31 +70,33 @@ def merge_layers(layers: Iterable[Layer], defaults: Mapping[str, Any]) -> Decent
     def build(options: Options) -> DecentConfig:
         return DecentConfig._merged({}, options, defaults)
 
-    merged: Options = {}
-    owners: dict[str, Layer] = {}
-    warnings: list[str] = []
     ordered = sorted(layers, key=lambda layer: layer.priority)
     has_own_config = any(layer.priority < Priority.VARIABLE and not layer.is_partial for layer in ordered)
-    for layer in reversed(ordered):
+    warnings: list[str] = []
+    sources: Sources = []
+    for layer in ordered:
         try:
-            options = options_of(layer)
+            sources.append((layer, options_of(layer)))
         except ConfigError as error:
             if layer.priority is not Priority.VARIABLE or not has_own_config:
                 raise
             warnings.append(f"Ignoring {layer.name}: {error}")  # A stale variable must not stop a configured run.
-            continue
-        kept = _inherited(options, merged, owners, build)
-        lost = {name: value for name, value in merged.items() if name not in kept and not _sets(options, name, value)}
-        if any(owners[name].is_partial for name in lost):
-            build(merged)  # A higher source must not hide an invalid keyword by overriding it.
-        warnings += _conflicts(layer, lost, owners)
-        merged = kept | options
-        owners = {name: owners[name] for name in kept} | dict.fromkeys(options, layer)
+    merged, conflicts = _settle(sources, build)
     config = build(merged).mark_merged()
-    if _is_first_rank():
-        for warning in warnings:
-            _warn(warning)
+    warnings += conflicts
+    if has_own_config and sources[-1][0].priority is Priority.VARIABLE:
+        warnings += _changed_by_variable(sources, config, build)
+    _warn_on_first_rank(warnings)
     return config
+
+
+def warn_of_unused_command(user: str, used: Mapping[str, Any]) -> None:
+    """Warn of the options of `--config` that differ from those of `user`, which takes only its own arguments."""
+    for layer in process_layers():
+        if layer.priority is Priority.COMMAND:
+            lost = {name: value for name, value in options_of(layer).items() if not _sets(used, name, value)}
+            if lost:
+                _warn_on_first_rank([_conflict(lost, layer, f"the script's {user}, which uses only its own arguments")])
 
 
 def options_of(layer: Layer) -> Options:
@@ -95,9 +108,52 @@ def options_of(layer: Layer) -> Options:
     return dict(layer.source) if layer.is_partial else DecentConfig.options_in(layer.source, layer.field)
 
 
-def _inherited(
-    higher: Options, lower: Options, owners: Mapping[str, Layer], build: Callable[[Options], DecentConfig]
-) -> Options:
+def _settle(sources: Sources, build: Build) -> tuple[Options, list[str]]:
+    """Return the merged options, and a sentence for each conflict. `sources` has the highest priority first."""
+    sources = [(layer, dict(options)) for layer, options in sources]
+    conflicts: list[str] = []
+    while True:
+        merged, losses = _fold(sources, build)
+        if not losses:
+            return merged, conflicts
+        # An option that is ignored must not displace those below it, so only the highest loser's loss is final.
+        loser, options = next(source for source in sources if any(loss.loser is source[0] for loss in losses))
+        for winner, _ in sources:
+            names = [loss.name for loss in losses if loss.loser is loser and loss.winner is winner]
+            lost = {name: options.pop(name) for name in names}
+            if lost and not (winner.is_inherited and loser.is_inherited):  # The launcher has reported those.
+                conflicts.append(_conflict(lost, loser, winner.name))
+
+
+def _fold(sources: Sources, build: Build) -> tuple[Options, list[_Loss]]:
+    """Apply the sources from the lowest to the highest priority, and note each option that is overridden."""
+    merged: Options = {}
+    owners: dict[str, Layer] = {}
+    losses = []
+    for layer, options in reversed(sources):
+        kept = _inherited(options, merged, owners, build)
+        lost = [name for name, value in merged.items() if name not in kept and not _sets(options, name, value)]
+        if any(owners[name].is_partial for name in lost):
+            build(merged)  # A higher source must not hide an invalid keyword by overriding it.
+        losses += [_Loss(name, owners[name], layer) for name in lost]
+        merged = kept | options
+        owners = {name: owners[name] for name in kept} | dict.fromkeys(options, layer)
+    return merged, losses
+
+
+def _changed_by_variable(sources: Sources, config: DecentConfig, build: Build) -> list[str]:
+    """Return a sentence if the variable, which may be a leftover, changes an algorithm that the others imply."""
+    try:
+        without = build(_settle(sources[:-1], build)[0])
+    except ConfigError:
+        return []  # The keywords depend on the variable.
+    if takes_preset(without) or without.algorithm == config.algorithm:
+        return []
+    change = f"changes the algorithm from {without.algorithm!r} to {config.algorithm!r}"
+    return [f"{sources[-1][0].name} {change}. Unset it if this is not intended."]
+
+
+def _inherited(higher: Options, lower: Options, owners: Mapping[str, Layer], build: Build) -> Options:
     """Return the options of `lower` that `higher` neither sets nor rules out."""
 
     def fits(options: Options) -> bool:
@@ -135,7 +191,7 @@ def _contradicts(higher: Options, name: str, value: object) -> bool:
     return False
 
 
-def _sets(options: Options, name: str, value: object) -> bool:
+def _sets(options: Mapping[str, Any], name: str, value: object) -> bool:
     """Return whether `options` has this value too. Pairs may be lists or tuples, and matrices may be arrays."""
     if name not in options:
         return False
@@ -148,23 +204,18 @@ def _spell(value: object) -> str:
     return json.dumps(value, default=lambda other: other.tolist() if hasattr(other, "tolist") else repr(other))
 
 
-def _conflicts(winner: Layer, lost: Options, owners: Mapping[str, Layer]) -> list[str]:
-    """Return one sentence for each source that has lost options."""
-    by_source: dict[str, list[str]] = {}
-    for name, value in lost.items():
-        if not (winner.is_inherited and owners[name].is_inherited):  # The launcher has reported those.
-            by_source.setdefault(owners[name].name, []).append(f"{name}={short_repr(value)}")
-    return [
-        f"Ignoring {', '.join(options)} from {loser}, in favor of {winner.name}."
-        for loser, options in by_source.items()
-    ]
+def _conflict(lost: Options, loser: Layer, winner: str) -> str:
+    options = ", ".join(f"{name}={short_repr(value)}" for name, value in lost.items())
+    return f"Ignoring {options} from {loser.name}, in favor of {winner}."
+
+
+def _warn_on_first_rank(sentences: Iterable[str]) -> None:
+    # This layer has no access to process groups, so it relies on the launcher's variables.
+    if (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or "0") == "0":
+        for sentence in sentences:
+            _warn(sentence)
 
 
 @cache  # A run merges its options several times.
 def _warn(sentence: str) -> None:
     logger.warning("%s", sentence)
-
-
-def _is_first_rank() -> bool:
-    """Return whether the launcher's variables say rank 0, or are unset. This layer has no access to process groups."""
-    return (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or "0") == "0"

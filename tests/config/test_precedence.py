@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt import ConfigError, DecentConfig, Decentralized, enable
+from decent_opt import CPDSGDM, ConfigError, DecentConfig, Decentralized, QuantizedState, enable
 from decent_opt.config import merge as merging
 from decent_opt.config.layers import INHERITED
 from decent_opt.config.merge import merge
@@ -221,3 +221,44 @@ def test_only_rank_0_warns_and_only_once(rank: int, caplog: pytest.LogCaptureFix
     os.environ.update({VARIABLE: '{"period": 2}', "RANK": str(rank)})
     assert [optimizer_options(config={"period": 3}).period for _ in range(2)] == [3, 3]
     assert len(caplog.messages) == (rank == 0)
+
+
+@pytest.mark.parametrize(
+    ("command", "block", "variable"),
+    [
+        ({"lossless": True}, {"algorithm": "onebit"}, {"micro_batches": 4, "cache_gb": 3}),
+        ({"algorithm": "onebit"}, {"algorithm": "allreduce"}, {"period": 4}),
+        ({"lossless": False}, {"lossless": True}, {"bits": 2}),
+        ({"period": 4}, {"period": 3}, {"period": 4, "parts": 2}),
+    ],
+)
+def test_an_ignored_option_displaces_no_other(
+    command: dict[str, Any], block: dict[str, Any], variable: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    assert merged(command=command, block=block, variable=variable) == DecentConfig(**variable | command)
+    (line,) = caplog.messages
+    assert f"from {NAMES['block']}, in favor of --config" in line
+
+
+@pytest.mark.parametrize(
+    ("variable", "config", "algorithm"),
+    [("pd", {"period": 4}, "pd"), ("lossless", {"timeout": 9}, "allreduce"), ("cpd", {"period": 4}, None)],
+)
+def test_a_variable_that_changes_an_implied_algorithm_is_reported(
+    variable: str, config: dict[str, Any], algorithm: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    os.environ[VARIABLE] = variable
+    CPDSGDM([torch.nn.Parameter(torch.zeros(2))], config=config)
+    change = f"{VARIABLE}='{variable}' changes the algorithm from 'cpd' to {algorithm!r}"
+    assert [line.partition(". Unset")[0] for line in caplog.messages] == ([change] if algorithm else [])
+
+
+@pytest.mark.parametrize(
+    ("command", "lost"), [("lossless", "lossless=True"), ('{"bits": 2}', "bits=2"), ("allreduce", None)]
+)
+def test_a_hook_of_the_script_reports_the_options_that_it_ignores(
+    command: str, lost: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    environment.export_options(command)
+    QuantizedState().close()
+    assert [line.split()[1] for line in caplog.messages] == ([lost] if lost else [])

@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt.communication import DistributedTransport, agreement, ring_all_reduce_bytes
 from decent_opt.communication.connect import check_group
 from decent_opt.compression.base import wide
+from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.bucket_layout import Bucket
 from decent_opt.monitoring import Monitor, RoundRecord
@@ -66,6 +67,7 @@ class GradientHookState:
             raise ConfigError(
                 f"torch.distributed must be initialized before {name} is created. Call init_process_group() first."
             )
+        warn_of_unused_command(name, {})
         self.monitor = Monitor(sinks)
         self.step = 0
         self._adopt(model, process_group)

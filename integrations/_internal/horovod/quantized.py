@@ -21,6 +21,7 @@ from torch import Tensor
 
 from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
 from decent_opt.config import DecentConfig
+from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.reducer import TIMEOUT, Reducer
 from decent_opt.integrations._internal.horovod.transport import hvd
@@ -64,6 +65,7 @@ def quantize_gradients(
     """
     bucket_mb = (bucket_bytes + 0.5) / 1e6  # The conversion back to bytes rounds down.
     config = DecentConfig(bits=bits, host_size=host_size, timeout=timeout, report=report, bucket_mb=bucket_mb)
+    warn_of_unused_command("quantize_gradients", config.given())
     horovod: Any = optimizer
     check_optimizer(horovod, "quantize_gradients")
     if horovod._compression is not hvd.Compression.none:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,8 @@ from torch.utils.checkpoint import checkpoint as recompute
 
 from decent_opt import DecentError, PeerLost, checkpoint
 from decent_opt.communication import DistributedTransport
+from decent_opt.config import merge
+from decent_opt.config.layers import Layer, Priority, export_layers
 from decent_opt.integrations.fsdp import decentralize, quantize_all_reduce
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
@@ -510,3 +513,19 @@ def lose_a_peer(rank: int) -> None:
 @pytest.mark.long
 def test_a_missing_replica_raises_from_the_backward_pass(ranks: RankPool) -> None:
     ranks.run(lose_a_peer, 4)
+
+
+def warnings_under_a_command(rank: int) -> tuple[int, set[str]]:
+    model = shard(Model(), shared_mesh())
+    with mock.patch.dict(os.environ), mock.patch.object(merge, "_warn") as warn:
+        export_layers([Layer(Priority.COMMAND, "--config", '{"bits": 2}')])
+        os.environ["DECENT_OPT_CONFIG"] = "onebit"
+        optimizer = decentralize(model, torch.optim.AdamW(model.parameters()))
+    bits = optimizer.rounds.allreduce.bits
+    optimizer.close()
+    return bits, {call.args[0] for call in warn.call_args_list}
+
+
+def test_the_chosen_method_is_not_reported_as_an_argument_of_the_script(ranks: RankPool) -> None:
+    warning = "Ignoring algorithm='onebit' from DECENT_OPT_CONFIG='onebit', in favor of --config."
+    assert ranks.run(warnings_under_a_command, 4)[0] == (2, {warning})
