@@ -17,7 +17,7 @@ CHUNK = tl.constexpr(1024)  # values that a program holds in registers
 RICE = tl.constexpr(1664)
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["data"])
+@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["data", "total"])
 def checksum(data: tl.tensor, nbytes: tl.tensor, total: tl.tensor) -> None:
     """Add a block's length and mixed words to `total`. The sum wraps around, so the order does not matter."""
     block, first, length = _block(nbytes)

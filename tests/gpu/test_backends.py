@@ -150,7 +150,8 @@ def communicators(rank: int, folder: str) -> dict[str, int]:
         "save": lambda: checkpoint.save(folder, model=model),
         "load": lambda: checkpoint.load(folder, model=model),
         "all-reduce": lambda: connect_two_levels(None, 1, 60)[0].close(),
-        "shards": lambda: shard_group(None, DecentConfig(host_size=1)),
+        "unused shards": lambda: shard_group(None, DecentConfig(host_size=1)),
+        "shards": lambda: shard_group(None, DecentConfig(host_size=1)).use_device(torch.device("cpu")),
         "different callers": lambda: DistributedTransport(cpu_only=rank == 0).close(),
     }
     counts = {}
@@ -164,4 +165,5 @@ def communicators(rank: int, folder: str) -> dict[str, int]:
 
 def test_only_groups_for_device_tensors_get_a_communicator(run_with: RunWith, tmp_path: Path) -> None:
     found = run_with("nccl", communicators, 2, str(tmp_path / "saved"))
-    assert found == [{"objects": 0, "save": 0, "load": 0, "all-reduce": 1, "shards": 2, "different callers": 1}] * 2
+    none = dict.fromkeys(["objects", "save", "load", "unused shards"], 0)
+    assert found == [none | {"all-reduce": 1, "shards": 2, "different callers": 1}] * 2
