@@ -1,6 +1,6 @@
 """The sharded collectives under the real frameworks on CUDA: values, memory, streams and host synchronizations."""
 
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from unittest import mock
 
@@ -9,7 +9,7 @@ import torch
 from emulated_gpu.checks import counted, take_findings
 from torch.distributed.fsdp import MixedPrecision
 
-from decent_opt.algorithms.gradient_allreduce import scratch
+from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
 from decent_opt.algorithms.sharded.memory import MemoryPool
 from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.integrations._internal.fsdp1.collectives import Adapter
@@ -103,18 +103,19 @@ def test_there_is_no_race_between_fsdp1s_streams(ranks, hosts, strategy, setting
     on_hosts(ranks, partial(launched, partial(fsdp1, strategy, **settings), lossless=True), hosts)
 
 
-def without_cache(shares_scratch):
-    """With several ranks per host, all-gathers and reduce-scatters use staging memory at the same time."""
-    with mock.patch.object(scratch, "gpu") if shares_scratch else nullcontext():
-        launched(partial(fsdp1, layers=4), cache_gb=1e-9)
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("shares_scratch", [False, True])
-def test_each_of_fsdp1s_streams_needs_its_own_scratch_memory(ranks, shares_scratch):
-    on_hosts(ranks, partial(without_cache, shares_scratch), TWO_BY_TWO)
-    findings = take_findings()
-    assert bool(findings) == shares_scratch, findings
+def test_fsdp1_gathers_uncached_weights_beside_its_reductions_without_a_race(ranks):
+    on_hosts(ranks, partial(launched, partial(fsdp1, layers=4), cache_gb=1e-9), TWO_BY_TWO)
+    assert not take_findings()
+
+
+def test_each_stream_has_its_own_scratch_memory():
+    memory = Scratch()
+    like = torch.empty(0, device="cuda")
+    first = memory.take(like, 64)
+    with torch.cuda.stream(torch.cuda.Stream()):
+        assert memory.take(like, 64).data_ptr() != first.data_ptr()
+    assert memory.take(like, 32).data_ptr() == first.data_ptr()
 
 
 def most_queued_reductions():
