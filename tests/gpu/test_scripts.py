@@ -24,7 +24,7 @@ LAUNCHES = [
     pytest.param((1, 1), HELD, ["fsdp2"], id="quick"),
     pytest.param((2, 2), [], ["ddp", "fsdp2", "hsdp", "fsdp1", "fsdp1-hybrid"], id="torch", marks=long),
     pytest.param((2, 2), HELD, ["fsdp2-prefetch", "fsdp2-muon", "hsdp-muon"], id="held", marks=long),
-    pytest.param((2, 2), HELD, ["fsdp2-offload", "fsdp1-offload"], id="offload", marks=long),
+    pytest.param((2, 2), [], ["fsdp2-offload", "fsdp1-offload"], id="offload", marks=long),
     pytest.param((2, 2), [], ["zero0", "zero1", "zero2", "zero3"], id="zero", marks=long),
     pytest.param((2, 1), [], ["zero2-offload", "zero3-offload", "zero3-no-overlap"], id="unequal hosts", marks=long),
 ]

@@ -119,8 +119,8 @@ class QuantizedReduceScatter:
     @torch.no_grad()
     def post_held(self, keys: Iterable[Hashable]) -> None:
         """Start sending what is held for these gradients. `send_held` completes them. Collective."""
-        group = self._group
         for layout in self._layouts_of_held(keys):
+            outbox = self._group.outbox  # Its first use needs all ranks, also those without a message.
             schedule = self._schedule(layout)
             totals = self._held.totals(schedule.outgoing, None, self._device)
             received = []
@@ -128,11 +128,11 @@ class QuantizedReduceScatter:
                 if incoming is not None:
                     is_pinned = self._device.type == "cuda"
                     message = torch.empty(incoming.nbytes, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
-                    group.outbox.receive(sender, message)
+                    outbox.receive(sender, message)
                     received.append((incoming, message))
                 for batch in outgoing:
                     message = torch.empty(batch.nbytes, dtype=torch.uint8, device=self._device)
-                    group.outbox.send(batch.owner, self._encode(batch, next(totals), message))
+                    outbox.send(batch.owner, self._encode(batch, next(totals), message))
             self._posted.append(received)
             self._held.drop(layout.by_key.keys())
 
