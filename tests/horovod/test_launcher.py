@@ -218,8 +218,8 @@ def test_ranks_outside_the_process_set_train_alone(worlds: Worlds) -> None:
 def calling_us(rank: int, call: str, is_launched: bool) -> Tensor:
     with under_launcher(bits=2) if is_launched else nullcontext():
         model = net()
-        if call == "decentralize":
-            optimizer = decentralize(model, sgd(model), config="allreduce")
+        if call == "decentralize":  # It merges the launcher's options with its own.
+            optimizer = decentralize(model, sgd(model), config="allreduce" if is_launched else {"bits": 2})
         else:
             optimizer = horovod_optimizer(
                 model, shared(model, "random-blocks") if call == "shared" else hvd.Compression.none
