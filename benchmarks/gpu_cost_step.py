@@ -22,7 +22,6 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from benchmarks.gpu_cost_device import CUDA, Device, Work
 from decent_opt import Decentralized
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.buckets import message
 from decent_opt.communication import DistributedTransport, Traffic
@@ -30,6 +29,7 @@ from decent_opt.communication.hosts import ShardedHosts
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression.tiles import matrix_of
 from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.integrations._internal.fsdp.shards import ShardedModel
 from decent_opt.optim import connection
 from decent_opt.state.param_groups import ROUND, STEP

@@ -306,7 +306,7 @@ NAMES: dict[str, dict[str, str]] = {
         "ExchangeSetup": "AlgorithmSetup",
         "SPARSE": "algorithms.presets:SPARSE",
         "agree": "worker.handshake:agree",
-        "bytes_of_buckets": "algorithms.base:bytes_of_buckets",
+        "bytes_of_buckets": "config.buckets:bytes_of_buckets",
         "is_for_slow_links": "algorithms.presets:is_slow_link_preset",
         "leaves_moments_open": "algorithms.presets:leaves_moments_open",
         "may_be_sparse": "algorithms.presets:leaves_moments_open",

@@ -30,6 +30,7 @@ from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport, global_rank, ring_all_reduce_bytes
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
@@ -457,11 +458,6 @@ class Algorithm(ABC):
     def record(self, kind: str, round: int, stats: RoundStats, mixed: Iterable[Tensor]) -> None:
         """Emit the record of an exchange of these parameters or gradients."""
         self.monitor.emit(record_of(kind, self.group, round, stats, mixed, self.transport.size, self.codec))
-
-
-def bytes_of_buckets(config: DecentConfig) -> int:
-    """Return the maximum size of a bucket, in bytes."""
-    return max(int(config.bucket_mb * 1e6), 1)
 
 
 def exact_average_stats(sent: int, began: float) -> RoundStats:

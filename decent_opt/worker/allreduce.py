@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from torch.nn.utils import clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.algorithms.reference_copies import digests
 from decent_opt.communication import agreement
 from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError, PeerLost
 from decent_opt.monitoring import Monitor

@@ -15,10 +15,10 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig, short_repr
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.state.buffer_rules import asked_rule, persistent_buffers
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
 from decent_opt.state.initial_sync import broadcast_differing_, differing

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.algorithms.base import Algorithm, AlgorithmSetup, bytes_of_buckets, exact_average_stats
+from decent_opt.algorithms.base import Algorithm, AlgorithmSetup, exact_average_stats
 from decent_opt.algorithms.presets import preset_of
 from decent_opt.algorithms.reference_copies import digests
 from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
@@ -26,6 +26,7 @@ from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.communication.survey import one_worker_per_host, survey
 from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor

@@ -31,7 +31,6 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
 from decent_opt.algorithms.gradient_allreduce.flatten import buckets_of, flat_buckets
 from decent_opt.algorithms.gradient_allreduce.intra_node import all_gather_, reduce_scatter_
@@ -46,6 +45,7 @@ from decent_opt.communication.two_levels import connect_two_levels
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.fields import SHARDING_OPTIONS
 from decent_opt.config.method import TITLES, ResolvedMethod
 from decent_opt.errors import ConfigError

@@ -9,8 +9,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.integrations._internal.deepspeed.private_api import instead_of_broadcast
 from decent_opt.integrations._internal.distributed import connected
 from decent_opt.state.initial_sync import broadcast_differing_

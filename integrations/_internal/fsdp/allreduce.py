@@ -23,10 +23,10 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from decent_opt._private_api import FSDP_ALLREDUCE
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.divergence import DivergenceCheck
 from decent_opt.integrations._internal.fsdp.collectives import compress_collectives, has_compressed_collectives

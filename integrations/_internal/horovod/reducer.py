@@ -22,11 +22,11 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.communication import agreement
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.errors import PeerLost
 from decent_opt.integrations._internal.horovod.hosts import split_by_host
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd

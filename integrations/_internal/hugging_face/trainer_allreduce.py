@@ -9,9 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.communication import connect
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.fsdp1.collectives import compress_other_models
