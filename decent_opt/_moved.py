@@ -380,6 +380,10 @@ NAMES: dict[str, dict[str, str]] = {
     "integrations._internal.launcher.trainers": {"watch_trainers": "patch_trainers"},
     "integrations.ddp": {"silence": "disable_grad_sync"},
     "integrations.fsdp": {"Shard": "integrations._internal.fsdp.shards:Shard"},
+    "monitoring.estimate": {
+        "advice": "monitoring.advice:advice",
+        "plain_ddp_advice": "monitoring.advice:plain_ddp_advice",
+    },
     "monitoring.report": {
         "VARIABLE": "monitoring.announcements:VARIABLE",
         "introduced_by_launcher": "monitoring.announcements:introduced_by_launcher",

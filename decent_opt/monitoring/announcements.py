@@ -37,6 +37,7 @@ class _Process:
     introduction: Introduction | None = None  # for the next report that starts
     announcements: list[_Announcement] = field(default_factory=list)  # which no report has confirmed yet
     has_warned: bool = False  # that nothing is compressed
+    paused: list[object] = field(default_factory=list)  # the reports of models that use the framework's collectives
 
 
 _process = _Process()
@@ -98,6 +99,23 @@ def note_started() -> None:
     _process.has_started = True
 
 
+def note_paused(report: object) -> None:
+    """Record that the gradients of this report's model bypass its method on purpose."""
+    if report not in _process.paused:
+        _process.paused.append(report)
+
+
+def note_pause_ended(report: object) -> None:
+    """Undo `note_paused`, if it was called for this report."""
+    if report in _process.paused:
+        _process.paused.remove(report)
+
+
+def is_paused() -> bool:
+    """Return whether any report of this process is paused."""
+    return bool(_process.paused)
+
+
 def is_awaiting_gradients() -> bool:
     """Return whether the launcher has attached a method, and the user has not yet been told whether any has run."""
     return bool(_process.announcements) and not _process.has_started and not _process.has_warned
@@ -105,7 +123,9 @@ def is_awaiting_gradients() -> bool:
 
 def may_be_bypassed() -> bool:
     """Return whether a method is attached, with or without the launcher, and none has run or been warned about."""
-    return not _process.has_started and not _process.has_warned and (_process.is_attached or is_awaiting_gradients())
+    if _process.has_started or _process.has_warned or is_paused():
+        return False
+    return _process.is_attached or is_awaiting_gradients()
 
 
 def warn_nothing_compressed(sentence: str) -> None:

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decent_opt.monitoring.activity import connected_optimizers
-from decent_opt.monitoring.announcements import is_awaiting_gradients, warn_nothing_compressed
+from decent_opt.monitoring.announcements import is_awaiting_gradients, is_paused, warn_nothing_compressed
 from decent_opt.monitoring.report import RunReport
 
 # A step may precede the record of its exchange, and torch calls its hooks twice if a subclass extends `step`.
@@ -27,6 +27,8 @@ def watch_ddp(module: nn.Module, report: RunReport) -> None:
 
 def check_step(optimizer: Optimizer) -> None:
     """Warn if this optimizer has taken its first steps without an exchange. Nothing is communicated."""
+    if is_paused():  # Such a step is expected to have no exchange, so it is not one of the first steps.
+        return
     for module, report in list(_ddp_modules.items()):
         if not report.is_awaiting_gradients:
             del _ddp_modules[module]

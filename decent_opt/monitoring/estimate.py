@@ -1,4 +1,4 @@
-"""What the measured costs of a run say about the plain engine and other options. Nothing here reads a clock.
+"""Estimate the plain engine's speed from the measured costs of a run. Nothing here reads a clock.
 
     t  seconds of training            w  of these, seconds spent waiting for messages
     c  seconds in the codec           e  seconds that the sent bytes take at the measured bandwidth
@@ -23,10 +23,7 @@ from torch import Tensor
 from decent_opt.config.method import REQUESTED
 
 BACKWARD_SHARE = 2 / 3  # of a step's compute
-NEGLIGIBLE = 0.05  # a share of the time that is not worth any compression
 SLOW = 0.2  # from this share of the time lost to the bandwidth, sending less is advised
-VERY_SLOW = 0.5  # from this one, fewer bits are not enough
-ONEBIT_RATIO = 10  # a method that saves more than this factor gains little from the 1-bit sync
 
 
 class Usage(Enum):
@@ -118,71 +115,11 @@ def share_in_16_bits(parameters: Iterable[Tensor]) -> float:
 def speedup(costs: Costs, seconds_per_byte: float) -> float:
     """Return the estimated time of the same steps with a plain all-reduce, divided by their measured time."""
     compute = max(0.0, costs.seconds - costs.wait_seconds - costs.codec_seconds)
-    other_waits = costs.wait_seconds - _lost_to_bandwidth(costs, seconds_per_byte)
+    other_waits = costs.wait_seconds - lost_to_bandwidth(costs, seconds_per_byte)
     exposed = max(0.0, costs.plain_bytes * seconds_per_byte - BACKWARD_SHARE * compute)
     return (compute + other_waits + exposed) / costs.seconds
 
 
-def advice(
-    method: Method, usage: Usage, costs: Costs, seconds_per_byte: float, is_steady: bool, engine: str | None = "DDP"
-) -> str | None:
-    """Return one piece of advice, or None if the measurement supports none.
-
-    Args:
-        is_steady: Whether later steps will wait as long as these. If not, only the bandwidth itself is judged.
-        engine: As in `RunReport`.
-    """
-    if (sentence := plain_ddp_advice(usage, costs, seconds_per_byte, engine)) is not None:
-        return sentence
-    lost = _lost_to_bandwidth(costs, seconds_per_byte) / costs.seconds
-    if not is_steady or lost < SLOW or method.is_lossless:
-        return None
-    remedy = _remedy(method, usage, costs, lost)
-    return None if remedy is None else f"bandwidth limits this run; {remedy}"
-
-
-def plain_ddp_advice(usage: Usage, costs: Costs, seconds_per_byte: float, engine: str | None = "DDP") -> str | None:
-    """Return the advice to use the plain engine if its messages would cost hardly more than the codec, or else None."""
-    if costs.plain_bytes * seconds_per_byte > costs.codec_seconds + NEGLIGIBLE * costs.seconds:
-        return None
-    sentence = f"the network is fast enough for {baseline(engine)} with this model"
-    if engine in (None, "HSDP"):  # Without decent-opt, the script may have no replicas, and send far more.
-        return sentence
-    how = "run the command without `decent-opt run`" if usage is Usage.LAUNCHER else "train without decent-opt"
-    return f"{sentence}; {how}"
-
-
-def foreign_traffic_notice(replicas_option: str | None) -> str:
-    """Return the notice that most of a host's bytes are not decent-opt's. The option is for a sharded model."""
-    notice = (
-        "most of this host's traffic is not compressed, so no speedup is estimated. Likely causes are the optimizer's "
-        "own collectives, expert or tensor parallelism across hosts, network storage and other programs. Keep expert "
-        "and tensor parallel groups, and those of shard_group_size, inside hosts."
-    )
-    if replicas_option is None:
-        return notice
-    return f"{notice} If the model fits one host, {replicas_option} keeps the optimizer's collectives inside it."
-
-
-def _remedy(method: Method, usage: Usage, costs: Costs, lost: float) -> str | None:
-    has_rounds = method.is_tunable and usage not in (Usage.HOOK, Usage.HOROVOD)
-    onebit = f"with Adam or momentum SGD, try {usage.spell(algorithm='onebit')} instead, which sends 1 bit"
-    onebit += " per parameter while the next step computes"
-    if method.algorithm == "blocks":
-        return f"try {usage.spell(algorithm='allreduce')} instead, which sends 4 bits per parameter"
-    if method.algorithm == "allreduce":
-        if has_rounds and (lost >= VERY_SLOW or method.bits == 2):
-            return onebit
-        if method.bits == 2:
-            return None
-        return f"try {usage.spell(bits=2)}, which sends less at a slightly higher loss"
-    if not has_rounds or method.bits is None:
-        return None
-    if method.algorithm != "onebit" and costs.plain_bytes < ONEBIT_RATIO * costs.sent_bytes:
-        return onebit
-    options = usage.spell(algorithm=method.algorithm, period="auto")
-    return f"try {options}, which sends only what the network can carry, at a higher loss per step"
-
-
-def _lost_to_bandwidth(costs: Costs, seconds_per_byte: float) -> float:
+def lost_to_bandwidth(costs: Costs, seconds_per_byte: float) -> float:
+    """Return the seconds of waiting that the bandwidth explains."""
     return min(costs.wait_seconds, costs.sent_bytes * seconds_per_byte)

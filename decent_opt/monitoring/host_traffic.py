@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 COUNTERS = Path("/proc/net/dev")  # Unlike /sys/class/net, it always shows this process's network namespace.
 
@@ -47,6 +47,21 @@ class HostTraffic:
         self._sent: Counter[str] = Counter()
         self._times_busiest: Counter[str] = Counter()
         self._foreign_intervals = 0
+        self._interval: Counter[str] = Counter()  # the bytes that were read in the current interval
+        self._is_paused = False
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"_interval": Counter(), "_is_paused": False} | state)  # Older pickles lack these two.
+
+    def pause(self) -> None:
+        """Leave out what the host sends until `resume`. The current interval continues afterwards."""
+        self._collect()
+        self._is_paused = True
+
+    def resume(self) -> None:
+        """Count the host's bytes again."""
+        self._collect()
+        self._is_paused = False
 
     def end_step(self, now: Progress) -> None:
         """Read the counters if an interval has passed. With local steps, it lasts at least until the next round."""
@@ -55,11 +70,9 @@ class HostTraffic:
 
     def read(self, now: Progress) -> None:
         """Read the counters, which ends an interval."""
-        sent: Counter[str] = Counter()
-        for name, count in _read_counters().items():
-            if (before := self._counters.get(name)) is not None:
-                sent[name] = count - before if count >= before else count  # A driver may reset its counter.
-                self._counters[name] = count
+        self._collect()
+        sent = self._interval
+        self._interval = Counter()
         if not sent.total():
             return
         self._sent += sent
@@ -90,6 +103,14 @@ class HostTraffic:
             return False
         is_usual = 2 * self._foreign_intervals > self._times_busiest.total()
         return is_usual and _is_mostly_foreign(self._sent[name], self._start, self._last)
+
+    def _collect(self) -> None:
+        """Add the bytes since the last reading to the current interval, unless they were sent during a pause."""
+        for name, count in _read_counters().items():
+            if (before := self._counters.get(name)) is not None:
+                self._counters[name] = count
+                if not self._is_paused:
+                    self._interval[name] += count - before if count >= before else count  # A driver may reset it.
 
     @property
     def _interface(self) -> str | None:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.monitoring.report import UNTIMED_STEPS
+from decent_opt.monitoring.measurement import UNTIMED_STEPS
 
 
 def busy_seconds() -> Tensor:

@@ -16,6 +16,7 @@ from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.communication import survey
 from decent_opt.monitoring import announcements, host_traffic, report
 from decent_opt.monitoring.bandwidth import Network
+from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage
 from decent_opt.monitoring.report import RunReport
 
@@ -79,7 +80,7 @@ def test_foreign_traffic_replaces_the_estimate_and_the_advice(setting, option, c
 def test_zero_is_not_told_to_use_replicas_that_it_would_refuse(capsys) -> None:
     host = Host()
     host.report.is_sharded = True
-    host.report.engine = "ZeRO-3"
+    host.report.info = EngineInfo("ZeRO-3", replicas_may_help=False)
     host.train(30, eth0=9)
     printed = host.finish(capsys)
     assert NOTICE in printed and "fits one host" not in printed
@@ -114,6 +115,28 @@ def test_bursts_count_only_in_the_total(capsys) -> None:
     printed = host.finish(capsys)
     assert "this host sent 4.21 GB on eth0" in printed
     assert NOTICE not in printed and printed.count("estimated speed") == 2
+
+
+def test_traffic_during_a_pause_is_not_counted(capsys) -> None:
+    host = Host()
+    for _ in range(60):
+        host.report.resume()
+        host.train(1, eth0=2)
+        host.report.pause()
+        host.now += 0.5
+        host.send(eth0=16)
+    printed = host.finish(capsys)
+    assert "this host sent 120 MB on eth0, about 120 MB" in printed
+    assert NOTICE not in printed and printed.count("estimated speed") == 2
+
+
+def test_foreign_traffic_between_pauses_is_noticed(capsys) -> None:
+    host = Host()
+    for _ in range(30):
+        host.train(1, eth0=9)
+        host.report.pause()
+        host.report.resume()
+    assert NOTICE in host.finish(capsys)
 
 
 def test_a_bond_counts_once_and_may_be_reset(capsys) -> None:

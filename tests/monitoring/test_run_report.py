@@ -27,10 +27,12 @@ from decent_opt.config.method import LAUNCHER_DEFAULT
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.monitoring import Monitor, RoundRecord, announcements, report
+from decent_opt.monitoring import Monitor, RoundRecord, announcements, bypass, report
 from decent_opt.monitoring.activity import ENABLED
+from decent_opt.monitoring.advice import advice
 from decent_opt.monitoring.bandwidth import Network
-from decent_opt.monitoring.estimate import Costs, Method, Usage, advice
+from decent_opt.monitoring.engine_info import DDP, HSDP, UNKNOWN, EngineInfo
+from decent_opt.monitoring.estimate import Costs, Method, Usage
 from decent_opt.monitoring.report import RunReport
 from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.reports import fresh_reports
@@ -55,7 +57,7 @@ class Simulated:
         self.method = method
         self.monitor = Monitor()
         self.report = self.monitor.report = RunReport(lambda: self.now)
-        self.report.engine = "DDP"
+        self.report.info = DDP
         self.report.connect(network)
 
     def train(self, steps: int, compute: float, wait: float, overlapped: float = 0.0, is_steady: bool = True) -> None:
@@ -157,20 +159,111 @@ def test_a_pause_for_evaluation_changes_no_figure() -> None:
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
 
 
+def test_a_paused_run_counts_neither_the_time_nor_the_steps(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated()
+    for _ in range(50):  # Every step follows a pause, and is still timed.
+        run.report.resume()
+        run.train(1, compute=0.3, wait=0.1)
+        for _ in range(2):
+            run.report.pause()
+            run.now += 0.2
+            run.report.end_exchange(replace(ALLREDUCE, has_gradients=False))
+            run.report.end_optimizer_step()
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
+    assert lines(capsys)[1].startswith("50 steps so far: sent 50 MB where plain DDP sends 400 MB")
+
+
+def test_a_step_that_ends_during_a_pause_is_counted_but_not_timed(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated()
+    run.train(50, compute=0.3, wait=0.1)
+    run.now += 0.1
+    run.report.add(Costs(wait_seconds=0.1, sent_bytes=10**6, plain_bytes=8 * 10**6), 0.1)
+    run.report.end_exchange(ALLREDUCE)
+    run.report.pause()
+    run.report.end_optimizer_step()
+    run.report.finish()
+    assert run.report.metrics()["decent/wait_share"] == pytest.approx(0.25)
+    assert lines(capsys)[-1].startswith("51 steps in total: sent 51 MB")
+
+
+@pytest.mark.parametrize("is_ddp", [False, True])
+def test_steps_without_an_exchange_are_warned_about_only_after_a_pause(is_ddp: bool, capsys) -> None:
+    run = Simulated()
+    model = nn.Linear(2, 2)
+    model(torch.ones(2)).sum().backward()
+    optimizer = torch.optim.SGD(model.parameters())
+    if is_ddp:
+        bypass.watch_ddp(model, run.report)
+    else:
+        announcements.announce_when_counted("announced", "allreduce", run.report)
+    run.report.pause()
+    for _ in range(2 * bypass.CHECKED_STEP):
+        bypass.check_step(optimizer)
+    assert not lines(capsys)
+    run.report.resume()
+    for _ in range(bypass.CHECKED_STEP):
+        bypass.check_step(optimizer)
+    (warning,) = lines(capsys)
+    assert "not compressed: the first steps of SGD sent no gradients" in warning
+
+
+def test_a_run_that_ends_while_paused_leaves_the_warnings_on() -> None:
+    run = Simulated()
+    run.report.pause()
+    assert not announcements.may_be_bypassed()
+    run.report.finish()
+    assert announcements.may_be_bypassed()
+
+
+def test_the_report_takes_its_options_from_the_config() -> None:
+    run_report = RunReport()
+    run_report.configure(DecentConfig(report=False, micro_batches=2, cache_gb=1.0, strict_cache=False))
+    assert not run_report.enabled
+    assert run_report.sharding_options == ["cache_gb", "micro_batches"]
+
+
+def test_the_engine_and_its_setting_are_those_of_the_info() -> None:
+    run_report = RunReport()
+    run_report.replicas_setting = "HYBRID_SHARD"
+    run_report.engine = "FSDP1"
+    assert run_report.info == EngineInfo("FSDP1", replicas_setting="HYBRID_SHARD")
+    run_report.info = HSDP
+    assert (run_report.engine, run_report.replicas_setting) == ("HSDP", None)
+
+
+@pytest.mark.parametrize(
+    ("attribute", "value", "remedy"),
+    [
+        ("info", DDP, 'algorithm="onebit"'),
+        ("info", replace(DDP, supports_local_steps=False), "bits=2"),
+        ("is_sharded", True, "bits=2"),
+        ("is_tunable", False, "bits=2"),
+    ],
+)
+def test_local_steps_are_advised_only_where_they_work(attribute: str, value: object, remedy: str, capsys) -> None:
+    run = Simulated()
+    setattr(run.report, attribute, value)
+    run.train(50, compute=0.1, wait=0.3)
+    assert f"try {remedy}" in lines(capsys)[-1]
+
+
 @pytest.mark.parametrize("is_old", [False, True])
 def test_an_unpickled_report_continues(is_old: bool) -> None:
     run = Simulated()
     run.train(20, compute=0.3, wait=0.1)
     state = vars(run.report)
-    clock = state.pop("_clock")
+    clock = vars(state["_measurement"]).pop("clock")
     if is_old:
+        state |= {"_" + name.removeprefix("_"): value for name, value in vars(state.pop("_measurement")).items()}
         state["_samples"] = state.pop("_bandwidth")._samples
-        del state["plain_scale"]
+        state["engine"] = state.pop("info").name
+        del state["plain_scale"], state["_paused_at"], state["_paused_seconds"]
         for old in (*run.monitor.records, *(value for value in state.values() if isinstance(value, Costs))):
             del vars(old)["host_seconds"]
     run.monitor = pickle.loads(pickle.dumps(run.monitor))
     run.report = run.monitor.report
-    run.report._clock = clock
+    run.report._measurement.clock = clock
+    assert run.report.info == DDP
     assert run.monitor.records[0].as_dict()["host_seconds"] == 0
     run.train(30, compute=0.3, wait=0.1)
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
@@ -232,16 +325,16 @@ def test_advice_matches_entry_point(method: Method, usage: Usage, wait: float, e
 
 
 @pytest.mark.parametrize(
-    ("engine", "ending"),
+    ("info", "ending"),
     [
-        ("ZeRO-3", "plain ZeRO-3 with this model; run the command without `decent-opt run`"),
-        ("HSDP", "plain HSDP with this model"),
-        (None, "a plain all-reduce with this model"),
+        (EngineInfo("ZeRO-3"), "plain ZeRO-3 with this model; run the command without `decent-opt run`"),
+        (HSDP, "plain HSDP with this model"),
+        (UNKNOWN, "a plain all-reduce with this model"),
     ],
 )
-def test_advice_names_the_engine(engine: str | None, ending: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_advice_names_the_engine(info: EngineInfo, ending: str, capsys: pytest.CaptureFixture[str]) -> None:
     run = Simulated()
-    run.report.engine = engine
+    run.report.info = info
     run.report.usage = Usage.LAUNCHER
     run.train(50, compute=1.0, wait=0.001)
     assert lines(capsys)[-1] == f"advice: the network is fast enough for {ending}"

@@ -1,0 +1,83 @@
+"""The wording of the run report's description and summary. `report.py` decides when they are printed."""
+
+from __future__ import annotations
+
+from decent_opt.monitoring.bandwidth import Network
+from decent_opt.monitoring.estimate import SLOW, Costs, Method
+from decent_opt.monitoring.host_traffic import HostBytes
+from decent_opt.monitoring.measurement import Measurement
+
+_NOTABLE_HOST_SHARE = 0.1  # of the time, from which the summary mentions the collectives inside the host
+
+
+def describe_run(method: Method, network: Network, is_sharded: bool) -> str:
+    """Return who communicates, and how large the messages are."""
+    workers = f"{network.workers} workers"
+    if network.ranks_per_worker > 1:
+        workers += f" of {network.ranks_per_worker} ranks"
+    size = "message size adapts to the network"
+    if method.bits is not None:
+        bits = f"{method.bits:.2g}" if method.bits < 10 else f"{method.bits:.0f}"
+        size = f"about {bits} bit{'' if bits == '1' else 's'} per parameter and step"
+    if method.is_lossless:
+        size = "gradients are not quantized"
+    elif is_sharded:
+        size = f"gradients take {method.bits} bits"
+    if method.has_weights:
+        size += ", and weights are sent losslessly when they change"
+    return f"{'shards' if is_sharded else workers} on {format_count(network.hosts, 'host')}; {size}"
+
+
+def describe_bytes(costs: Costs, network: Network, baseline: str, *, is_lower_bound: bool, only_weights: bool) -> str:
+    """Return the bytes that were sent, beside those that `baseline` would send.
+
+    Args:
+        is_lower_bound: Whether the baseline would send more than was counted for it.
+        only_weights: Whether the bytes include no gradients.
+    """
+    sent = format_bytes(costs.sent_bytes) + (" of weights" if only_weights else "")
+    sender = "host" if network.turns > 1 else "rank"
+    verb = "sends at least" if is_lower_bound else "sends"
+    return f"sent {sent} where {baseline} {verb} {format_bytes(costs.plain_bytes)}, per {sender}"
+
+
+def describe_host_bytes(sent: HostBytes | None) -> str:
+    """Return what the host has sent in total, or that this is unknown."""
+    if sent is None:
+        return "only decent-opt's own messages are counted"
+    return (
+        f"this host sent {format_bytes(sent.total)} on {sent.interface}, "
+        f"about {format_bytes(sent.own)} of it through decent-opt"
+    )
+
+
+def describe_times(measurement: Measurement, speedup: float | None, baseline: str, *, is_lower_bound: bool) -> str:
+    """Return the share of the time that communication took, and the speedup over `baseline` if there is an estimate."""
+    timed = measurement.timed
+    awaited = "decent-opt's messages" if measurement.seems_mostly_foreign else "the network"
+    line = f"waited for {awaited} {timed.wait_share:.0%} of the time"
+    if timed.wait_share >= SLOW and measurement.bandwidth.waits_for_slower_rank:
+        line += " (mostly for a slower rank)"
+    if timed.host_share >= _NOTABLE_HOST_SHARE:
+        line += f"; collectives inside the host ran {timed.host_share:.0%} of the time"
+    if speedup is not None:
+        bound = "at least " if is_lower_bound else ""
+        line += f"; estimated speed {bound}{speedup:.1f}x that of {baseline} on this network"
+    if not measurement.is_steady:
+        line += " (these first steps block; later ones overlap communication with compute)"
+    return line
+
+
+def format_count(count: int, noun: str) -> str:
+    """Return the count and the noun, in the plural unless the count is 1."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
+def format_bytes(nbytes: int) -> str:
+    """Return a size with three digits and a decimal unit."""
+    value = nbytes / 1e3
+    for unit in ("kB", "MB", "GB", "TB"):
+        if value < 999.5:
+            return f"{value:.3g} {unit}"
+        value /= 1e3
+    return f"{value:.3g} PB"
