@@ -11,7 +11,7 @@ HOROVOD := $(VENV)/.horovod
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv demo bench test test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
+.PHONY: help venv demo bench test test-rest test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
 
 help:  ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -42,13 +42,22 @@ bench: $(STAMP)  ## print the README's benchmark; with RESULTS=FOLDER, measure i
 	$(BIN)/python -m benchmarks.sft --output $(RESULTS)/sft.jsonl
 
 # Many tests spend their time waiting, so three pytest workers share two cores. Each has its own pool of ranks.
-PARALLEL := -m pytest -n 3 --dist loadfile
+PARALLEL := -m pytest -n 3 --dist loadfile --durations 15
 PYTEST := $(PARALLEL) --ignore tests/gpu --ignore tests/horovod --ignore tests/programs
 # A process cannot remove the emulated GPU, so tests/gpu has a session of its own.
 EMULATED := PYTHONPATH="$(CURDIR)/tests/emulator"
 
-test: $(STAMP)  ## run all tests except the long ones and the Horovod tests
-	$(BIN)/python $(PYTEST); status=$$?; $(EMULATED) $(BIN)/python $(PARALLEL) -rsfE tests/gpu && exit $$status
+# `make test` runs these paths, and should take at most five minutes on two cores. `make test-rest` runs all others.
+CORE := tests/test_architecture.py tests/test_layout.py tests/released \
+	tests/algorithms/gradient_allreduce tests/algorithms/sharded tests/communication tests/compression tests/config \
+	tests/monitoring tests/integrations/ddp/test_quantized.py tests/integrations/launcher/test_commands.py
+
+test: $(STAMP)  ## run the core tests: the default method in every engine, the launcher and backward compatibility
+	$(BIN)/python $(PYTEST) $(CORE)
+
+test-rest: $(STAMP)  ## run the tests that make test leaves out, except the long ones and the Horovod tests
+	$(BIN)/python $(PYTEST) $(addprefix --ignore ,$(CORE)); status=$$?; \
+	$(EMULATED) $(BIN)/python $(PARALLEL) -rsfE tests/gpu && exit $$status
 
 # Horovod's tests run even if others have failed, so that one run shows every failure.
 test-long: $(HOROVOD)  ## run the long tests, including Horovod's
@@ -56,7 +65,7 @@ test-long: $(HOROVOD)  ## run the long tests, including Horovod's
 	$(EMULATED) $(BIN)/python $(PARALLEL) -m long tests/gpu || status=1; \
 	$(BIN)/python -m pytest -m long tests/horovod && exit $$status
 
-test-all: test test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs
+test-all: test test-rest test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs
 
 # The tests that depend on other packages. For Linux x86-64, PyPI has torch 2.9 only with CUDA, which takes 5 GB of disk.
 OLDEST := tests/integrations tests/differential tests/optim/test_contract.py tests/cli tests/config tests/monitoring \
@@ -67,11 +76,11 @@ test-oldest:  ## run the integration tests with the oldest versions that pyproje
 	.venv-oldest/bin/python $(PYTEST) $(OLDEST)
 
 # The upgrade keeps an existing environment current.
-test-newest:  ## run the tests of make test with the newest releases of torch and the frameworks, in .venv-newest
+test-newest:  ## run make test and make test-rest with the newest releases of torch and the frameworks, in .venv-newest
 	$(MAKE) venv VENV=.venv-newest CONSTRAINTS=requirements-newest.txt
 	.venv-newest/bin/python -m pip --disable-pip-version-check install --quiet --upgrade -r requirements-newest.txt
 	@.venv-newest/bin/python -m pip --disable-pip-version-check list | grep -E '^(torch|accelerate|deepspeed|peft|transformers|trl) '
-	$(MAKE) test VENV=.venv-newest CONSTRAINTS=requirements-newest.txt
+	$(MAKE) --keep-going test test-rest VENV=.venv-newest CONSTRAINTS=requirements-newest.txt
 
 # The programs require conflicting versions of transformers and other packages. Each gets a folder that its test puts
 # before .venv on PYTHONPATH, so torch and DeepSpeed are installed only once. TRL is in .venv.

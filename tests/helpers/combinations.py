@@ -1,4 +1,4 @@
-"""Select the parameter combinations that `make test` runs, and mark the others as long."""
+"""Select the parameter combinations that CI runs on every change, and mark the others as long."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def quick(chosen: Iterable[Any], every: Iterable[Any]) -> list[Any]:
     A value is a tuple if the test has several parameters.
 
     Raises:
-        ValueError: If a chosen value is not in `every`. `make test` would silently lose that case.
+        ValueError: If a chosen value is not in `every`. CI would silently lose that case.
     """
     chosen, every = list(chosen), list(every)
     if unknown := [value for value in chosen if value not in every]:
