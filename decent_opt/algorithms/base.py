@@ -12,10 +12,9 @@ The worker (`worker/worker.py`) decides when something happens, and the algorith
 
 from __future__ import annotations
 
-import logging
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple, cast
 
@@ -23,15 +22,16 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
+from decent_opt.algorithms.identical_workers import IdenticalWorkersCheck
+from decent_opt.algorithms.records import exact_average_stats, record_of
 from decent_opt.buckets.bucket import Fragment
 from decent_opt.buckets.collectives import average_
-from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.stats import RoundStats
-from decent_opt.communication import Transport, global_rank, ring_all_reduce_bytes
+from decent_opt.communication import Transport
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring import Monitor
 from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
@@ -39,12 +39,10 @@ from decent_opt.state.consistency import LastMixed, digest_of
 from decent_opt.state.last_round import LastRound
 from decent_opt.state.nonfinite import NonFiniteRecovery, nothing_left
 from decent_opt.state.optimizer_state import REMAINDER, OwnState
-from decent_opt.state.param_groups import DUE, GAMMA, GLOBAL, MATRIX, OUTER, PERIOD, ROUND, STEP, SYNC
+from decent_opt.state.param_groups import DUE, GLOBAL, MATRIX, OUTER, PERIOD, ROUND, STEP, SYNC
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
 from decent_opt.topology import Peers, Topology
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -113,7 +111,7 @@ class Algorithm(ABC):
         self.recovery = NonFiniteRecovery(replica, raises=setup.config.on_nonfinite == "raise")
         self.last_mixed = LastMixed(replica.trainable(), self.bucket_bytes)
         self.last_round = LastRound(replica)
-        self._identical: HostCopy | None = None  # whether all workers sent the same message in the first round
+        self._identical_workers = IdenticalWorkersCheck()
         non_optimized.rounds = 0
         replica.on_change = self.own.fit
 
@@ -441,62 +439,8 @@ class Algorithm(ABC):
 
         Call this in every round: on an accelerator the result is read a round later, to avoid a host synchronization.
         """
-        answer = self._identical
-        self._identical = None if stats.identical is None else HostCopy(stats.identical)
-        if self._identical is not None and self.replica.device.type == "cpu":
-            answer = self._identical
-            self._identical = None
-        if answer is not None and bool(answer.read()):
-            logger.warning(
-                "rank %d: after the first local steps, this worker and its neighbors have exactly the same "
-                "parameters. If all ranks train on the same data, give each its own shard (DistributedSampler, or a "
-                "different seed per rank). If DistributedDataParallel was constructed after the optimizer, it still "
-                "averages the gradients: construct it first, and call decentralize(ddp_model, optimizer).",
-                global_rank(self.transport, self.transport.rank),
-            )
+        self._identical_workers.warn_if_identical(stats, self.replica.device, self.transport)
 
     def record(self, kind: str, round: int, stats: RoundStats, mixed: Iterable[Tensor]) -> None:
         """Emit the record of an exchange of these parameters or gradients."""
         self.monitor.emit(record_of(kind, self.group, round, stats, mixed, self.transport.size, self.codec))
-
-
-def exact_average_stats(sent: int, began: float) -> RoundStats:
-    """Return the statistics of an exact average that started at `began`. Peer -1 stands for all peers."""
-    seconds = time.perf_counter() - began
-    return RoundStats(sent={-1: sent}, received={-1: sent}, wait_seconds={-1: seconds})
-
-
-def record_of(
-    kind: str,
-    group: Mapping[str, Any],
-    round: int,
-    stats: RoundStats,
-    mixed: Iterable[Tensor],
-    workers: int,
-    codec: str | None,
-) -> RoundRecord:
-    """Build the monitor's record of an exchange of these parameters or gradients.
-
-    Args:
-        group: the parameter group with the counters.
-        codec: the compressor of gossip messages.
-    """
-    gossip = kind == "gossip"
-    return RoundRecord(
-        kind=kind,
-        step=group[STEP] + (kind == "gradient"),  # gradients are averaged before their step is counted
-        round=round,
-        bytes_sent=stats.sent,
-        bytes_received=stats.received,
-        allreduce_bytes=ring_all_reduce_bytes(sum(t.nbytes for t in mixed), workers),
-        encode_seconds=stats.encode_seconds,
-        wait_seconds=stats.wait_seconds,
-        decode_seconds=stats.decode_seconds,
-        distance=stats.spread if gossip else None,
-        compressor=codec if gossip else None,
-        gamma=group[GAMMA] if gossip else None,
-        error=stats.error,
-        not_finite=stats.reported,
-        workers=workers,
-        overlapped_seconds=stats.overlapped_seconds,
-    )

@@ -18,8 +18,9 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.algorithms.base import Algorithm, AlgorithmSetup, exact_average_stats
+from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
 from decent_opt.algorithms.presets import preset_of
+from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.algorithms.reference_copies import digests
 from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
 from decent_opt.buckets.collectives import broadcast_
