@@ -330,7 +330,8 @@ NAMES: dict[str, dict[str, str]] = {
     "communication.transport": {"in_world": "global_rank"},
     "communication.two_levels": {"host_name": "communication.hosts:host_name"},
     "config": {"given": "drop_none", "shown": "short_repr"},
-    "config.default_exchange": {"EXCHANGE_OPTIONS": "config.fields:EXCHANGE_OPTIONS", "with_rule": "with_preset"},
+    "config.default_exchange": {"EXCHANGE_OPTIONS": "config.method_rules:EXCHANGE_OPTIONS", "with_rule": "with_preset"},
+    "config.fields": {"replaces_default": "config.method_rules:replaces_default"},
     "config.resolved": {"tell_if_unheard": "config.merge:merge"},
     "config.sources": {"given": "drop_none", "shown": "short_repr"},
     "gossip": {

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from decent_opt.communication import DistributedTransport
-from decent_opt.config.fields import GRADIENT_METHODS
+from decent_opt.config.method_rules import GRADIENT_METHODS
 from decent_opt.optim import Decentralized
 
 

@@ -66,8 +66,8 @@ def check(
 
 def _known_options(config: DecentConfig) -> set[str]:
     """Return the options that apply to the method, except those that depend on the entry point or the optimizer."""
-    from decent_opt.config.fields import GENERAL_OPTIONS, GRADIENT_METHODS, METHOD_OF_OPTION
     from decent_opt.config.method import EntryPoint, resolve_method, takes_preset
+    from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, METHOD_OF_OPTION
 
     if not config.has_rounds:
         return set(GRADIENT_METHODS[config.algorithm])

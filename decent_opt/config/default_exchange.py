@@ -1,6 +1,6 @@
 """The presets that apply when the user sets no communication options.
 
-A config that does not replace the default preset (see `fields.py`) gets `DEFAULT_EXCHANGE_WITH_ADAM` with Adam,
+A config that does not replace the default preset (see `method_rules.py`) gets `DEFAULT_EXCHANGE_WITH_ADAM` with Adam,
 `DEFAULT_EXCHANGE_WITH_SGD` with momentum SGD, and `DEFAULT_EXCHANGE` otherwise. Of all measured settings, these came
 closest to the loss of plain DDP in the shortest time.
 """
@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from decent_opt.config.fields import SIGN_WITH_OUTER_RATE, SIGN_WITH_OWNER_MOMENTUM, DecentConfig, replaces_default
+from decent_opt.config.fields import DecentConfig
+from decent_opt.config.method_rules import SIGN_WITH_OUTER_RATE, SIGN_WITH_OWNER_MOMENTUM, replaces_default
 
 DEFAULT_EXCHANGE: Mapping[str, Any] = {
     "algorithm": "cpd",

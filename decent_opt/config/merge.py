@@ -16,9 +16,10 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from typing import Any, NamedTuple
 
-from decent_opt.config.fields import JOB_OPTIONS, DecentConfig, Source
+from decent_opt.config.fields import DecentConfig, Source
 from decent_opt.config.layers import Layer, Priority, as_layers, process_layers
 from decent_opt.config.method import takes_preset
+from decent_opt.config.method_rules import JOB_OPTIONS
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
 

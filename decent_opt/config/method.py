@@ -19,7 +19,8 @@ from enum import Enum
 from typing import Any, Literal
 
 from decent_opt.config.default_exchange import has_exchange_options
-from decent_opt.config.fields import GENERAL_OPTIONS, GRADIENT_METHODS, JOB_OPTIONS, DecentConfig
+from decent_opt.config.fields import DecentConfig
+from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, JOB_OPTIONS
 from decent_opt.errors import ConfigError
 
 TITLES = {

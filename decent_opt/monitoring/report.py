@@ -17,8 +17,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from decent_opt.config.fields import SHARDING_OPTIONS, DecentConfig
+from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES
+from decent_opt.config.method_rules import SHARDING_OPTIONS
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice
 from decent_opt.monitoring.bandwidth import Network

@@ -1,0 +1,354 @@
+"""The options of a run: their types, defaults, documentation and accepted values, each on its own.
+
+`method_rules.py` has the rules that involve several options.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+import numpy as np
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
+
+from decent_opt.config.values import (
+    COMPRESSOR_SCHEMA,
+    MOST,
+    PERIOD_SCHEMA,
+    TOPOLOGY_SCHEMA,
+    plain_period,
+    plain_topology,
+    replace_schema,
+)
+
+# The default values of these options request something, whereas those of the others turn a feature off.
+_WITHOUT_NEUTRAL_VALUE = frozenset({"algorithm", "bits", "compressor", "period", "topology"})
+
+_COUNT = "from {} to 10**15"
+
+# The accepted values of each option, as worded in error messages.
+ALLOWED = {
+    "period": f"an integer {_COUNT.format(1)}, a list of (from_step, period) pairs whose from_step starts at 0 and "
+    'increases, or "auto"',
+    "topology": "a name, an (n, n) weight matrix, a networkx.Graph, a list of these (one per round), or a Topology",
+    "warmup_steps": f"an integer {_COUNT.format(0)}",
+    "global_every": f"None or an integer {_COUNT.format(1)}",
+    "outer_momentum": "a number >= 0 and < 1",
+    "outer_rate": "a number > 0 and <= 4",
+    "owner_momentum": "a number from 0 to 0.8",
+    "momentum_sync": '"local" or "average"',
+    "averaged_moment": "True or False",
+    "momentum_pull": "a number from 0 to 0.6",
+    "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
+    "algorithm": '"allreduce", "onebit", "pd", "cpd" or "blocks"',
+    "bits": "2, 3 or 4",
+    "lossless": "True or False",
+    "micro_batches": f"None or an integer {_COUNT.format(1)}",
+    "cache_device": 'None, "cpu" or "gpu"',
+    "cache_gb": "None or a number from 0 to 10**6",
+    "strict_cache": "True or False",
+    "tau": "None or a number > 0 and <= 1",
+    "estimator": 'None, "error_feedback", "unbiased" or "control_variate"',
+    "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor (for algorithm="cpd")',
+    "order": '"paper" or "fresh"',
+    "gamma": 'None, a number > 0 and <= 1, "theory" or "auto"',
+    "dense": "a list of parameter name patterns",
+    "seed": "an integer from -2**63 to 2**63 - 1",
+    "buffers": '"average", "broadcast" or "local", or a dict that maps name patterns to one of these',
+    "overlap_steps": "an integer from 0 to the number of steps between two rounds",
+    "parts": "an integer >= 1 that divides the period",
+    "message_dtype": 'None, "bfloat16" or "float16"',
+    "message_path": '"auto", "host" or "device"',
+    "bucket_mb": "a number > 0 and <= 10**6",
+    "timeout": "a number of seconds > 0 and < 10**9",
+    "on_nonfinite": '"skip" or "raise"',
+    "on_peer_loss": '"raise" or "continue"',
+    "sync_init": "True or False",
+    "exact_checkpoints": "True or False",
+    "host_size": f'None, "auto" or an integer {_COUNT.format(1)}',
+    "shard_state": "True or False",
+    "shard_group_size": f'None, "host" or an integer {_COUNT.format(1)}',
+    "report": "True or False",
+}
+
+
+Period = int | list[tuple[int, int]] | str
+BufferRule = Literal["average", "broadcast", "local"]
+
+
+class OptionSchema(BaseModel):
+    """The fields of `DecentConfig`, without the rules between them."""
+
+    model_config = ConfigDict(
+        extra="forbid", frozen=True, arbitrary_types_allowed=True, strict=True, use_attribute_docstrings=True
+    )
+
+    period: Period = Field(default=8, json_schema_extra=lambda schema: replace_schema(schema, PERIOD_SCHEMA))
+    """The number of local steps per round, p >= 1.
+
+    A list of (from_step, p) pairs sets the period p for the steps after from_step. "auto" exchanges a fragment of the
+    model at every step, sized to cost 5 % of the training time; "auto:share=0.1" allows 10 %.
+    """
+
+    topology: Any = Field(default="ring", json_schema_extra=lambda schema: replace_schema(schema, TOPOLOGY_SCHEMA))
+    """The communication graph, which determines the workers that mix with each other.
+
+    It is a name ("ring", "complete", ...), a doubly stochastic matrix of shape (n, n), a list of these (one per round),
+    a graph or a `Topology`. It is validated once the number of workers is known.
+    """
+
+    warmup_steps: int = Field(default=0, ge=0, le=MOST)
+    """The number of initial steps that average gradients exactly, as plain DDP does. Rounds start after them."""
+
+    global_every: int | None = Field(default=None, ge=1, le=MOST)
+    """If set to H, every H-th round is an exact average over all workers (Gossip-PGA, arXiv 2105.09080)."""
+
+    outer_momentum: float = Field(default=0.0, ge=0.0, lt=1.0, allow_inf_nan=False)
+    """The coefficient 0 <= beta < 1 of slow momentum over gossip. It adds two state tensors and no traffic."""
+
+    outer_rate: float = Field(default=1.0, gt=0, le=4)
+    """The factor by which the workers' mean update is scaled before it is applied to the global model.
+
+    With `algorithm="onebit"`, a value other than 1 turns off the default `averaged_moment` and `momentum_pull`.
+    """
+
+    owner_momentum: float = Field(default=0.0, ge=0, le=0.8)
+    """Nesterov momentum of the global model's updates.
+
+    It reaches this value after 256 steps. Each of the n workers keeps 1/n of a state tensor for it. With
+    `algorithm="onebit"`, a value above 0 turns off the default `averaged_moment` and `momentum_pull`.
+    """
+
+    momentum_sync: Literal["local", "average"] = "local"
+    """Whether rounds also mix the optimizer's momentum.
+
+    "local" keeps the momentum on its worker, as in the paper. "average" mixes it with the same matrix W.
+    """
+
+    averaged_moment: bool = False
+    """For Adam and AdamW, whether local steps use the second moment of the workers' mean gradient, as under DDP."""
+
+    momentum_pull: float = Field(default=0.0, ge=0, le=0.6)
+    """The strength of the momentum correction, which requires a global model and adds no traffic.
+
+    In each round, the first moment of Adam or AdamW (with `averaged_moment`) moves this fraction of the way to the
+    workers' mean. SGD with momentum steps as if its momentum had moved in that way.
+    """
+
+    waiting_rounds: int | None = Field(default=None, ge=0, le=MOST)
+    """With a global model, the number of initial rounds that block instead of overlapping with compute.
+
+    None means 64. With Adam, `momentum_pull` and more than 8 workers, it means the square of the number of workers, up
+    to 256. The default preset for SGD with momentum sets it to 0.
+    """
+
+    algorithm: Literal["pd", "cpd", "allreduce", "onebit", "blocks"] = "pd"
+    """The algorithm that keeps the workers in sync.
+
+    "pd" sends parameters (PD-SGDM). "cpd" sends compressed differences from public copies (CPD-SGDM). "allreduce"
+    averages quantized gradients at every step, so replicas stay bit-identical and the optimizer is untouched.
+    "blocks" does the same with a random fraction of each gradient (m/n blocks).
+    "onebit" is the default 1-bit method for the given optimizer; with it, other options change only themselves,
+    except for `owner_momentum` and `outer_rate`.
+    """
+
+    bits: int = Field(default=4, ge=2, le=4)
+    """For "allreduce", the number of bits per gradient element. Setting it without `algorithm` selects "allreduce"."""
+
+    lossless: bool = False
+    """For "allreduce", whether gradients are sent unquantized. A sharded model still gains from its weight cache."""
+
+    micro_batches: int | None = Field(default=None, ge=1, le=MOST)
+    """For a model that is sharded across hosts, the number of backward passes per optimizer step.
+
+    Gradients then cross the network only in the last one, or when the script accesses them. None follows the framework,
+    which does not know the number in a plain FSDP2 loop. 1 sends them in every pass, also with DeepSpeed.
+    """
+
+    strict_cache: bool = False
+    """Compare a sharded model's weights with their cache at every all-gather, not once per forward pass."""
+
+    cache_device: Literal["cpu", "gpu"] | None = None
+    """Where a model that is sharded across hosts keeps its weight cache and held gradients. None means "cpu"."""
+
+    cache_gb: float | None = Field(default=None, ge=0, le=1e6, allow_inf_nan=False)
+    """The limit for the weight cache and held gradients, in GB per rank. The rest crosses the network at every use.
+
+    None means this rank's share of half the available host memory, and no limit on a GPU.
+    """
+
+    tau: float | None = Field(default=None, gt=0, le=1)
+    """For "blocks", the fraction of each gradient that a worker sends. None means 1 / workers."""
+
+    estimator: Literal["error_feedback", "unbiased", "control_variate"] | None = None
+    """For "blocks", how the mean gradient is estimated from the blocks. None means "error_feedback"."""
+
+    compressor: Any = Field(default="sign", json_schema_extra=lambda schema: replace_schema(schema, COMPRESSOR_SCHEMA))
+    """For "cpd" and "onebit", the compressor that is applied to the differences.
+
+    It is a name with options or a `Compressor`. `decent-opt compressors` lists the names. Without `algorithm`, "sign"
+    selects "onebit". Any other compressor, or "sign" with a `topology` or a `gamma`, selects "cpd" with a period of 1.
+    """
+
+    order: Literal["paper", "fresh"] = "paper"
+    """For "cpd", the order of mixing and sending within a round.
+
+    "paper" mixes with the public copies of the previous round, and communication overlaps with the next local steps.
+    "fresh" sends first, blocks, and then mixes with the updated copies.
+    """
+
+    gamma: float | Literal["theory", "auto"] | None = None
+    """The consensus step size, 0 < gamma <= 1.
+
+    For "cpd", None selects a value that suits the compressor and the order. "theory" selects a provably stable value,
+    which is 30 to 500 times smaller. "auto" starts at a quarter of the value that suits the compressor and raises it as
+    long as the public copies keep up. With `overlap_steps`, None selects a value that is stable for corrections with
+    that delay.
+    """
+
+    dense: list[str] = []
+    """For "cpd", name patterns ("*.bias", "*norm*") of the parameters that are sent uncompressed."""
+
+    seed: int = Field(default=0, ge=-(2**63), lt=2**63)
+    """For "cpd", the seed of random compressors. For "blocks", that of the sampled blocks."""
+
+    buffers: BufferRule | dict[str, BufferRule] = "average"
+    """How to synchronize the buffers that change during training.
+
+    "average" mixes them in rounds like parameters and averages them in `consensus_`, but uses rank 0's values where a
+    mean is meaningless (masks, unit vectors). "broadcast" uses rank 0's values for all buffers. "local" does not
+    synchronize them. A dict such as {"*.codes": "broadcast"} selects the rule by buffer name, and the first matching
+    pattern wins; an explicit "average" there applies to any kind of buffer.
+
+    With "allreduce", DDP broadcasts buffers as usual. Those of a plain module are synchronized in `averaged()` and
+    `consensus_()`.
+    """
+
+    overlap_steps: int = Field(default=0, ge=0, le=MOST)
+    """The number of local steps that a round's exchange may overlap with.
+
+    The round's correction is applied after these steps. With 0, rounds block.
+    """
+
+    parts: int = Field(default=1, ge=1, le=MOST)
+    """The number of fragments in which the model is exchanged.
+
+    The fragments are sent in turn, evenly spaced over the period. Their number must divide the period. `global_every`
+    and `outer_momentum` count whole passes over the model, not fragments.
+    """
+
+    message_dtype: Literal["bfloat16", "float16"] | None = None
+    """A half-precision dtype in which to send wider parameters. It halves the bytes and preserves the average."""
+
+    message_path: Literal["auto", "host", "device"] = "auto"
+    """How parameters on an accelerator are sent: over gloo with "host" and "auto", over NCCL with "device"."""
+
+    bucket_mb: float = Field(default=25.0, gt=0.0, le=1e6, allow_inf_nan=False)
+    """The maximum size of a bucket before compression, in MB (10^6 bytes).
+
+    If it is not set, 1-bit sync on an accelerator uses a sixteenth of the model, and at least 100 MB.
+    """
+
+    timeout: float = Field(default=300.0, gt=0.0, lt=1e9, allow_inf_nan=False)
+    """The number of seconds to wait for a peer before raising an error."""
+
+    on_nonfinite: Literal["skip", "raise"] = "skip"
+    """What to do when a round finds infinite or NaN parameters, which are never sent to other workers.
+
+    "skip" restores them from the neighbors and warns. "raise" raises an error.
+    """
+
+    on_peer_loss: Literal["raise", "continue"] = "raise"
+    """What to do when a peer is lost.
+
+    "raise" raises `PeerLost`. With "continue" (gloo), the surviving workers, if they are a majority, build a new graph
+    of the same name, take one exact average and continue training. `optimizer.rounds.transport.size` is the number of
+    survivors.
+    """
+
+    sync_init: bool = True
+    """Whether to broadcast the parameters and buffers of rank 0 at construction."""
+
+    exact_checkpoints: bool = True
+    """Whether the Trainer, Accelerate and DeepSpeed save each worker's own state, which allows a bit-exact resume.
+
+    If False, they save only the workers' average, which takes as much space as a plain checkpoint.
+    """
+
+    host_size: Annotated[int, Field(ge=1, le=MOST)] | Literal["auto"] | None = None
+    """The number of consecutive ranks that average their gradients and act as one worker.
+
+    "auto" groups the ranks of each host, and 1 makes each rank a worker. For the quantized all-reduce, None means
+    "auto". For the other methods, None means 1, and the option applies to the Trainer, Accelerate and `decent_opt.run`
+    with DDP.
+    """
+
+    shard_state: bool = False
+    """With DDP inside hosts, whether to shard the optimizer state across the ranks of a host (ZeRO 1).
+
+    Each rank then keeps the base optimizer's state and this library's state for a subset of the parameters. Every step
+    waits for a broadcast of the updated parameters inside the host, which sends half the bytes of DDP's all-reduce.
+    """
+
+    shard_group_size: Annotated[int, Field(ge=1, le=MOST)] | Literal["host"] | None = None
+    """With ZeRO stages 1 to 3 or FSDP2, the number of consecutive ranks that together hold one replica.
+
+    "host" means the ranks of each host. With None, the launcher's "allreduce" keeps the script's own sharding, and all
+    other methods and entry points use "host". With `decentralize`, the mesh of an FSDP2 model defines the groups.
+    """
+
+    report: bool = Field(default=True, repr=False)  # ranks compare the repr, and may differ in this option
+    """Whether rank 0 prints the method, its costs and advice to stderr. DECENT_OPT_REPORT=0 also silences them."""
+
+    def given(self) -> dict[str, Any]:
+        """Return the explicitly set options."""
+        return {name: getattr(self, name) for name in type(self).model_fields if name in self.model_fields_set}
+
+    def active_options(self) -> set[str]:
+        """Return the names of the explicitly set options, except those that only switch a feature off."""
+        fields = type(self).model_fields
+        given = self.given().items()
+        return {name for name, value in given if name in _WITHOUT_NEUTRAL_VALUE or value != fields[name].default}
+
+    @classmethod
+    def _accepts(cls, name: str, value: object) -> bool:
+        """Return whether a value is valid for a field, regardless of the other options."""
+        try:
+            BaseModel.__init__(cls.__new__(cls), **{name: value})
+        except ValidationError:
+            return False
+        return True
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        super().__setstate__(state)
+        for name, option in type(self).model_fields.items():
+            self.__dict__.setdefault(name, option.default)  # the field may be newer than the pickle
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _numpy_scalars_are_numbers(cls, value: object) -> object:
+        return value.item() if isinstance(value, np.generic) else value
+
+    @field_validator("period", mode="before")
+    @classmethod
+    def _check_period(cls, value: object) -> object:
+        return plain_period(value)
+
+    @field_validator("gamma", mode="before")
+    @classmethod
+    def _check_gamma(cls, value: object) -> object:
+        if isinstance(value, (int, float)) and not isinstance(value, bool) and not 0 < value <= 1:
+            raise ValueError
+        return float(value) if type(value) is int else value
+
+    @field_validator("compressor", mode="before")
+    @classmethod
+    def _check_compressor(cls, value: object) -> object:
+        # The compressor registry validates names later. Compressor objects are accepted as they are.
+        if (isinstance(value, str) and value.strip()) or hasattr(value, "decode_add_"):
+            return value
+        raise ValueError
+
+    @field_validator("topology", mode="before")
+    @classmethod
+    def _check_topology(cls, value: object) -> object:
+        return plain_topology(value)
