@@ -13,10 +13,10 @@ if sys.platform != "linux" or torch.cuda.is_available():
     pytest.skip("the simulated GPU needs Linux and Triton's interpreter", allow_module_level=True)
 pytest.importorskip("triton")
 
-from benchmarks.gpu_cost import MODELS, Counts, count, cpu_seconds
-from benchmarks.gpu_cost_counting import SMALL, CountingDevice
-from benchmarks.gpu_cost_device import CUDA
-from benchmarks.gpu_cost_step import Setup
+from benchmarks.gpu_cost.counting import SMALL, CountingDevice
+from benchmarks.gpu_cost.device import CUDA
+from benchmarks.gpu_cost.replicated import MODELS, Counts, count, cpu_seconds
+from benchmarks.gpu_cost.step import Setup
 from decent_opt.native import gpu
 from decent_opt.theory.overhead import Counted, counted
 

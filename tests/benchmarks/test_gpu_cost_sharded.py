@@ -13,8 +13,8 @@ if sys.platform != "linux" or torch.cuda.is_available():
     pytest.skip("the simulated GPU needs Linux and Triton's interpreter", allow_module_level=True)
 pytest.importorskip("triton")
 
-from benchmarks.gpu_cost_sharded import HOSTS, MODELS, count
-from benchmarks.gpu_cost_sharded_device import HOST_SIZE
+from benchmarks.gpu_cost.sharded import HOSTS, MODELS, count
+from benchmarks.gpu_cost.sharded_device import HOST_SIZE
 from decent_opt.theory.memory import nccl_buffers
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"

@@ -231,5 +231,5 @@ def test_the_quantized_all_reduce_uses_rdma_and_little_more_memory_than_ddp() ->
     exchange = next(method.exchange for method in methods(job) if method.key == quantized_key(4))
     assert seconds_per_step(job, cluster(100), GPU, exchange) < seconds_per_step(job, sockets, GPU, exchange) - 0.15
     ddp = next(row for row in plan(job, sockets, GPU) if row.method.name == DDP)
-    scratch = 26e6  # as counted by benchmarks/gpu_cost.py
+    scratch = 26e6  # as counted by benchmarks/gpu_cost
     assert 0 < quantized_row(job, sockets).needs - ddp.needs < scratch

@@ -1,4 +1,4 @@
-"""Memory for the simulated GPU of `gpu_cost.py`: virtual addresses that cost nothing until written. Linux only."""
+"""Memory for the simulated GPU: virtual addresses that cost nothing until written. Linux only."""
 
 from __future__ import annotations
 

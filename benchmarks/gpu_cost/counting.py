@@ -20,9 +20,9 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
-from benchmarks.gpu_cost_device import CPU, Device
-from benchmarks.gpu_cost_memory import Arena
-from benchmarks.gpu_cost_triton import interpret
+from benchmarks.gpu_cost.device import CPU, Device
+from benchmarks.gpu_cost.memory import Arena
+from benchmarks.gpu_cost.triton_traffic import interpret
 
 SMALL = 4096  # the most elements of a tensor that is computed
 HEAD = 64  # elements that are copied of a large message, to carry its header
@@ -32,7 +32,7 @@ _FILLS = {"zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_
 _OVERWRITES = {"copy_", "fill_", "zero_", "_foreach_copy_", "_foreach_zero_"}
 _READ_BY_HOST = {"_local_scalar_dense", "equal", "nonzero", "masked_select", "_unique2"}
 _GATHERS = {"index", "index_select", "gather"}
-_ROOT = Path(__file__).resolve().parents[1]
+_ROOT = Path(__file__).resolve().parents[2]
 _PACKAGE = (f"{_ROOT}/decent_opt/", f"{_ROOT}/integrations/")
 
 

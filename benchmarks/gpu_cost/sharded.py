@@ -25,9 +25,9 @@ from collections.abc import Collection, Iterable
 from itertools import product
 from typing import NamedTuple
 
-from benchmarks.gpu_cost_sharded_device import HOST_SIZE
-from benchmarks.gpu_cost_sharded_step import LAYOUTS, Costs, ShardedRank, sharded_rank
-from benchmarks.gpu_cost_step import Shapes, llama
+from benchmarks.gpu_cost.sharded_device import HOST_SIZE
+from benchmarks.gpu_cost.sharded_step import LAYOUTS, Costs, ShardedRank, sharded_rank
+from benchmarks.gpu_cost.step import Shapes, llama
 from decent_opt.algorithms.sharded.fast_path import STRICT_STEPS
 from decent_opt.theory.memory import nccl_buffers
 

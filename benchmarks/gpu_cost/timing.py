@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from benchmarks.gpu_cost_device import CPU, Device, Patches
+from benchmarks.gpu_cost.device import CPU, Device, Patches
 
 _ALLOCATORS = (torch.empty, torch.empty_like)
 _FACTORIES = ("zeros", "ones", "full", "arange", "rand", "randn", "zeros_like", "ones_like", "full_like")

@@ -1,7 +1,7 @@
-"""What the simulated GPUs of `gpu_cost.py` share: plain CPU tensors that report "cuda:0", and idle streams and events.
+"""What the simulated GPUs share: plain CPU tensors that report "cuda:0", and idle streams and events.
 
 The package is intercepted only at its borders: torch's functions, CUDA's streams and events, and Triton's
-`kernel[grid](...)`. `gpu_cost_counting.py` has the device that counts, and `gpu_cost_timing.py` the one that is timed.
+`kernel[grid](...)`. `counting.py` has the device that counts, and `timing.py` the one that is timed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
 from triton.runtime.jit import KernelInterface
 
-from benchmarks.gpu_cost_memory import Arena
+from benchmarks.gpu_cost.memory import Arena
 from decent_opt.native import gpu
 
 CUDA = torch.device("cuda", 0)

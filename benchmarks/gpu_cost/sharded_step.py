@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
-from benchmarks.gpu_cost_device import CUDA
-from benchmarks.gpu_cost_sharded_device import HOST_SIZE, WEIGHTS, EchoTransport, ShardedDevice, stamps
-from benchmarks.gpu_cost_step import Shapes, isolated
+from benchmarks.gpu_cost.device import CUDA
+from benchmarks.gpu_cost.sharded_device import HOST_SIZE, WEIGHTS, EchoTransport, ShardedDevice, stamps
+from benchmarks.gpu_cost.step import Shapes, isolated
 from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives

@@ -1,4 +1,4 @@
-"""One rank's training steps on the simulated GPU of `gpu_cost.py`, with a stub transport for the other ranks."""
+"""One rank's training steps on the simulated GPU, with a stub transport for the other ranks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from benchmarks.gpu_cost_device import CUDA, Device, Work
+from benchmarks.gpu_cost.device import CUDA, Device, Work
 from decent_opt import Decentralized
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.buckets import message

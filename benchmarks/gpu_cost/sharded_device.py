@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
-from benchmarks.gpu_cost_counting import HEAD, CountingDevice
-from benchmarks.gpu_cost_memory import Arena
-from benchmarks.gpu_cost_step import StubTransport
+from benchmarks.gpu_cost.counting import HEAD, CountingDevice
+from benchmarks.gpu_cost.memory import Arena
+from benchmarks.gpu_cost.step import StubTransport
 from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
 
 HOST_SIZE = 8
@@ -29,7 +29,7 @@ class ShardedDevice(CountingDevice):
 
     Attributes:
         difference_bits: The assumed size of a coded difference, per weight.
-        transfers: The counts that `Work` lacks, by their names in `gpu_cost_sharded_step.Costs`.
+        transfers: The counts that `Work` lacks, by their names in `sharded_step.Costs`.
     """
 
     def __init__(self) -> None:

@@ -6,29 +6,25 @@
     python -m benchmarks.gpu_cost sharded                                            # FSDP2 and ZeRO-3 across hosts
 
 Rank 0 of four workers runs the package's GPU code, with fused AdamW and clipping, on a simulated device
-(`gpu_cost_counting.py`). Under FSDP2 it holds one of eight shards. Every figure is per step and rank, after the
+(`counting.py`). Under FSDP2 it holds one of eight shards. Every figure is per step and rank, after the
 blocking rounds, and is what the method adds to AdamW and torch's clipping, which the rows "none" show.
 
     launches   Kernels and copies. A foreach operation counts once, and so does a batch of NCCL's sends and receives.
     syncs      Calls in which the host waits for work that the GPU was given in the same step.
     CPU ms     Thread CPU time on this machine, in the fastest of a few steps, with the same calls on tiny tensors
-               (`gpu_cost_timing.py`), which can launch up to a quarter fewer Triton kernels.
+               (`timing.py`), which can launch up to a quarter fewer Triton kernels.
                It leaves out the CUDA driver, Triton's launcher, gloo and NCCL, checksums and
                copies of messages in host memory, garbage collection, and waiting for the GIL. About a tenth of it is
                the simulation's own, mostly the patched `Tensor.device`.
     traffic    Bytes of GPU memory that are read or written, per parameter of the rank, without NCCL's. An operation of
                torch reads its inputs and writes its outputs once. Triton's loads and stores are recorded in its
-               interpreter, on a small model (`gpu_cost_triton.py`).
+               interpreter, on a small model (`triton_traffic.py`).
     memory     Peak allocated GPU memory, in the steady state and in the first 64 rounds, without fragmentation.
 
 The gradients are zero, so no embedding table is found to have rare rows (`algorithms/onebit/rare_rows.py`).
 """
 
 from __future__ import annotations
-
-import os
-
-os.environ.setdefault("TRITON_INTERPRET", "1")  # Triton reads it when it is imported
 
 import argparse
 import json
@@ -42,13 +38,12 @@ from pathlib import Path
 
 import torch
 
-from benchmarks import gpu_cost_sharded
-from benchmarks.gpu_cost_counting import CountingDevice
-from benchmarks.gpu_cost_step import Rank, Setup, Shapes, Step, held_shapes, llama, simulated_rank
-from benchmarks.gpu_cost_timing import TimingDevice
+from benchmarks.gpu_cost.counting import CountingDevice
+from benchmarks.gpu_cost.step import Rank, Setup, Shapes, Step, held_shapes, llama, simulated_rank
+from benchmarks.gpu_cost.timing import TimingDevice
 from decent_opt.theory.overhead import COUNTED_WORKERS
 
-DATA = Path(__file__).resolve().parents[1] / "decent_opt" / "theory" / "gpu_costs.json"
+DATA = Path(__file__).resolve().parents[2] / "decent_opt" / "theory" / "gpu_costs.json"
 
 EARLY_ROUNDS = (1, 2, 4, 5, 8, 16, 17, 32, 64)  # the other ones repeat round 2 or round 5
 FIRST_STEADY = 1027  # a step after the blocking rounds, and after the ramps of the moment corrections
@@ -227,8 +222,7 @@ def print_lines(counts: Counts, setup: Setup) -> None:
     print()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, choices in (("model", list(MODELS)), ("layout", LAYOUTS), ("dtype", DTYPES), ("method", METHODS)):
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
     parser.add_argument("--workers", type=int, default=COUNTED_WORKERS)
@@ -237,22 +231,10 @@ def main() -> None:
     parser.add_argument("--lines", action="store_true", help="list launches, syncs and traffic by source line")
     parser.add_argument("--markdown", action="store_true")
     parser.add_argument("--write", action="store_true", help="store the figures for `decent-opt plan` and the tests")
-    sharded = parser.add_subparsers(dest="command").add_parser(
-        "sharded",
-        help="count the collectives of a model that is sharded across hosts",
-        description=gpu_cost_sharded.__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    gpu_cost_sharded.add_arguments(sharded)
-    arguments = parser.parse_args()
-    if arguments.command == "sharded":
-        gpu_cost_sharded.print_table(arguments)
-        return
+
+
+def print_table(arguments: argparse.Namespace) -> None:
     early_rounds = range(1, 65) if arguments.every_round else EARLY_ROUNDS
-
-    if arguments.write and (arguments.options or arguments.workers != COUNTED_WORKERS):
-        parser.error("--write must be used without --options and --workers")
-
     print_row(COLUMNS, arguments.markdown)
     if arguments.markdown:
         print("|---" * len(COLUMNS) + "|")
@@ -273,7 +255,3 @@ def main() -> None:
                 print_lines(counts, setup)
             if arguments.write:
                 write([{"model": model, "layout": layout, "dtype": dtype, "method": method, **stored(counts, seconds)}])
-
-
-if __name__ == "__main__":
-    main()
