@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+import os
 import re
+import sys
+from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 
-from tests.helpers.differential import Launch, assert_resumed_exactly, assert_same_training, launch, with_and_without
+from decent_opt.testing import RankPool
+from tests.helpers.differential import (
+    LIMIT,
+    SCRIPTS,
+    Launch,
+    assert_resumed_exactly,
+    assert_same_training,
+    launch,
+    with_and_without,
+)
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -37,9 +50,19 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("resume")
 
 
+def train_plainly(rank: int, folder: Path) -> dict[str, dict[str, Any]]:
+    os.environ.update(LOCAL_WORLD_SIZE="4", MASTER_ADDR="127.0.0.1", MASTER_PORT="29500", OMP_NUM_THREADS="1")
+    os.chdir(folder)
+    sys.path.insert(0, str(SCRIPTS))
+    script = import_module("resume")
+    return {name: script.harness.run(script.SCENARIOS, name, resumes=False) for name in SCENARIOS}
+
+
 @pytest.fixture(scope="module")
-def plain(folder: Path) -> Launch:
-    return launch("resume.py", folder / "plain", ["train", *SCENARIOS], options=None)
+def plain(deepspeed_ranks: RankPool, tmp_path_factory: pytest.TempPathFactory) -> Launch:
+    """Train without the launcher, and therefore in forked ranks, which have imported the frameworks already."""
+    by_rank = deepspeed_ranks.run(train_plainly, 4, (tmp_path_factory.mktemp("plain"),), timeout=LIMIT)
+    return Launch("", {name: [results[name] for results in by_rank] for name in SCENARIOS})
 
 
 @pytest.fixture(scope="module")

@@ -22,13 +22,16 @@ COMMON = [
     "torch._dynamo",
     "torch.distributed.checkpoint.state_dict",
     "torch.distributed.fsdp",
+    "torch.distributed.tensor.debug",
+    "decent_opt.algorithms.sharded.collectives",
+    "decent_opt.checkpoint",
 ]
 FRAMEWORKS = [
     "transformers.models.gpt2.modeling_gpt2",
     "transformers.models.llama.modeling_llama",
     "transformers.trainer",  # This also imports Accelerate, peft and datasets.
     "deepspeed",
-    "torch._inductor.compile_fx",
+    "deepspeed.runtime.zero.muon.muon_optimizer",  # Its `torch.compile` imports Inductor and builds Dynamo's tables.
 ]
 _VARIABLE = "FORK_SERVER_MODULES"
 
@@ -51,6 +54,9 @@ def _preload(modules: list[str]) -> None:
     # The first access to this attribute runs the C compiler to probe for libraries, which takes a second.
     with suppress(Exception):
         _ = sys.modules["deepspeed"].ops.__compatible_ops__
+    # The first `from_pretrained` compiles the patterns of all architectures.
+    with suppress(Exception):
+        sys.modules["transformers.conversion_mapping"].get_checkpoint_conversion_mapping("llama")
     gc.freeze()
     gc.enable()
 

@@ -3,6 +3,7 @@
 import gc
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
@@ -22,11 +23,16 @@ def main(scenarios, backend="gloo"):
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group(backend)
     for name in names:
-        with mock.patch.dict(os.environ):  # The frameworks export their settings.
-            report(name, **scenarios[name](Path(name), mode == "resume"))
+        report(name, **run(scenarios, name, resumes=mode == "resume"))
     dist.barrier()
     dist.destroy_process_group()
     gc.freeze()  # for a faster exit
+
+
+def run(scenarios, name, resumes):
+    """Run one scenario, and return this rank's results."""
+    with mock.patch.dict(os.environ):  # The frameworks export their settings.
+        return scenarios[name](Path(name), resumes)
 
 
 def report(scenario, **values):
@@ -54,6 +60,10 @@ def import_deepspeed():
     import deepspeed
 
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would compile for minutes.
+    # Every engine imports Muon, whose `torch.compile` decorator would import Inductor.
+    with mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="1"), suppress(ImportError):
+        import deepspeed.runtime.zero.muon.muon_optimizer
+    gc.freeze()  # The frameworks call `gc.collect`, which would scan all imported modules each time.
     return deepspeed
 
 
@@ -66,3 +76,4 @@ def pretend_gpus():
 
     PartialState._prepare_backend = lambda *args, **kwargs: ("gloo", DistributedType.MULTI_GPU)
     training_args.is_torch_bf16_gpu_available = lambda: True
+    gc.freeze()  # as in `import_deepspeed`

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import multiprocessing
 from collections.abc import Iterator
 from copy import deepcopy
 from dataclasses import asdict, dataclass
@@ -115,6 +116,8 @@ def ready() -> None:
     from deepspeed.utils import groups
 
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    # As under torchrun. With the pool's own method, each worker of DeepSpeed's data loader would import torch again.
+    multiprocessing.set_start_method("fork", force=True)
     serialize_gathers()
     comm.cdb = groups._WORLD_GROUP = groups.mpu = None
     groups._ZERO_PARAM_INTRA_PARALLEL_GROUP = None
