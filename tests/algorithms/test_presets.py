@@ -13,23 +13,10 @@ from decent_opt import PDSGDM, Decentralized, LocalAdamW
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, DEFAULT_EXCHANGE_WITH_SGD
 from decent_opt.optim import WEIGHT_LIKE_STATE
 from decent_opt.state.param_groups import PRESET
-from decent_opt.testing import run_ranks, seeded
+from decent_opt.testing import run_ranks
+from tests.helpers.training import model_of, train
 
 OLD = {"period": 8, "topology": "ring"}
-
-
-def model_of() -> nn.Module:
-    with seeded(0):
-        return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 2))
-
-
-def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> Tensor:
-    for step in steps:
-        batch = torch.randn(7, 6, generator=torch.Generator().manual_seed(100 * rank + step))
-        optimizer.zero_grad()
-        model(batch).square().mean().backward()
-        optimizer.step()
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 def wrapped(options: dict[str, Any]) -> tuple[nn.Module, Decentralized]:

@@ -18,7 +18,8 @@ from torch.optim import lr_scheduler
 
 import decent_opt
 from decent_opt import CPDSGDM, PDSGDM, ConfigError, Decentralized, LocalAdamW
-from decent_opt.testing import run_ranks, seeded
+from decent_opt.testing import run_ranks
+from tests.helpers.training import backward, flat, model_of, train
 
 Make = Callable[..., Decentralized]
 
@@ -44,31 +45,6 @@ OPTIMIZERS: dict[str, Make] = {
 every_optimizer = pytest.mark.parametrize("make", OPTIMIZERS.values(), ids=OPTIMIZERS.keys())
 
 
-def model_of(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
-    with seeded(seed):
-        return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 2)).to(dtype)
-
-
-def backward(model: nn.Module, seed: int) -> Tensor:
-    dtype = next(model.parameters()).dtype
-    batch = torch.randn(7, 6, generator=torch.Generator().manual_seed(seed)).to(dtype)
-    loss = model(batch).square().mean()
-    loss.backward()
-    return loss
-
-
-def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> Tensor:
-    for step in steps:
-        optimizer.zero_grad()
-        backward(model, step)
-        optimizer.step()
-    return flat(model)
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
-
-
 def test_every_exported_optimizer_is_under_the_contract() -> None:
     exported = [v for v in vars(decent_opt).values() if isinstance(v, type) and issubclass(v, Decentralized)]
     model = model_of()
@@ -89,7 +65,7 @@ def test_one_worker_is_bare_optimizer_bit_exactly(make: Make) -> None:
     plain = copy.deepcopy(make(bare.parameters()).base)
     for a, b in zip(plain.param_groups, make(bare.parameters()).base.param_groups, strict=True):
         a["params"] = b["params"]
-    assert torch.equal(train(ours, optimizer, range(9)), train(bare, plain, range(9)))
+    assert torch.equal(train(ours, optimizer, 0, range(9)), train(bare, plain, 0, range(9)))
     assert optimizer.decent_round == 0 and optimizer.decent_step == 9
 
 
@@ -101,7 +77,7 @@ def test_state_and_groups_are_the_bases(make: Make) -> None:
     def check(o: Decentralized) -> None:
         assert o.state is o.base.state and o.param_groups is o.base.param_groups and o.defaults is o.base.defaults
 
-    train(model, optimizer, range(2))
+    train(model, optimizer, 0, range(2))
     check(optimizer)
     check(copy.deepcopy(optimizer))
     check(pickle.loads(pickle.dumps(optimizer)))
@@ -116,12 +92,12 @@ def test_state_and_groups_are_the_bases(make: Make) -> None:
 def test_copies_continue_exactly(make: Make) -> None:
     model = model_of()
     optimizer = make(model.parameters())
-    train(model, optimizer, range(3))
+    train(model, optimizer, 0, range(3))
     twin_model, twin = copy.deepcopy((model, optimizer))
     pickled_model, pickled = pickle.loads(pickle.dumps((model, optimizer)))
-    expected = train(model, optimizer, range(3, 6))
-    assert torch.equal(train(twin_model, twin, range(3, 6)), expected)
-    assert torch.equal(train(pickled_model, pickled, range(3, 6)), expected)
+    expected = train(model, optimizer, 0, range(3, 6))
+    assert torch.equal(train(twin_model, twin, 0, range(3, 6)), expected)
+    assert torch.equal(train(pickled_model, pickled, 0, range(3, 6)), expected)
     assert optimizer.decent_step == twin.decent_step == pickled.decent_step == 6
 
 
@@ -129,17 +105,17 @@ def test_copies_continue_exactly(make: Make) -> None:
 def test_checkpoint_continues_exactly_and_loads_with_weights_only(make: Make) -> None:
     model = model_of()
     optimizer = make(model.parameters(), period=[(0, 2), (5, 4)])
-    train(model, optimizer, range(3))
+    train(model, optimizer, 0, range(3))
     file = io.BytesIO()
     torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, file)
-    expected = train(model, optimizer, range(3, 6))
+    expected = train(model, optimizer, 0, range(3, 6))
     file.seek(0)
     saved = torch.load(file, weights_only=True)
     other = model_of(seed=1)
     resumed = make(other.parameters())
     other.load_state_dict(saved["model"])
     resumed.load_state_dict(saved["optimizer"])
-    assert torch.equal(train(other, resumed, range(3, 6)), expected)
+    assert torch.equal(train(other, resumed, 0, range(3, 6)), expected)
     assert resumed.decent_step == 6 and resumed.param_groups[0]["period"] == "0:2,5:4"
 
 
@@ -150,7 +126,7 @@ def test_a_plain_checkpoint_of_the_base_loads(make: Make) -> None:
     of_torch = next(c for c in type(wrapped.base).__mro__ if c.__module__.startswith("torch."))
     plain = of_torch(model.parameters(), lr=0.01)
     wrapped.load_state_dict(plain.state_dict())
-    train(model, wrapped, range(2))
+    train(model, wrapped, 0, range(2))
     assert wrapped.decent_step == 2
     assert wrapped.param_groups[0]["period"] == make(model_of().parameters()).param_groups[0]["period"]
 
@@ -165,7 +141,7 @@ def test_closures(make: Make) -> None:
         return backward(ours, 0)
 
     loss = optimizer.step(closure)
-    train(plain, reference, range(1))
+    train(plain, reference, 0, range(1))
     assert isinstance(loss, Tensor) and torch.equal(flat(ours), flat(plain))
 
 
@@ -192,7 +168,7 @@ def test_step_and_state_hooks_run_once_and_see_the_wrapper(make: Make) -> None:
     optimizer.register_state_dict_post_hook(lambda o, _: seen.append(("save post", o)))
     optimizer.register_load_state_dict_pre_hook(lambda o, _: seen.append(("load pre", o)))
     optimizer.register_load_state_dict_post_hook(lambda o: seen.append(("load post", o)))
-    train(model, optimizer, range(1))
+    train(model, optimizer, 0, range(1))
     optimizer.load_state_dict(optimizer.state_dict())
     assert [name for name, _ in seen] == ["pre", "post", "save pre", "save post", "load pre", "load post"]
     assert all(who is optimizer for _, who in seen)
@@ -240,8 +216,8 @@ def test_every_scheduler_reaches_the_base(make: Make, name: str) -> None:
         first, second = SCHEDULERS[name](optimizer), SCHEDULERS[name](reference)
         arguments = (1.0,) if name == "ReduceLROnPlateau" else ()
         for step in range(6):
-            train(ours, optimizer, range(step, step + 1))
-            train(plain, reference, range(step, step + 1))
+            train(ours, optimizer, 0, range(step, step + 1))
+            train(plain, reference, 0, range(step, step + 1))
             first.step(*arguments)
             second.step(*arguments)
             assert optimizer.base.param_groups[0]["lr"] == reference.param_groups[0]["lr"]
@@ -253,7 +229,7 @@ def test_add_param_group_trains_and_counts(make: Make) -> None:
     model, extra = model_of(), nn.Parameter(torch.ones(4))
     optimizer = make(model.parameters(), period=3)
     skip_if_bound_to_its_parameters(optimizer)
-    train(model, optimizer, range(2))
+    train(model, optimizer, 0, range(2))
     optimizer.add_param_group({"params": [extra], "lr": 0.5, "tag": "mine"})
     assert optimizer.param_groups[1]["tag"] == "mine" and optimizer.param_groups[1]["decent_step"] == 2
     optimizer.zero_grad()
@@ -287,7 +263,7 @@ def test_our_hyperparameters_are_in_every_group(make: Make) -> None:
 def _bf16_state(rank: int) -> bool:
     model = model_of(dtype=torch.bfloat16)
     optimizer = PDSGDM(model.parameters(), lr=0.05, period=2, outer_momentum=0.5)
-    train(model, optimizer, range(6))
+    train(model, optimizer, 0, range(6))
     saved = copy.deepcopy(optimizer.state_dict())
     optimizer.load_state_dict(saved)
     equal = True
@@ -374,7 +350,7 @@ def test_an_overflow_on_one_rank_never_costs_a_round(make: Make, unscale: bool, 
 def _dcp(rank: int, make: Make) -> tuple[int, int, bool]:
     source, target = model_of(), model_of(seed=1)
     first = make(source.parameters(), period=1, outer_momentum=0.5)
-    train(source, first, range(3))
+    train(source, first, 0, range(3))
     saved = copy.deepcopy(get_optimizer_state_dict(source, first))  # torch loads without copying
     second = make(target.parameters(), period=1, outer_momentum=0.5)
     if rank == 0:  # one rank alone: nothing here may wait for the other
@@ -382,7 +358,7 @@ def _dcp(rank: int, make: Make) -> tuple[int, int, bool]:
         assert second.decent_step == 0 and second.decent_round == 0
     set_optimizer_state_dict(target, second, saved)
     target.load_state_dict(source.state_dict())
-    same = torch.equal(train(source, first, range(3, 6)), train(target, second, range(3, 6)))
+    same = torch.equal(train(source, first, 0, range(3, 6)), train(target, second, 0, range(3, 6)))
     return second.decent_step, second.decent_round + second.param_groups[0]["warmup_steps"], same
 
 

@@ -7,27 +7,14 @@ from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from decent_opt import ConfigError, LocalAdamW
 from decent_opt.testing import run_ranks, seeded
 from tests.helpers.combinations import each_once
+from tests.helpers.training import model_of, train
 
 RULES = ("trend", "frozen", "refreshed", "local")
-
-
-def model_of() -> nn.Module:
-    with seeded(0):
-        return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 2))
-
-
-def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> Tensor:
-    for step in steps:
-        batch = torch.randn(7, 6, generator=torch.Generator().manual_seed(100 * rank + step))
-        optimizer.zero_grad()
-        model(batch).square().mean().backward()
-        optimizer.step()
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 @pytest.mark.parametrize("rule", RULES)

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from decent_opt import ConfigError, Decentralized
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.testing import run_ranks, seeded
+from tests.helpers.training import flat
 
 
 def model_of() -> nn.Module:
@@ -27,10 +28,6 @@ def gradients(model: nn.Module, rank: int, step: int) -> None:
     batch = torch.randn(8, 4, generator=torch.Generator().manual_seed(100 * rank + step))
     model.zero_grad()
     (model(batch) - rank).square().mean().backward()
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 def in_two_and_in_one(rank: int, options: dict[str, Any]) -> tuple[Tensor, Tensor, list[int]]:

@@ -12,16 +12,8 @@ from torch import Tensor, nn
 
 from decent_opt import PDSGDM, ConfigError, Decentralized, LocalAdamW
 from decent_opt.integrations.ddp import GossipState
-from decent_opt.testing import RankPool, run_ranks, seeded
-
-
-def model_of(seed: int = 0) -> nn.Module:
-    with seeded(seed):
-        return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 2))
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
+from decent_opt.testing import RankPool, run_ranks
+from tests.helpers.training import flat, model_of
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> Tensor:

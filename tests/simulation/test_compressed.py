@@ -16,6 +16,7 @@ from decent_opt.simulation import (
 )
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import each_once
+from tests.theory.operators import sign
 
 # Identities hold up to the rounding of float64: 1e-12 after a hundred steps on numbers of size 1.
 CLOSE = {"rtol": 0.0, "atol": 1e-12}
@@ -26,10 +27,6 @@ START = torch.linspace(-1, 1, 12, dtype=torch.float64)
 
 def identity(worker: int, x: Tensor, round: int) -> Tensor:
     return x
-
-
-def sign(worker: int, x: Tensor, round: int) -> Tensor:
-    return x.abs().mean() * x.sign()
 
 
 def random_quarter(worker: int, x: Tensor, round: int) -> Tensor:

@@ -17,9 +17,10 @@ from decent_opt import IASGD, ConfigError
 from decent_opt import simulation as twins
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.sparsification import BlockMean, BlockSampler
-from decent_opt.testing import RankPool, run_ranks, seeded
+from decent_opt.testing import RankPool, run_ranks
 from decent_opt.theory import nesterov_constants, sparsified_dissimilarity
 from tests.helpers.combinations import quick
+from tests.helpers.training import backward, flat, model_of, train
 
 D, STEPS = 20, 12
 TOLERANCE = 1e-10  # float64; sums in another order
@@ -134,32 +135,8 @@ def test_acceleration_where_strong_growth_holds_and_not_elsewhere() -> None:
 # -- what torch allows -----------------------------------------------------------------------------------------------
 
 
-def model_of(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
-    with seeded(seed):
-        return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 2)).to(dtype)
-
-
 def make(params: Any, **options: Any) -> IASGD:
     return IASGD(params, **{"lr": 0.05, "mu": 0.5, "growth": 2.0, **options})
-
-
-def backward(model: nn.Module, seed: int) -> Tensor:
-    batch = torch.randn(7, 6, generator=torch.Generator().manual_seed(seed))
-    loss = model(batch.to(next(model.parameters()).dtype)).square().mean()
-    loss.backward()
-    return loss
-
-
-def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> Tensor:
-    for step in steps:
-        optimizer.zero_grad()
-        backward(model, step)
-        optimizer.step()
-    return flat(model)
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
@@ -167,7 +144,7 @@ def test_copies_and_checkpoints_continue_exactly(dtype: torch.dtype) -> None:
     model = model_of(dtype=dtype)
     optimizer = make(model.parameters())
     start = flat(model)
-    train(model, optimizer, range(3))
+    train(model, optimizer, 0, range(3))
     copies = [copy.deepcopy((model, optimizer)), pickle.loads(pickle.dumps((model, optimizer)))]
     file = io.BytesIO()
     torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, file)
@@ -178,10 +155,10 @@ def test_copies_and_checkpoints_continue_exactly(dtype: torch.dtype) -> None:
     other.load_state_dict(saved["model"])
     resumed.load_state_dict(saved["optimizer"])
     assert all(set(entry) == {"v"} for entry in saved["optimizer"]["state"].values())
-    expected = train(model, optimizer, range(3, 6))
+    expected = train(model, optimizer, 0, range(3, 6))
     assert not torch.equal(expected, start)
     for twin_model, twin in [*copies, (other, resumed)]:
-        assert torch.equal(train(twin_model, twin, range(3, 6)), expected)
+        assert torch.equal(train(twin_model, twin, 0, range(3, 6)), expected)
 
 
 def test_closures_run_once_with_gradients_enabled() -> None:
@@ -195,14 +172,14 @@ def test_closures_run_once_with_gradients_enabled() -> None:
 
     with torch.no_grad():
         loss = optimizer.step(closure)
-    train(plain, make(plain.parameters()), range(1))
+    train(plain, make(plain.parameters()), 0, range(1))
     assert calls == [True] and isinstance(loss, Tensor) and torch.equal(flat(ours), flat(plain))
 
 
 def test_added_groups_train_with_their_own_options() -> None:
     model, late = model_of(), nn.Parameter(torch.ones(3))
     optimizer = make(model.parameters())
-    train(model, optimizer, range(2))
+    train(model, optimizer, 0, range(2))
     optimizer.add_param_group({"params": [late], "lr": 0.1, "mu": 1.0})
     c = nesterov_constants(1 / (2.0 * 0.1), 1.0, 2.0)
     z = v = torch.ones(3)
@@ -222,7 +199,7 @@ def test_added_groups_train_with_their_own_options() -> None:
 def test_parameters_without_a_gradient_stay_and_have_no_state() -> None:
     model, idle = model_of(), nn.Parameter(torch.ones(3))
     optimizer = make([*model.parameters(), idle])
-    train(model, optimizer, range(2))
+    train(model, optimizer, 0, range(2))
     assert idle.tolist() == [1.0] * 3 and idle not in optimizer.state
 
 
@@ -231,10 +208,12 @@ def test_schedules_reach_the_constants_and_lr_0_moves_nothing() -> None:
     optimizer = make(model.parameters())
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 2)
     start = flat(model)
-    assert torch.equal(train(model, optimizer, range(1)), start)
+    assert torch.equal(train(model, optimizer, 0, range(1)), start)
     scheduler.step()
     other = model_of()
-    assert torch.equal(train(model, optimizer, range(2)), train(other, make(other.parameters(), lr=0.025), range(2)))
+    assert torch.equal(
+        train(model, optimizer, 0, range(2)), train(other, make(other.parameters(), lr=0.025), 0, range(2))
+    )
 
 
 def test_grad_scaler_and_distributed_checkpoint_and_hooks() -> None:
@@ -255,7 +234,7 @@ def test_grad_scaler_and_distributed_checkpoint_and_hooks() -> None:
     second = make(target.parameters())
     set_optimizer_state_dict(target, second, saved)
     target.load_state_dict(model.state_dict())
-    assert torch.equal(train(target, second, range(3, 5)), train(model, optimizer, range(3, 5)))
+    assert torch.equal(train(target, second, 0, range(3, 5)), train(model, optimizer, 0, range(3, 5)))
 
 
 @pytest.mark.parametrize(

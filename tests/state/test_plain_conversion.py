@@ -12,20 +12,12 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from decent_opt import Decentralized, LocalAdamW
 from decent_opt.testing import run_ranks, seeded
+from tests.helpers.training import train
 
 
 def model_of() -> nn.Module:
     with seeded(0):
         return nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Tanh(), nn.Linear(5, 2))
-
-
-def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> Tensor:
-    for step in steps:
-        batch = torch.randn(7, 6, generator=torch.Generator().manual_seed(100 * rank + step))
-        optimizer.zero_grad()
-        model(batch).square().mean().backward()
-        optimizer.step()
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 def there_and_back(rank: int, kind: str) -> tuple[bool, bool, Tensor]:

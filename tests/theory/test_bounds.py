@@ -20,6 +20,7 @@ from decent_opt.theory import (
 )
 from decent_opt.topology import make_topology, spectral_gap
 from tests.helpers.combinations import each_once
+from tests.theory.operators import sign
 
 RING = make_topology("ring", 8)
 
@@ -42,10 +43,6 @@ def test_known_values() -> None:
     problem = Constants(workers=4, L=2.0, sigma=3.0, G=1.0, gap=6.0)
     assert gradient_bound(problem, lr=0.0625, steps=8, consensus=0.5, momentum=0.5) == 12 + 1.125 + 2
     assert gradient_bound(problem, lr=0.07, steps=8, consensus=0.5, momentum=0.5) == math.inf
-
-
-def sign(worker: int, x: Tensor, round: int) -> Tensor:
-    return x.abs().mean() * x.sign()
 
 
 @pytest.mark.parametrize(("period", "momentum", "compressed"), each_once([1, 6], [0.0, 0.8], [False, True]))

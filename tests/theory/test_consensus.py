@@ -14,7 +14,7 @@ from decent_opt import ConfigError
 from decent_opt.simulation import SGDM, CompressedSimulator
 from decent_opt.theory import choco_gamma, choco_rate, late_gamma, stale_gamma
 from decent_opt.topology import make_topology, spectral_gap
-from tests.theory.operators import OPERATORS
+from tests.theory.operators import OPERATORS, sign
 
 RING = make_topology("ring", 8)
 
@@ -89,10 +89,6 @@ def test_stale_copies_diverge_beyond_stability_limit() -> None:
 
 
 # -- gossip alone --------------------------------------------------------------------------------------------------
-
-
-def sign(worker: int, x: Tensor, round: int) -> Tensor:
-    return x.abs().mean() * x.sign()
 
 
 def top_tenth(worker: int, x: Tensor, round: int) -> Tensor:

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator, noisy_quadratics
 from decent_opt.topology import make_topology
+from tests.theory.operators import sign
 
 pytestmark = pytest.mark.long
 
@@ -31,10 +32,6 @@ def problem():
 REFERENCE = {(0.1, "fresh"): 6.7e-3, (0.4, "fresh"): 1.1e-3, (1.0, "fresh"): 2.9e-4, (0.4, "paper"): 1.5e-3}
 RING = make_topology("ring", 8)
 BURN_IN, STEPS = 1500, 4500
-
-
-def sign(worker: int, x: Tensor, round: int) -> Tensor:
-    return x.abs().mean() * x.sign()
 
 
 def top_tenth(worker: int, x: Tensor, round: int) -> Tensor:

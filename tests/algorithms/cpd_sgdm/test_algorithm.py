@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import io
 import itertools
 from typing import Any
 
@@ -12,78 +11,30 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import CPDSGDM, PDSGDM, ConfigError, Decentralized, LocalAdamW
-from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
+from decent_opt.testing import RankFailed, RankPool, run_ranks
 from tests.helpers.combinations import each_once, quick
 from tests.helpers.delayed import Delayed
+from tests.helpers.training import INTERRUPTIONS, flat, model_of, resumes_exactly, train
 
 OPTIONS: dict[str, Any] = {"lr": 0.05, "period": 4, "outer_momentum": 0.5}
-
-
-def model_of(dtype: torch.dtype = torch.float32) -> nn.Module:
-    with seeded(0):
-        return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 2)).to(dtype)
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
-
-
-def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> Tensor:
-    for step in steps:
-        batch = torch.randn(7, 6, generator=torch.Generator().manual_seed(100 * rank + step))
-        optimizer.zero_grad()
-        model(batch.to(flat(model).dtype)).square().mean().backward()
-        optimizer.step()
-    return flat(model)
 
 
 def pulls_of(optimizer: Decentralized) -> Tensor:
     return torch.cat([entries["decent_pull"].reshape(-1).double() for entries in optimizer.state.values()])
 
 
-def save_and_go_on(rank: int, cut: int, how: str, order: str) -> bool:
-    """Cut with messages on their way or not; what is loaded goes on like what was never saved."""
-    options = {**OPTIONS, "order": order}
-    reference, model = model_of(), model_of()
-    undisturbed = CPDSGDM(reference.parameters(), **options)
-    expected = train(reference, undisturbed, rank, range(20))
-    undisturbed.close()
-    optimizer = CPDSGDM(model.parameters(), **options)
-    train(model, optimizer, rank, range(cut))
-    if how == "copied":
-        model, optimizer = copy.deepcopy((model, optimizer))
-    elif how == "loaded":
-        file = io.BytesIO()
-        torch.save((model.state_dict(), optimizer.state_dict()), file)
-        file.seek(0)
-        saved = torch.load(file, weights_only=True)
-        model = model_of()
-        optimizer = CPDSGDM(model.parameters(), sync_init=False, **options)
-        model.load_state_dict(saved[0])
-        optimizer.load_state_dict(saved[1])
-    elif how == "saved by rank 0 alone" and rank == 0:
-        optimizer.state_dict()
-    elif how == "evaluated":
-        with optimizer.averaged():
-            pass
-    return torch.equal(train(model, optimizer, rank, range(cut, 20)), expected)
-
-
 @pytest.mark.parametrize(
-    ("how", "cut_in_order"),
-    each_once(
-        ["copied", "loaded", "saved by rank 0 alone", "evaluated"],
-        [(3, "paper"), (4, "paper"), (10, "paper"), (9, "fresh")],
-    ),
+    ("how", "cut_in_order"), each_once(INTERRUPTIONS, [(3, "paper"), (4, "paper"), (10, "paper"), (9, "fresh")])
 )
 def test_nothing_in_flight_is_lost(how: str, cut_in_order: tuple[int, str]) -> None:
     cut, order = cut_in_order
-    assert run_ranks(save_and_go_on, 3, "loopback", (cut, how, order), timeout=60) == [True] * 3
+    options = OPTIONS | {"order": order}
+    assert run_ranks(resumes_exactly, 3, "loopback", (CPDSGDM, options, cut, how), timeout=60) == [True] * 3
 
 
 def kept(rank: int, dtype: torch.dtype, order: str) -> tuple[Tensor, Tensor, Tensor]:
     """Parameters before and after a round without local steps, and the pulls."""
-    model = model_of(dtype)
+    model = model_of(dtype=dtype)
     optimizer = CPDSGDM(model.parameters(), lr=0.05, period=5, order=order)
     train(model, optimizer, rank, range(14))
     for group in optimizer.param_groups:
@@ -184,7 +135,7 @@ def test_compressor_mismatch_is_not_reported_as_gamma_mismatch() -> None:
 
 
 def any_base(rank: int, kind: str, dtype: torch.dtype) -> tuple[float, float]:
-    model = model_of(dtype)
+    model = model_of(dtype=dtype)
     optimizer: Decentralized
     if kind == "local":
         options = {"warmup_steps": 5, "second_moment": "trend"}

@@ -2,69 +2,24 @@
 
 from __future__ import annotations
 
-import copy
-import io
 from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from decent_opt import PDSGDM, ConfigError
-from decent_opt.testing import RankPool, run_ranks, seeded
+from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.combinations import each_once, quick
 from tests.helpers.delayed import Delayed
-
-
-def model_of() -> nn.Module:
-    with seeded(0):
-        return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 2))
-
-
-def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range) -> Tensor:
-    for step in steps:
-        batch = torch.randn(7, 6, generator=torch.Generator().manual_seed(100 * rank + step))
-        optimizer.zero_grad()
-        model(batch).square().mean().backward()
-        optimizer.step()
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
-
+from tests.helpers.training import INTERRUPTIONS, model_of, resumes_exactly, train
 
 OPTIONS: dict[str, Any] = {"lr": 0.05, "period": 4, "overlap_steps": 3, "outer_momentum": 0.5}
 
 
-def save_and_go_on(rank: int, cut: int, how: str) -> bool:
-    """Cut while a round is in flight, or not; what is loaded goes on like what was never saved."""
-    reference, model = model_of(), model_of()
-    undisturbed = PDSGDM(reference.parameters(), **OPTIONS)
-    expected = train(reference, undisturbed, rank, range(20))
-    undisturbed.close()  # takes what is still in flight
-    optimizer = PDSGDM(model.parameters(), **OPTIONS)
-    train(model, optimizer, rank, range(cut))
-    if how == "copied":
-        model, optimizer = copy.deepcopy((model, optimizer))
-    elif how == "loaded":
-        file = io.BytesIO()
-        torch.save((model.state_dict(), optimizer.state_dict()), file)
-        file.seek(0)
-        saved = torch.load(file, weights_only=True)
-        model = model_of()
-        optimizer = PDSGDM(model.parameters(), sync_init=False, **OPTIONS)
-        model.load_state_dict(saved[0])
-        optimizer.load_state_dict(saved[1])
-    elif how == "saved by rank 0 alone" and rank == 0:
-        optimizer.state_dict()
-    elif how == "evaluated":
-        with optimizer.averaged():
-            pass
-    return torch.equal(train(model, optimizer, rank, range(cut, 20)), expected)
-
-
-@pytest.mark.parametrize(
-    ("cut", "how"), each_once([3, 4, 5, 7, 10], ["copied", "loaded", "saved by rank 0 alone", "evaluated"])
-)
+@pytest.mark.parametrize(("cut", "how"), each_once([3, 4, 5, 7, 10], INTERRUPTIONS))
 def test_nothing_in_flight_is_lost(how: str, cut: int) -> None:
-    assert run_ranks(save_and_go_on, 3, "loopback", (cut, how), timeout=60) == [True] * 3
+    assert run_ranks(resumes_exactly, 3, "loopback", (PDSGDM, OPTIONS, cut, how), timeout=60) == [True] * 3
 
 
 def consensus_in_flight(rank: int) -> tuple[Tensor, Tensor]:

@@ -17,7 +17,7 @@ from decent_opt import ConfigError, Decentralized
 from decent_opt.integrations._internal.ddp.no_sync import NoReducer
 from decent_opt.integrations.ddp import GossipState, decentralize, gossip_hook
 from decent_opt.testing import RankPool, run_ranks, seeded
-from tests.integrations.ddp.small_ddp import wait_for
+from tests.integrations.ddp.small_ddp import batch, flat, wait_for
 
 
 class Net(nn.Module):
@@ -39,14 +39,6 @@ class Net(nn.Module):
 def net(**options: Any) -> Net:
     with seeded(0):
         return Net(**options)
-
-
-def batch(rank: int, step: int) -> Tensor:
-    return torch.randn(5, 6, generator=torch.Generator().manual_seed(100 * rank + step))
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 VARIANTS: dict[str, dict[str, Any]] = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -45,13 +45,6 @@ def shared_mesh() -> DeviceMesh:
     if dist.group.WORLD not in _meshes:
         _meshes[dist.group.WORLD] = two_by_two()
     return _meshes[dist.group.WORLD]
-
-
-@pytest.fixture(scope="module")
-def ranks() -> Iterator[RankPool]:
-    """A pool for this module only, because the threads of its process groups would slow down later tests."""
-    with RankPool(timeout=100, patience=5) as pool:
-        yield pool
 
 
 class Block(nn.Module):

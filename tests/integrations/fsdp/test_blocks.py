@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -20,14 +19,6 @@ from decent_opt.sparsification import BlockMean
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import each_once, quick
 from tests.integrations.fsdp.small_fsdp import Net, loss_of, optimizer_of, rows, sharded, two_by_two, whole
-
-
-@pytest.fixture(scope="module")
-def ranks() -> Iterator[RankPool]:
-    """Of this module alone: every mesh leaves process groups behind, whose threads would slow down all later tests."""
-    with RankPool(timeout=100) as pool:
-        yield pool
-
 
 STEPS = 8
 

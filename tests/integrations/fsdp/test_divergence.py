@@ -8,16 +8,8 @@ from torch.distributed.fsdp import fully_shard
 
 from decent_opt.errors import Disagreement
 from decent_opt.integrations.fsdp import quantize_all_reduce
-from decent_opt.testing import RankPool
 
 long = pytest.mark.long
-
-
-@pytest.fixture(scope="module")
-def ranks():
-    """A pool for this module only, because its meshes leave process groups behind."""
-    with RankPool(timeout=100, patience=5) as pool:
-        yield pool
 
 
 def diverge(rank, shape, hybrid, options, name, edited_after, found_at):

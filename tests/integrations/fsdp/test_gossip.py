@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import itertools
 import pickle
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,14 +38,6 @@ from tests.integrations.fsdp.small_fsdp import (
     whole,
 )
 from tests.integrations.hugging_face.environment import diff_of, side, table
-
-
-@pytest.fixture(scope="module")
-def ranks() -> Iterator[RankPool]:
-    """Of this module alone: every mesh leaves process groups behind, whose threads would slow down all later tests."""
-    with RankPool(timeout=100) as pool:
-        yield pool
-
 
 STEPS = 9
 CELLS: dict[str, tuple[str, dict[str, Any]]] = {

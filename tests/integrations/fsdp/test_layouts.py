@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -20,13 +19,6 @@ from decent_opt.integrations.fsdp import decentralize
 from decent_opt.testing import RankPool, run_ranks
 from tests.integrations.fsdp.small_fsdp import loss_of, optimizer_of, rows, sharded, whole
 from tests.integrations.fsdp.tensor_parallel import Mlp, in_three_dimensions
-
-
-@pytest.fixture(scope="module")
-def ranks() -> Iterator[RankPool]:
-    """Of this module alone: every mesh leaves process groups behind, whose threads would slow down all later tests."""
-    with RankPool(timeout=100) as pool:
-        yield pool
 
 
 def train(rank: int, hybrid: bool) -> tuple[list[Tensor], int]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +17,6 @@ from decent_opt.integrations.fsdp import decentralize
 from decent_opt.testing import RankPool
 from tests.integrations.fsdp.small_fsdp import Net, loss_of, rows, sharded, whole
 from tests.integrations.fsdp.tensor_parallel import Mlp, in_three_dimensions
-
-
-@pytest.fixture(scope="module")
-def ranks() -> Iterator[RankPool]:
-    """Of this module alone: every mesh leaves process groups behind."""
-    with RankPool(timeout=100) as pool:
-        yield pool
 
 
 def both(model: nn.Module, **of_muon: Any) -> list[torch.optim.Optimizer]:
