@@ -213,7 +213,11 @@ FSDP_COLLECTIVES = PrivateApi(
             "FSDPParam._sharded_local_tensor",
             *_members("FSDPParam()", "_sharded_param_data padded_sharded_param_size sharded_state"),
         ),
-        f"{_FULLY_SHARD}._fsdp_param_group": ("foreach_all_gather", "foreach_reduce"),
+        f"{_FULLY_SHARD}._fsdp_param_group": (
+            "foreach_all_gather",
+            "foreach_reduce",
+            "FSDPParamGroup()._partial_reduce_output",
+        ),
         f"{_FULLY_SHARD}._fsdp_state": _members("FSDPState", "_pre_backward _root_post_backward_final_callback"),
     },
 )

@@ -23,6 +23,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt.monitoring import engine_info
 from decent_opt import islands
 from decent_opt._private_api import GOSSIP_HOOK
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
@@ -142,7 +143,7 @@ def decentralize(
     else:
         wrappers = [Decentralized(optimizer, model=module, config=config, choose_method=choose_method, **options)]
     last = wrappers[-1]
-    last.monitor.report.engine = "DDP"
+    last.monitor.report.info = engine_info.DDP
     _take_over(inner, last, hosts)
     if isinstance(inner, DistributedDataParallel):
         wait_as_long_as(inner.process_group, last.rounds)
@@ -216,7 +217,7 @@ class GossipState:
                 )
             ddp.broadcast_buffers = False
         self.optimizer, self.monitor = optimizer, Monitor(sinks)
-        self.monitor.report.engine = "DDP"
+        self.monitor.report.info = engine_info.DDP
         module = None if ddp is None else ddp.module
         buffers = [] if module is None else list(module.buffers())
         resolved = resolve(config, options)

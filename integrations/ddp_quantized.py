@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt.monitoring.engine_info import DDP
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.config import DecentConfig
@@ -86,7 +87,7 @@ class QuantizedState:
         self._allreduce = allreduce
         self.bits = allreduce.bits
         self.monitor = allreduce.monitor
-        self.monitor.report.engine = "DDP"
+        self.monitor.report.info = DDP
 
     @property
     def allreduce(self) -> QuantizedAllReduce:
@@ -110,7 +111,7 @@ class QuantizedState:
         return {**self.__dict__, "monitor": monitor, "_allreduce": None}
 
     def _connect(self, process_group: dist.ProcessGroup | None) -> QuantizedAllReduce:
-        self.monitor.report.engine = "DDP"
+        self.monitor.report.info = DDP
         if self.config is not None:
             return QuantizedAllReduce.from_config(self.config, process_group, self.monitor)
         return QuantizedAllReduce.connect(process_group, self.bits, monitor=self.monitor, **self._options)

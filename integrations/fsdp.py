@@ -33,6 +33,7 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from decent_opt.monitoring.engine_info import HSDP
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import agreement, connect
 from decent_opt.config import DecentConfig, Source, resolve
@@ -160,7 +161,7 @@ def decentralize(
     for decentral in made:
         decentral.register_step_pre_hook(_refuse_scaling)
         decentral.after_change = partial(free_gathered, model)
-    made[-1].monitor.report.engine = "HSDP"
+    made[-1].monitor.report.info = HSDP
     wait_as_long_as(groups.intra_node, made[-1].rounds)
     watch(model, made[-1])
     return made if isinstance(optimizer, Sequence) else made[0]

@@ -24,6 +24,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from decent_opt.monitoring import engine_info
 from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.compression import SharedCompression
@@ -77,5 +78,5 @@ def decentralize(
     timeout = getattr(resolve(config, options), "timeout", 300.0)
     transport = HorovodTransport(process_set, timeout)
     wrapper = Decentralized(optimizer, model=model, config=config, transport=transport, choose_method=True, **options)
-    wrapper.monitor.report.engine = "Horovod"
+    wrapper.monitor.report.info = engine_info.HOROVOD
     return wrapper

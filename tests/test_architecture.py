@@ -37,7 +37,8 @@ LAYERS: list[set[str]] = [
 ]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
 INTEGRATION_LAYERS: list[set[str]] = [
-    {"distributed", "divergence", "forward_passes", "hooks", "memory_advice"},
+    {"distributed", "divergence", "memory_advice", "replacements"},
+    {"attachment", "forward_passes"},
     {"ddp", "block_files"},
     {"fsdp", "fsdp1", "deepspeed", "horovod"},
     {"hugging_face", "dispatch"},
@@ -147,6 +148,16 @@ def test_no_algorithm_imports_another_even_indirectly() -> None:
         foreign = tuple(f"algorithms.{other}." for other in ALGORITHMS if other != name)
         assert own
         assert [module for module in reached if module.startswith(foreign)] == []
+
+
+def test_the_default_path_does_not_depend_on_local_steps() -> None:
+    graph = import_graph()
+    default_path = ("algorithms.sharded", "algorithms.gradient_allreduce", "integrations._internal.attachment")
+    own = {module for module in graph if module.startswith(default_path)}
+    reached = {other for module in own for other in nx.descendants(graph, module)} - own
+    local_steps = ("algorithms.", "worker", "optim", "islands", "checkpoint", "topology", "simulation")
+    assert "integrations._internal.attachment" in own
+    assert sorted(module for module in reached if module.startswith(local_steps)) == []
 
 
 def test_algorithms_derive_from_the_interface_alone_and_nothing_asks_for_their_type() -> None:

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.all_gather import CachedAllGather
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
@@ -182,14 +183,14 @@ def _host_benchmark(
 
 @contextmanager
 def _world_benchmark(group: ShardGroup, config: DecentConfig, device: torch.device, numel: int) -> Iterator[_Benchmark]:
-    with closing(QuantizedAllReduce.of_one_replica(config)) as allreduce:
-        sharded = ShardedCollectives(config, allreduce, "collectives")
-        collectives = sharded.add(group)
-        weights = _gather_benchmark(group, collectives.weights, device, numel)
-        gradients = _reduce_benchmark(group, collectives.gradients, device, numel)
-        yield _Benchmark(weights.calls | gradients.calls, weights.problems + gradients.problems)
-        sharded.end_pass(is_backward=True)
-        sharded.clear()
+    sharded = ShardedCollectives(config, ExchangeState(config.bits, config.lossless))
+    sharded.state.monitor.report.configure(config)
+    collectives = sharded.add(group)
+    weights = _gather_benchmark(group, collectives.weights, device, numel)
+    gradients = _reduce_benchmark(group, collectives.gradients, device, numel)
+    yield _Benchmark(weights.calls | gradients.calls, weights.problems + gradients.problems)
+    sharded.end_pass(is_backward=True)
+    sharded.clear()
 
 
 def _gather_benchmark(group: ShardGroup, weights: CachedAllGather, device: torch.device, numel: int) -> _Benchmark:

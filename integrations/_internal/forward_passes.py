@@ -10,6 +10,8 @@ from weakref import WeakKeyDictionary, ref
 import torch
 from torch import nn
 
+from decent_opt.integrations._internal.replacements import Replacements
+from torch.utils.hooks import RemovableHandle
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 
 
@@ -42,22 +44,34 @@ class _Follower:
 
 
 # The hooks look their follower up, so that copies and pickles of a model have none.
-_followers: WeakKeyDictionary[nn.Module, _Follower] = WeakKeyDictionary()
+_followers: WeakKeyDictionary[nn.Module, tuple[_Follower, list[RemovableHandle]]] = WeakKeyDictionary()
 
 
-def follow_forward_passes(model: nn.Module, sharded: ShardedCollectives) -> None:
-    """Report each call of `model` to `sharded`, instead of to any earlier collectives."""
+def follow_forward_passes(model: nn.Module, sharded: ShardedCollectives, replacements: Replacements) -> None:
+    """Report each call of `model` to `sharded` instead of to any earlier collectives, until the undoing."""
     follower = _Follower(sharded)
     # A wrapper such as PEFT's generates by calling the model inside it.
     for module in (module for module in model.modules() if module is model or hasattr(type(module), "generate")):
-        if module not in _followers:
-            module.register_forward_pre_hook(partial(_notify, _Follower.begin), prepend=True)
-            module.register_forward_hook(partial(_notify, _Follower.leave), always_call=True)
-            module.register_forward_hook(partial(_notify, _Follower.end))
-        _followers[module] = follower
+        hooks = _followers[module][1] if module in _followers else _register_hooks(module)
+        _followers[module] = follower, hooks
+        replacements.on_undo(partial(_remove_hooks, module, follower))
+
+
+def _register_hooks(module: nn.Module) -> list[RemovableHandle]:
+    return [
+        module.register_forward_pre_hook(partial(_notify, _Follower.begin), prepend=True),
+        module.register_forward_hook(partial(_notify, _Follower.leave), always_call=True),
+        module.register_forward_hook(partial(_notify, _Follower.end)),
+    ]
+
+
+def _remove_hooks(module: nn.Module, follower: _Follower) -> None:
+    if module in _followers and _followers[module][0] is follower:
+        for hook in _followers.pop(module)[1]:
+            hook.remove()
 
 
 @torch.compiler.disable
 def _notify(method: Callable[[_Follower, nn.Module], None], module: nn.Module, *_: Any) -> None:
     if module in _followers:
-        method(_followers[module], module)
+        method(_followers[module][0], module)

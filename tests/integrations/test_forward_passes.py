@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 
 
@@ -20,8 +21,9 @@ class Generator(nn.Linear):
 def test_only_the_outermost_call_counts_and_a_failed_one_does_not_communicate():
     model = nn.Sequential(Generator(2, 2))
     earlier, sharded = mock.Mock(), mock.Mock()
-    follow_forward_passes(model, earlier)
-    follow_forward_passes(model, sharded)
+    follow_forward_passes(model, earlier, first := Replacements())
+    follow_forward_passes(model, sharded, second := Replacements())
+    first.undo()
     x = torch.ones(2)
     with pytest.raises(RuntimeError, match="shapes"):
         model(torch.ones(3))
@@ -31,3 +33,5 @@ def test_only_the_outermost_call_counts_and_a_failed_one_does_not_communicate():
     begin, leave, end = mock.call.begin_forward, mock.call.leave_pass(), mock.call.end_pass(is_backward=False)
     assert sharded.mock_calls == [begin(True), leave, begin(False), leave, end, begin(True), leave, end]
     assert not earlier.mock_calls
+    second.undo()
+    assert not any(module._forward_hooks or module._forward_pre_hooks for module in model.modules())

@@ -29,6 +29,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
@@ -54,8 +55,6 @@ from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.estimate import Method, baseline
 from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
 
-logger = logging.getLogger(__name__)
-
 BUCKET_BYTES = 25_000_000
 
 
@@ -71,9 +70,7 @@ class QuantizedAllReduce:
             messages together take about this many bytes.
 
     Attributes:
-        step: The number of calls of `end_step`. It only labels the records.
-        lossless: Whether gradients are averaged without quantization.
-        blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
+        state: The method and the records, which the model's sharded collectives share.
         timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
             side stream of its own wraps the wait for that stream in `timer.span("exposed")`.
 
@@ -92,21 +89,18 @@ class QuantizedAllReduce:
     ) -> None:
         self.transport = transport
         self.intra_node = intra_node if intra_node is not None and intra_node.size > 1 else None
-        self.monitor = Monitor() if monitor is None else monitor
         self.bucket_bytes = bucket_bytes
-        self.step = 0
         for level in self._levels:
             with agreement(level) as fingerprint:
                 fingerprint.update(_checked_options(bits, bucket_bytes))
-        self.bits = int(bits)
-        self.lossless = False
-        self._workers = transport.size
-        self._connect_report(survey(transport, self.intra_node))
-        self.meter = Meter()
+        self.state = ExchangeState(int(bits), monitor=monitor)
+        self.state.has_replicas = self.size > 1
+        self.state.connect(survey(transport, self.intra_node))
+        self.monitor = self.state.monitor
+        self.meter = self.state.meter
         self.timer = self.meter.timer
         self._background = Background(transport)
         self._scratch = Scratch()
-        self.blocks: BlockAllReduce | None = None
         self._indices: dict[Hashable, int] = {}
         self._check_layout = lru_cache(maxsize=4096)(self._compare_layout)
         self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
@@ -149,33 +143,18 @@ class QuantizedAllReduce:
         allreduce = cls(
             ranks[0], config.bits, intra_node=ranks[1], monitor=monitor, bucket_bytes=bytes_of_buckets(config)
         )
-        allreduce.monitor.report.enabled = config.report
-        allreduce.monitor.report.sharding_options = sorted(config.active_options() & SHARDING_OPTIONS)
+        allreduce.monitor.report.configure(config)
         allreduce._configure(config)
         return allreduce
 
     @classmethod
     def of_one_replica(cls, config: DecentConfig, monitor: Monitor | None = None) -> QuantizedAllReduce:
-        """Create the all-reduce of a model that is sharded over all its ranks. It only keeps options and records."""
+        """Create the all-reduce of a model without replicas, which has nothing to average."""
         return cls.from_config(config, (LoopbackTransport(), None), monitor)
-
-    def include_shards(self, engine: str, network: Network) -> None:
-        """Record and report the collectives of `algorithms/sharded` too, which add their costs to `meter`."""
-        self.monitor.report.engine = self.monitor.report.engine or engine
-        self.monitor.report.is_sharded = True
-        self.monitor.report.is_tunable = False
-        if self._workers == 1:
-            self._workers = network.workers
-            self._connect_report(network)
-
-    def _connect_report(self, network: Network) -> None:
-        self.monitor.report.connect(network)
-        if network.has_processes:
-            count_optimizer_steps(self.monitor.report)
 
     def resume_with(self, method: ResolvedMethod) -> None:
         """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
-        if method.name == "blocks" and self.monitor.report.is_sharded:
+        if method.name == "blocks" and self.state.is_sharded:
             raise ConfigError(
                 'algorithm must be "blocks" to resume a sharded model from a checkpoint of m/n blocks, which needs one '
                 'replica per host, got none. Set it, or set "allreduce" to change the method.'
@@ -188,23 +167,45 @@ class QuantizedAllReduce:
             self.monitor.report.announce_resumed(TITLES[method.name], self.method.partition(":")[2])
 
     def _configure(self, config: DecentConfig) -> None:
-        self.bits = config.bits
-        self.lossless = config.lossless
-        self._partitions.cache_clear()
-        self.blocks = None
+        self.state.bits = config.bits
+        self.state.lossless = config.lossless
+        self.state.blocks = None
         if config.algorithm == "blocks":
-            self.blocks = BlockAllReduce(config, self.transport, self.intra_node, self._scratch)
+            self.state.blocks = BlockAllReduce(config, self.transport, self.intra_node, self._scratch)
+        self._partitions.cache_clear()
 
     def index(self, parameters: Iterable[Hashable]) -> list[int]:
         """Return the indices by which m/n blocks know these parameters. Pass all of a model's first, in its order."""
         return [self._indices.setdefault(parameter, len(self._indices)) for parameter in parameters]
 
     @property
+    def bits(self) -> int:
+        """The bits per element."""
+        return self.state.bits
+
+    @property
+    def lossless(self) -> bool:
+        """Whether gradients are averaged without quantization."""
+        return self.state.lossless
+
+    @property
+    def blocks(self) -> BlockAllReduce | None:
+        """The exchange and the state of m/n blocks, or None if gradients are quantized."""
+        return self.state.blocks
+
+    @property
     def method(self) -> str:
         """The method and its rate, as in the records."""
-        if self.lossless:
-            return "exact:lossless=True"
-        return f"hadamard:bits={self.bits}" if self.blocks is None else f"blocks:tau={self.blocks.tau:g}"
+        return self.state.method
+
+    @property
+    def step(self) -> int:
+        """The number of calls of `end_step`. It only labels the records."""
+        return self.state.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self.state.step = step
 
     @property
     def size(self) -> int:
@@ -334,28 +335,13 @@ class QuantizedAllReduce:
     def end_step(self) -> None:
         """Emit a record of the traffic between workers since the last call. Traffic inside a host is not counted."""
         self.wait()
-        self.step += 1
-        costs = self.meter.end_step()
-        if self.size == self._workers == 1:
-            return
-        record = costs.record(self.step, self.method, self._workers)
-        self.monitor.emit(record)
-        report = self.monitor.report
-        if self.blocks is not None:
-            self.blocks.end_step(record)
-            report.end_exchange(Method("blocks", 32 * self.blocks.tau))
-            return
-        report.add_wait(costs.control_seconds)
-        method = Method("allreduce", self.bits, is_lossless=self.lossless)
-        report.end_exchange(replace(method, has_gradients=costs.has_gradients, has_weights=costs.has_weights))
-        if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
-            logger.warning(
-                "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
-                "quantized: %d bytes of gradients take %d bytes. Use %s.",
-                costs.gradient_bytes,
-                costs.message_bytes,
-                baseline(report.engine),
-            )
+        self.state.end_step()
+
+    def check_same(self, values: Mapping[str, str]) -> None:
+        """Raise `Disagreement` on every rank unless all ranks make this call, with the same named values."""
+        for level in self._levels:
+            with agreement(level) as fingerprint:
+                fingerprint.update(values)
 
     def close(self) -> None:
         """Print the run's summary, and release the thread, the scratch memory and the transports."""

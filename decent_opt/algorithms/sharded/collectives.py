@@ -8,12 +8,15 @@ nothing can diverge, and nothing needs to be saved. NCCL is called in program or
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import sub
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
+from decent_opt.monitoring import sharding_advice
 from decent_opt.algorithms.gradient_allreduce.meter import StepCosts
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.algorithms.sharded.all_gather import CachedAllGather
@@ -40,29 +43,17 @@ class ShardedCollectives:
     """Owns a model's cache and held gradients, which are freed with it.
 
     Args:
-        allreduce: The all-reduce across the model's replicas, of which there may be only one. Both share its options,
-            its records and its report.
-        engine: The framework's name in the report.
+        state: The quantization and the records, which the model's all-reduce shares.
         reserved_bytes: As in `MemoryPool`.
-        replicas_setting: The framework's own setting for one replica per host, if `shard_group_size` does not apply.
 
     Attributes:
         optimizer_steps: The steps of any optimizer that have followed a training pass of this model.
     """
 
-    def __init__(
-        self,
-        config: DecentConfig,
-        allreduce: QuantizedAllReduce,
-        engine: str,
-        reserved_bytes: int = 0,
-        replicas_setting: str | None = None,
-    ) -> None:
+    def __init__(self, config: DecentConfig, state: ExchangeState, reserved_bytes: int = 0) -> None:
         self.config = config
-        self.allreduce = allreduce
+        self.state = state
         self.memory = MemoryPool(config, reserved_bytes)
-        self._engine = engine
-        allreduce.monitor.report.replicas_setting = replicas_setting
         self._by_ranks: dict[ShardGroup, Collectives] = {}
         self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
         self._steps = 0
@@ -102,9 +93,9 @@ class ShardedCollectives:
                 fingerprint.update(method_fingerprint(self.config), micro_batches=str(self.config.micro_batches))
                 fingerprint.update(strict_cache=str(self.config.strict_cache))
             self.memory.ranks_on_host = max(self.memory.ranks_on_host, len(group.local_ranks))
-            self.allreduce.include_shards(self._engine, group.network)
-            weights = CachedAllGather(group, self.memory, self.allreduce.meter)
-            gradients = QuantizedReduceScatter(group, self.memory, self.allreduce)
+            self.state.include_shards(group.network)
+            weights = CachedAllGather(group, self.memory, self.state.meter)
+            gradients = QuantizedReduceScatter(group, self.memory, self.state)
             self._by_ranks[group] = Collectives(group, weights, gradients)
             if group.network.has_processes:  # Threads would count each other's steps.
                 count_optimizer_steps(self)
@@ -130,6 +121,11 @@ class ShardedCollectives:
         for fast_path in self._fast_paths():
             fast_path.leave_pass()
 
+    def forget_checks(self) -> None:
+        """Compare the weights again in the next pass, because passes in between will not be reported."""
+        for fast_path in self._fast_paths():
+            fast_path.forget_check()
+
     def end_pass(self, is_backward: bool) -> None:
         """Run `FastPath.end_pass` for all groups."""
         self.leave_pass()
@@ -137,7 +133,7 @@ class ShardedCollectives:
             fast_path.end_pass(is_backward)
             if fast_path.has_edits and not self._has_noted_edits:
                 self._has_noted_edits = True
-                self.allreduce.monitor.report.note(
+                self.state.monitor.report.note(
                     "the weights change during forward or backward passes, so every all-gather compares them, which "
                     "waits for the GPU and for the other hosts"
                 )
@@ -164,19 +160,21 @@ class ShardedCollectives:
 
     def end_step(self, device: torch.device) -> None:
         """Record the traffic since the last call, unless the all-reduce has just done so, and report on memory."""
-        self._has_gradients |= self.allreduce.meter.costs.has_gradients or self.allreduce.size > 1
-        if self.allreduce.meter.costs != StepCosts():
+        self._has_gradients |= self.state.meter.costs.has_gradients or self.state.has_replicas
+        if self.state.meter.costs != StepCosts():
             self._count_control_traffic()
-            self.allreduce.end_step()
+            self.state.end_step()
         self._steps += 1
+        report = self.state.monitor.report
         if self._steps == 1:
-            self.allreduce.meter.time_on(device, self.active[0].group.gradients)
+            self.state.meter.time_on(device, self.active[0].group.gradients)
             self._first_step_bytes = self._sent_bytes()
-            self._report_memory()
+            sharding_advice.note_memory(report, self.memory.device, self.memory.nbytes, _used_bytes())
         elif self._steps == EARLY_STEPS:
-            self._advise_replicas()
+            if self._has_gradients:
+                sharding_advice.advise_replicas(report, *map(sub, self._sent_bytes(), self._first_step_bytes))
             if device.type == "cuda" and self.memory.device.type == "cpu":
-                self._advise_gpu_memory(device)
+                sharding_advice.advise_gpu_memory(report, device, _used_bytes())
 
     def count_muon_step(self, bits: int, supports_replicas: bool) -> None:
         """Add Muon's traffic to the report now. If it came after `end_step`, only the next record has it.
@@ -185,7 +183,7 @@ class ShardedCollectives:
             bits: What an element of a matrix takes on the way to its owner, and again on the way back.
             supports_replicas: Whether this Muon also works with one replica per host.
         """
-        self.allreduce.monitor.report.plain_sends_more = True
+        self.state.monitor.report.plain_sends_more = True
         if not self.active:
             return
         self._count_unrecorded()
@@ -194,7 +192,7 @@ class ShardedCollectives:
             hosts = len(self.active[0].group.hosts)
             more = 2 * bits * (hosts - 1) / hosts**2
             remedy = "; one replica per host would send none" if supports_replicas else ""
-            self.allreduce.monitor.report.note(
+            self.state.monitor.report.note(
                 f"Muon's updates cross hosts uncompressed, at about {more:.2g} more bits per parameter and step{remedy}"
             )
 
@@ -209,7 +207,7 @@ class ShardedCollectives:
         return [] if self.config.strict_cache else [collectives.weights.fast_path for collectives in self.active]
 
     def _count_control_traffic(self) -> None:
-        costs = self.allreduce.meter.costs
+        costs = self.state.meter.costs
         for collectives in self.active:
             traffic = collectives.group.take_control_traffic()
             costs.traffic.include(Traffic(traffic.sent, traffic.received))
@@ -221,7 +219,7 @@ class ShardedCollectives:
             self._count_unrecorded()
 
     def _count_unrecorded(self) -> None:
-        costs = self.allreduce.meter.costs
+        costs = self.state.meter.costs
         so_far = Costs(
             wait_seconds=costs.blocked_seconds + costs.control_seconds,
             codec_seconds=costs.encode_seconds + costs.decode_seconds,
@@ -229,39 +227,11 @@ class ShardedCollectives:
             sent_bytes=sum(costs.traffic.sent.values()),
             plain_bytes=costs.other_plain_bytes,
         )
-        self.allreduce.monitor.report.add_unrecorded(so_far)
-
-    def _report_memory(self) -> None:
-        place = "host" if self.memory.device.type == "cpu" else "GPU"
-        own = self.memory.nbytes
-        line = f"the weight cache and held gradients take {format_bytes(own)} of {place} memory on this rank"
-        if _used_bytes() > own:
-            line += f", and those of other models {format_bytes(_used_bytes() - own)}"
-        self.allreduce.monitor.report.note(line)
+        self.state.monitor.report.add_unrecorded(so_far)
 
     def _sent_bytes(self) -> tuple[int, int]:
         """Return this rank's bytes of weights, and its bytes in all."""
-        return sum(collectives.weights.sent_bytes for collectives in self.active), self.allreduce.monitor.bytes_sent
-
-    def _advise_replicas(self) -> None:
-        # Replicas send no weights but twice the gradients. Above this threshold, they would save a third.
-        weights, total = (now - first for now, first in zip(self._sent_bytes(), self._first_step_bytes, strict=True))
-        if self._has_gradients and weights > 2 * (total - weights):
-            report = self.allreduce.monitor.report
-            report.note(
-                f"advice: weights are {weights / total:.0%} of the traffic; gather them in bfloat16 if they are in "
-                f"float32, or if the model fits one host, use {report.replicas_option}, which sends none"
-            )
-
-    def _advise_gpu_memory(self, device: torch.device) -> None:
-        # Only advice, and with a wide margin, because the peak so far does not bound longer sequences or evaluation.
-        free = torch.cuda.get_device_properties(device).total_memory - torch.cuda.max_memory_reserved(device)
-        if 2 * _used_bytes() < free:
-            report = self.allreduce.monitor.report
-            report.note(
-                f"advice: {format_bytes(free)} of GPU memory have stayed free; "
-                f"{report.usage.spell(cache_device='gpu')} moves the cache there and saves its copies over PCIe"
-            )
+        return sum(collectives.weights.sent_bytes for collectives in self.active), self.state.monitor.bytes_sent
 
 
 def _used_bytes() -> int:

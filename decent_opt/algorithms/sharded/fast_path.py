@@ -83,6 +83,10 @@ class FastPath:
         """Make all-gathers strict again. This is not collective, so it is safe after an exception."""
         self._is_in_pass = False
 
+    def forget_check(self) -> None:
+        """Keep the next backward pass from reusing the latest check."""
+        self._serves_backward = False
+
     def end_pass(self, is_backward: bool) -> None:
         """Run step 4.
 

@@ -54,6 +54,7 @@ class Operation(IntEnum):
     GRADIENT_ACCESS = 2
     CHECK = 3
     VERIFICATION = 4
+    PAUSE = 5
 
 
 class ShardGroup:
@@ -208,6 +209,14 @@ class ShardGroup:
         if isinstance(control, DistributedTransport):
             control.wait_up_to(control.timeout * 2)
 
+    def check_collective_pause(self) -> None:
+        """Verify that the other ranks pause or resume their collectives at this point too.
+
+        Raises:
+            Disagreement, PeerLost: If they are in another operation, or do not arrive.
+        """
+        self._begin(Operation.PAUSE, 0, dict.fromkeys(self._neighbors, ()))
+
     def take_control_traffic(self) -> Traffic:
         """Return what the checksums, sizes and flags have cost between hosts since the last call."""
         traffic = self._control_traffic
@@ -229,6 +238,8 @@ class ShardGroup:
             if (their_operation, their_size) == (operation, size):
                 continue
             ranks = f"ranks {global_rank(self.control, self.rank)} and {global_rank(self.control, peer)}"
+            if Operation.PAUSE in (operation, their_operation):
+                raise Disagreement(f"All ranks must pause decent-opt at the same step, but only one of {ranks} does.")
             if Operation.GRADIENT_ACCESS in (operation, their_operation):
                 raise Disagreement(f"{_ACCESS_RULE} Only one of {ranks} has accessed them.")
             if operation == their_operation == Operation.ALL_GATHER:

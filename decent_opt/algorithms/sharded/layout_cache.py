@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from decent_opt.algorithms.sharded.layout import BufferLayout
 
@@ -18,10 +18,10 @@ class LayoutCache(Generic[_Entry]):
     """Caches a function, and evicts the least recently used results once the average gradient is in too many.
 
     Args:
-        layout_in: Returns the layout of a result.
+        layout_in: Returns the layout of a result that is not itself one.
     """
 
-    def __init__(self, make: Callable[..., _Entry], layout_in: Callable[[_Entry], BufferLayout]) -> None:
+    def __init__(self, make: Callable[..., _Entry], layout_in: Callable[[Any], BufferLayout] = lambda one: one) -> None:
         self._make = make
         self._layout_in = layout_in
         self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()

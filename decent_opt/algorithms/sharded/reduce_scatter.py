@@ -25,6 +25,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.held import HeldSums
@@ -42,18 +43,18 @@ class QuantizedReduceScatter:
     """The reduce-scatter over one group, and its held gradients. The current stream waits for all work of a call.
 
     Args:
-        allreduce: Provides the number of bits, which a checkpoint may change, and the meter.
+        state: Provides the number of bits, which a checkpoint may change, and the meter.
     """
 
-    def __init__(self, group: ShardGroup, memory: MemoryPool, allreduce: QuantizedAllReduce) -> None:
+    def __init__(self, group: ShardGroup, memory: MemoryPool, state: ExchangeState) -> None:
         self._group = group
-        self._allreduce = allreduce
-        self._meter = allreduce.meter
+        self._state = state
+        self._meter = state.meter
         self._device = torch.device("cpu")
         self._held = HeldSums(group, memory)
         self._posted: list[Messages] = []  # on their way into host memory
         self._schedules: WeakKeyDictionary[BufferLayout, dict[int | None, Schedule]] = WeakKeyDictionary()  # by bits
-        self._packed_layouts = LayoutCache(BufferLayout.packed, lambda layout: layout)
+        self._packed_layouts = LayoutCache(BufferLayout.packed)
 
     @property
     def is_holding(self) -> bool:
@@ -80,7 +81,7 @@ class QuantizedReduceScatter:
         device = self._device = buffer.device
         group.use_device(device)
         schedule = self._schedule(layout)
-        hold = hold and self._held.can_hold(layout, schedule.outgoing, device, self._allreduce.lossless)
+        hold = hold and self._held.can_hold(layout, schedule.outgoing, device, self._state.lossless)
         if buffer.dtype == torch.float16 and scale != 1:  # The sum could overflow where the mean does not.
             buffer.mul_(scale)
             scale = 1
@@ -162,7 +163,7 @@ class QuantizedReduceScatter:
         self._packed_layouts.clear()
 
     def _schedule(self, layout: BufferLayout) -> Schedule:
-        bits = None if self._allreduce.lossless else self._allreduce.bits
+        bits = None if self._state.lossless else self._state.bits
         schedules = self._schedules.setdefault(layout, {})
         if bits not in schedules:
             schedules[bits] = Schedule(self._group, layout, bits)

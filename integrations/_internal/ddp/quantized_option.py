@@ -56,8 +56,7 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
                 f"{hook.name}. Remove the call of register_comm_hook."
             )
         _states[ddp] = QuantizedState.around(worker.allreduce)
-        install_hook(ddp, _states[ddp])
-    if is_installed(ddp):
+    if install_hook(ddp, _states[ddp], None if inside_hosts else worker.config):
         watch_ddp(ddp.module, worker.allreduce.monitor.report)
     worker.allreduce.index(ddp.module.parameters())
     reduced = [p for p in ddp.module.parameters() if p.requires_grad]

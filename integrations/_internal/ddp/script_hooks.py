@@ -9,7 +9,7 @@ import inspect
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import torch
 import torch.distributed as dist
@@ -17,10 +17,14 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.config import DecentConfig
+from decent_opt.monitoring.engine_info import DDP
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt._private_api import DDP_HOOKS
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.monitoring import announcements
+from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.estimate import share_in_16_bits
 
@@ -72,12 +76,36 @@ class Hook:
 
 @dataclass
 class _Slot:
-    """The state that DDP's `Reducer` holds. It cannot unregister a hook, but we can change the one in here."""
+    """The state that DDP's `Reducer` holds. It cannot unregister a hook, but we can change the one in here.
 
-    hook: Hook
+    Attributes:
+        plain: The hook that runs while there is no `state`.
+    """
+
+    plain: Hook
+    state: QuantizedState | None = None
 
 
 _slots: WeakKeyDictionary[DistributedDataParallel, _Slot] = WeakKeyDictionary()  # of the models that run our hook
+_replaced: WeakKeyDictionary[DistributedDataParallel, Hook] = WeakKeyDictionary()  # the scripts' averaging hooks
+
+
+class DDPAdapter(EngineAdapter):
+    """Runs `quantized_hook` in a model's slot. The hook ends each step itself, because it also works on its own."""
+
+    info = DDP
+
+    def __init__(self, ddp: DistributedDataParallel, slot: _Slot, state: QuantizedState) -> None:
+        self._ddp: Any = ref(ddp)  # A wrapper in a cycle would keep reducing gradients after the script drops it.
+        self._slot = slot
+        self._state = state
+
+    def layout(self) -> Layout:
+        ddp = self._ddp()
+        return Layout([ddp], ddp.process_group.size(), ddp.device, replicas=ddp.process_group)
+
+    def install(self, attachment: Attachment) -> None:
+        attachment.replacements.set(self._slot, state=self._state)
 
 
 def hook_of(ddp: DistributedDataParallel) -> Hook | None:
@@ -90,18 +118,28 @@ def hook_of(ddp: DistributedDataParallel) -> Hook | None:
     return Hook(name) if name.startswith("BuiltinCommHookType.") else Hook(*ddp._comm_hooks[-1])
 
 
-def install_hook(ddp: DistributedDataParallel, state: QuantizedState) -> bool:
-    """Register `quantized_hook` unless the script's own hook must stay, and return whether it was registered."""
-    if (hook := hook_of(ddp)) is not None:
-        if not hook.is_mean_of(ddp):
-            _warn_of_plain(ddp, hook, state)
-            return False
-        remove_hook(ddp)
-        report_replaced(ddp, hook, state)
-    slot = _Slot(Hook(quantized_hook, state))
-    ddp.register_comm_hook(slot, _run_slot)
+def install_hook(ddp: DistributedDataParallel, state: QuantizedState, config: DecentConfig | None) -> bool:
+    """Register `quantized_hook` unless the script's own hook must stay, and return whether it was registered.
+
+    Args:
+        config: The options of the model's attachment. None if DDP's own all-reduce cannot take the hook's place,
+            because it reaches only some of the ranks. The model then gets no attachment.
+    """
+    if not is_installed(ddp):
+        if (hook := hook_of(ddp)) is not None:
+            if not hook.is_mean_of(ddp):
+                _warn_of_plain(ddp, hook, state.monitor)
+                return False
+            remove_hook(ddp)
+            report_replaced(ddp, hook, state.allreduce)
+        slot = _Slot(_replaced.pop(ddp, Hook(default_hooks.allreduce_hook, ddp.process_group)))
+        ddp.register_comm_hook(slot, _run_slot)
+        _slots[ddp] = slot
     ddp._comm_hooks[-1] = (quantized_hook, state)
-    _slots[ddp] = slot
+    if config is None:
+        _slots[ddp].state = state
+    else:
+        attach(DDPAdapter(ddp, _slots[ddp], state), config, allreduce=state.allreduce)
     return True
 
 
@@ -112,21 +150,24 @@ def is_installed(ddp: DistributedDataParallel) -> bool:
 
 def accept_later_hook(ddp: DistributedDataParallel, hook: Hook) -> None:
     """Handle a hook that the script registers after `install_hook`, which DDP itself would reject."""
-    state = _slots[ddp].hook.state
+    _, state = ddp._comm_hooks[-1]
     assert isinstance(state, QuantizedState)
     if hook.is_mean_of(ddp):
-        report_replaced(ddp, hook, state)
+        report_replaced(ddp, hook, state.allreduce)
+        _slots[ddp].plain = _replaced.pop(ddp)
         return
-    _slots.pop(ddp).hook = hook
+    _detach(ddp)
+    slot = _slots.pop(ddp)
+    slot.plain = hook
+    slot.state = None
     ddp._comm_hooks[-1] = (hook.function, hook.state)
-    if hook.is_ours:
-        _end_report(state)
-    else:
-        _warn_of_plain(ddp, hook, state)
+    if not hook.is_ours:
+        _warn_of_plain(ddp, hook, state.monitor)
 
 
 def remove_hook(ddp: DistributedDataParallel) -> None:
     """Give a model a new `Reducer`, as unpickling does, because a hook cannot be unregistered."""
+    _detach(ddp)
     ddp.__setstate__(dict(vars(ddp)))  # Unlike `__getstate__`, this keeps the process group.
     if ddp.static_graph:
         ddp._static_graph_delay_allreduce_enqueued = False  # The new one has yet to record the graph.
@@ -134,11 +175,15 @@ def remove_hook(ddp: DistributedDataParallel) -> None:
     _slots.pop(ddp, None)
 
 
-def report_replaced(ddp: DistributedDataParallel, hook: Hook, state: QuantizedState) -> None:
-    """Say that our hook takes the place of the script's, and make that one the baseline of the run report."""
+def report_replaced(ddp: DistributedDataParallel, hook: Hook, allreduce: QuantizedAllReduce) -> None:
+    """Say that our hook takes the place of the script's, and make that one the baseline."""
+    _replaced[ddp] = hook
+    if isinstance(hook.function, str):  # The slot cannot call a C++ hook.
+        function = default_hooks.allreduce_hook if hook.keeps_dtype else default_hooks.fp16_compress_hook
+        _replaced[ddp] = Hook(function, ddp.process_group)
     if not hook.keeps_dtype:
-        state.monitor.report.plain_scale = share_in_16_bits(ddp.parameters())
-    method = "quantized all-reduce" if state.allreduce.blocks is None else "exchange of m/n blocks"
+        allreduce.monitor.report.plain_scale = share_in_16_bits(ddp.parameters())
+    method = "quantized all-reduce" if allreduce.blocks is None else "exchange of m/n blocks"
     if ddp.process_group.rank() == 0:
         announcements.say(f"the {method} replaces {hook.name}")
 
@@ -154,21 +199,24 @@ def warn_if_hook_is_lost(ddp: DistributedDataParallel) -> None:
 
 
 def _run_slot(slot: _Slot, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    future: torch.futures.Future[Tensor] = slot.hook.function(slot.hook.state, bucket)
+    if slot.state is not None:
+        return quantized_hook(slot.state, bucket)
+    future: torch.futures.Future[Tensor] = slot.plain.function(slot.plain.state, bucket)
     return future
 
 
-def _warn_of_plain(ddp: DistributedDataParallel, hook: Hook, state: QuantizedState) -> None:
+def _detach(ddp: DistributedDataParallel) -> None:
+    if is_installed(ddp) and (attachment := attachment_of(ddp)) is not None:
+        attachment.close()
+
+
+def _warn_of_plain(ddp: DistributedDataParallel, hook: Hook, monitor: Monitor) -> None:
     record_active()
-    _end_report(state)
+    # Stop waiting for gradients that will not come, so that no later warning blames the training loop.
+    monitor.report.finish()
+    announcements.withdraw(monitor.report)
     if ddp.process_group.rank() == 0:
         announcements.warn_nothing_compressed(
             f"{type(ddp.module).__name__} is not compressed by decent-opt: its communication hook {hook.name} runs "
             "unchanged, because only torch's averaging hooks over the model's own ranks can be replaced."
         )
-
-
-def _end_report(state: QuantizedState) -> None:
-    """Stop waiting for gradients that will not come, so that no later warning blames the training loop."""
-    state.monitor.report.finish()
-    announcements.withdraw(state.monitor.report)

@@ -12,12 +12,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from functools import wraps
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.integrations._internal.deepspeed.extension import engine_info
+import torch.distributed as dist
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
@@ -30,7 +33,6 @@ from decent_opt.integrations._internal.deepspeed.gradient_shards import Gradient
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.distributed import all_gather_object, connected
 from decent_opt.integrations._internal.divergence import DivergenceCheck
-from decent_opt.integrations._internal.hooks import call_before
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
 from decent_opt.state.initial_sync import broadcast_differing_
 
@@ -69,10 +71,12 @@ class AllReduceEngine(IdenticalReplicas):
             self.allreduce.index(engine.module.parameters())
         if self.allreduce.size > 1 and masters.shares:
             self._shards = gradient_shards(engine)
-            call_before(engine.optimizer, "step", self._average_shards)  # Scripts may bypass the engine's step.
-            self._check_after_steps()
+            check = DivergenceCheck(self.allreduce, self._shared_shards, [engine.mpu.intra_node])
+            # Scripts may bypass the engine's step. After ZeRO's, the model's parameters reflect the master weights.
+            self.replacements.before(engine.optimizer, "step", self._average_shards)
+            self.replacements.after(engine.optimizer, "step", check.after_exchange)
         elif self.allreduce.size > 1:
-            engine.buffered_allreduce_fallback = self._average_gradients
+            attach(_Stage0Adapter(engine), config, allreduce=self.allreduce)
         elif engine.world_size > 1 and engine.global_rank == 0:
             logger.warning(
                 "All %d ranks form one shard group, so this run is plain ZeRO and nothing is quantized. If their "
@@ -84,6 +88,13 @@ class AllReduceEngine(IdenticalReplicas):
     def close(self) -> None:
         """Release the process groups after the last step. Optional and collective."""
         self.allreduce.close()
+
+    def detach(self) -> None:
+        """Close, and restore the engine so that it can take another method."""
+        self.close()
+        self.replacements.undo()
+        if (attachment := attachment_of(self.engine)) is not None:
+            attachment.close()
 
     @contextmanager
     def counterparts(self, *, cpu_only: bool = False) -> Iterator[Transport]:
@@ -105,19 +116,6 @@ class AllReduceEngine(IdenticalReplicas):
                 if any(all_gather_object(bool(broadcast_differing_(transport, tensors, self._bucket_bytes)))):
                     self.masters.refresh()
 
-    def _check_after_steps(self) -> None:
-        """Compare the replicas after ZeRO's step, when the model's named parameters reflect the master weights."""
-        check = DivergenceCheck(self.allreduce, self._shared_shards, [self.engine.mpu.intra_node])
-        step = self.engine.optimizer.step
-
-        @wraps(step)
-        def step_and_check(*args: Any, **kwargs: Any) -> Any:
-            result = step(*args, **kwargs)
-            check.after_exchange()
-            return result
-
-        self.engine.optimizer.step = step_and_check
-
     def _shared_parameters(self) -> dict[str, Tensor]:
         module = self.engine.module
         ddp_ignored_tensors(module)  # marks those that the model lists only by name
@@ -125,19 +123,6 @@ class AllReduceEngine(IdenticalReplicas):
 
     def _shared_shards(self) -> dict[str, Tensor]:
         return {name: local_part(parameter) for name, parameter in self._shared_parameters().items()}
-
-    @torch.no_grad()
-    def _average_gradients(self, *args: Any, **kwargs: Any) -> None:
-        """Average the model's gradients over all ranks (stage 0). The arguments configure DeepSpeed's buckets."""
-        parameters = [p for p in self.engine.module.parameters() if p.requires_grad and p.numel()]
-        for parameter in parameters:
-            if parameter.grad is None:  # as in DeepSpeed, because another rank may have used the parameter
-                parameter.grad = torch.zeros_like(parameter)
-        self.allreduce.step = self.engine.global_steps
-        gradients = [p.grad for p in parameters]
-        self.allreduce.average_(gradients, parameters)
-        self._sum_if_asked(gradients)
-        self.allreduce.end_step()
 
     @torch.no_grad()
     def _average_shards(self) -> None:
@@ -160,14 +145,43 @@ class AllReduceEngine(IdenticalReplicas):
             matrices += matrices_of_slice(part.shape, part.start, part.start + view.numel(), int(view.storage_offset()))
         torch._foreach_copy_(staged, gradients)
         self.allreduce.average_flat_(flat, matrices)
-        self._sum_if_asked([flat])
+        _sum_if_asked(self.engine, self.allreduce, [flat])
         torch._foreach_copy_(gradients, staged)
 
-    def _sum_if_asked(self, means: list[Tensor]) -> None:
-        """Turn means into sums if DeepSpeed's config has `"gradient_allreduce_op": "sum"`."""
-        if not self.engine.gradient_average:
-            for mean in means:
-                mean.mul_(self.allreduce.size)
+
+class _Stage0Adapter(EngineAdapter):
+    """Replaces the all-reduce of an engine without ZeRO."""
+
+    def __init__(self, engine: Any) -> None:
+        self.info = engine_info(engine)
+        self._engine = engine
+
+    def layout(self) -> Layout:
+        return Layout([self._engine], dist.get_world_size(), self._engine.device, replicas=dist.group.WORLD)
+
+    def install(self, attachment: Attachment) -> None:
+        attachment.replacements.wrap(self._engine, "buffered_allreduce_fallback", partial(self._average, attachment))
+
+    @torch.no_grad()
+    def _average(self, attachment: Attachment, *_: Any, **__: Any) -> None:
+        """Average the model's gradients over all ranks. DeepSpeed's arguments only configure its buckets."""
+        allreduce = attachment.allreduce
+        parameters = [p for p in self._engine.module.parameters() if p.requires_grad and p.numel()]
+        for parameter in parameters:
+            if parameter.grad is None:  # as in DeepSpeed, because another rank may have used the parameter
+                parameter.grad = torch.zeros_like(parameter)
+        gradients = [p.grad for p in parameters]
+        allreduce.step = self._engine.global_steps
+        allreduce.average_(gradients, parameters)
+        _sum_if_asked(self._engine, allreduce, gradients)
+        attachment.end_step()
+
+
+def _sum_if_asked(engine: Any, allreduce: QuantizedAllReduce, means: list[Tensor]) -> None:
+    """Turn means into sums if DeepSpeed's config has `"gradient_allreduce_op": "sum"`."""
+    if not engine.gradient_average:
+        for mean in means:
+            mean.mul_(allreduce.size)
 
 
 def _pieces(slices: list[GradientSlice]) -> Iterator[GradientSlice]:

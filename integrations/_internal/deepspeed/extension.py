@@ -8,6 +8,8 @@ from typing import Any
 
 from torch.utils.data import DistributedSampler
 
+from decent_opt.integrations._internal.replacements import Replacements
+from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.monitoring import Monitor, RoundRecord
@@ -21,16 +23,18 @@ class EngineExtension:
         engine: the DeepSpeed engine.
         config: the decent-opt options.
         monitor: receives the communication records.
+        replacements: the changes to the engine that do not belong to an attachment.
     """
 
     def __init__(self, engine: Any, config: DecentConfig) -> None:
         self.engine = engine
         self.config = config
+        self.replacements = Replacements()
         self.monitor = Monitor([self._write])
         self.monitor.report.enabled = config.report
         self.monitor.report.usage = Usage.DEEPSPEED
         if not engine.zero_optimization():  # The other stages have no all-reduce between replicas to compare with.
-            self.monitor.report.engine = "ZeRO-0"
+            self.monitor.report.info = engine_info(engine)
 
     def deepspeed_io(self, *args: Any, **kwargs: Any) -> Any:
         """Call the engine's `deepspeed_io`, which builds a data loader that gives each rank its own data."""
@@ -42,8 +46,8 @@ class EngineExtension:
         if isinstance(engine.mpu, ShardGroups):
             give_each_rank_own_data(engine)
         for name in ("consensus_", "averaged", "consensus_distance"):
-            setattr(engine, name, getattr(self, name))
-        engine.decent = self
+            self.replacements.set(engine, **{name: getattr(self, name)})
+        self.replacements.set(engine, decent=self)
 
     def _write(self, record: RoundRecord) -> None:
         """Forward a record to DeepSpeed's monitor, which writes on rank 0."""
@@ -71,6 +75,11 @@ class IdenticalReplicas(EngineExtension):
     def consensus_distance(self) -> float:
         """Return 0.0, because the replicas are identical."""
         return 0.0
+
+
+def engine_info(engine: Any, supports_local_steps: bool = True) -> EngineInfo:
+    """Describe an engine to the run report."""
+    return EngineInfo(f"ZeRO-{int(engine.zero_optimization_stage())}", supports_local_steps, replicas_may_help=False)
 
 
 def give_each_rank_own_data(engine: Any) -> None:

@@ -42,8 +42,7 @@ class PlainCheckpoints:
         engine = decent.engine
         self._save = engine.save_checkpoint
         self._load = engine.load_checkpoint
-        engine.save_checkpoint = self.save_checkpoint
-        engine.load_checkpoint = self.load_checkpoint
+        decent.replacements.set(engine, save_checkpoint=self.save_checkpoint, load_checkpoint=self.load_checkpoint)
 
     def save_checkpoint(
         self,

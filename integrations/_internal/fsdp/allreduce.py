@@ -3,7 +3,7 @@
 1. Find the ranks that hold this rank's shards in the other replicas, and verify that they hold the same slices.
 2. Compare checksums with them, and broadcast the first replica's values of the tensors that differ.
 3. Replace HSDP's all-reduce (`replicate_group.py`), and keep comparing checksums during training.
-4. If a replica is itself sharded across hosts, replace its collectives too (`collectives.py`).
+4. If a replica is itself sharded across hosts, replace its collectives too (`adapter.py`).
 
 A model that is sharded over all ranks needs only the last step.
 """
@@ -22,6 +22,8 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
 from decent_opt._private_api import FSDP_ALLREDUCE
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.communication import agreement, connect, time_limit
@@ -29,7 +31,6 @@ from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.divergence import DivergenceCheck
-from decent_opt.integrations._internal.fsdp.collectives import compress_collectives, has_compressed_collectives
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.fsdp.groups import (
     fsdp_groups,
@@ -94,14 +95,14 @@ def quantize_all_reduce(
             has_one_replica = settings.keeps_sharding and is_one_replica(model, mesh)
             fingerprint["replicas"] = "one" if has_one_replica else "those of the mesh"
         if has_one_replica:
-            return compress_as_sharded(model, settings, Monitor(sinks))
+            return compress_as_sharded(model, settings, Monitor(sinks)).allreduce
         with agreement(world) as fingerprint:
             _check_values(model, settings)
             mesh = mesh_of(model) if mesh is None else mesh
             replicas = mesh.get_group(replicate_dimension(model, mesh))
             groups = _replicated_groups(model, replicas)
             FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
-            host_size = _replicas_per_host(settings, mesh.size() // replicas.size())
+            _check_shard_group_size(settings, mesh.size() // replicas.size())
             fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
         with closing(connect(replicas, settings.explicit_timeout or time_limit(replicas))) as transport:
             # The outer agreement passes a mismatch on to the ranks that hold the other shards.
@@ -109,34 +110,26 @@ def quantize_all_reduce(
                 fingerprint.update(_describe_slices(model, groups))
             if settings.sync_init:
                 broadcast_differing_(transport, _local_tensors(model), bytes_of_buckets(settings))
-    allreduce = QuantizedAllReduce.from_config(settings, replicas, Monitor(sinks), host_size)
+    stand_in = QuantizedReplicateGroup(groups, replicas)
+    adapter = FSDP2Adapter(model, stand_in, compresses_shards=settings.keeps_sharding, supports_local_steps=True)
+    allreduce = attach(adapter, settings, Monitor(sinks)).allreduce
     managed = {parameter.sharded_param: parameter for parameter in fsdp_parameters(groups)}
     allreduce.index(managed.get(parameter, parameter) for parameter in model.parameters())
-    check = _divergence_check(model, groups, replicas, allreduce) if allreduce.size > 1 else None
-    QuantizedReplicateGroup(allreduce, replicas, check).install(groups, fsdp_states(model))
-    if settings.keeps_sharding:
-        compress_collectives(model, settings, allreduce)
-    else:
-        adapt_muon(model)
+    if allreduce.size > 1:
+        stand_in.check = _divergence_check(model, groups, replicas, allreduce)
     _warn_of_unsharded(model)
     return allreduce
 
 
-def compress_as_sharded(model: nn.Module, config: DecentConfig, monitor: Monitor | None = None) -> QuantizedAllReduce:
+def compress_as_sharded(model: nn.Module, config: DecentConfig, monitor: Monitor | None = None) -> Attachment:
     """Compress FSDP2's collectives on any mesh, and change no values. Collective over the model's ranks."""
+    stand_in = None
     if replicated := groups_by_replicas(model):
         # Parts with other replicas, such as experts, keep HSDP's all-reduce.
         groups = max(replicated.values(), key=len)
-        FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
         info: Any = groups[0].mesh_info
-        replicas = info.mesh.get_group(info.replicate_mesh_dim)
-        host_size = _replicas_per_host(config, dist.get_world_size() // replicas.size())
-        allreduce = QuantizedAllReduce.from_config(config, replicas, monitor, host_size)
-        QuantizedReplicateGroup(allreduce, replicas).install(groups, fsdp_states(model))
-    else:
-        allreduce = QuantizedAllReduce.of_one_replica(config, monitor)
-    compress_collectives(model, config, allreduce)
-    return allreduce
+        stand_in = QuantizedReplicateGroup(groups, info.mesh.get_group(info.replicate_mesh_dim))
+    return attach(FSDP2Adapter(model, stand_in), config, monitor)
 
 
 def groups_by_replicas(model: nn.Module) -> dict[tuple[int, ...], list[FSDPParamGroup]]:
@@ -149,12 +142,6 @@ def groups_by_replicas(model: nn.Module) -> dict[tuple[int, ...], list[FSDPParam
             if len(ranks) > 1:
                 replicated.setdefault(ranks, []).append(group)
     return replicated
-
-
-def is_compressed(model: nn.Module) -> bool:
-    """Return whether any of the model's all-gathers, reduce-scatters or all-reduces has been replaced."""
-    replicas = (getattr(group.mesh_info, "replicate_process_group", None) for group in fsdp_groups(model))
-    return has_compressed_collectives(model) or any(isinstance(ranks, QuantizedReplicateGroup) for ranks in replicas)
 
 
 def is_one_replica(model: nn.Module, mesh: DeviceMesh | None) -> bool:
@@ -186,14 +173,12 @@ def _settings(config: Source, options: dict[str, Any]) -> DecentConfig:
     return settings
 
 
-def _replicas_per_host(settings: DecentConfig, replica_size: int) -> int | Literal["auto"]:
-    """Convert `host_size`, which counts ranks. Replicas that share a host are averaged exactly inside it."""
+def _check_shard_group_size(settings: DecentConfig, replica_size: int) -> None:
     if settings.shard_group_size not in (None, "host", replica_size):
         raise ConfigError(
             f"shard_group_size must be {replica_size}, the number of ranks per replica in the mesh, got "
             f"{settings.shard_group_size}. Remove it, or change the mesh."
         )
-    return max(1, settings.host_size // replica_size) if isinstance(settings.host_size, int) else "auto"
 
 
 def _check_model(model: nn.Module) -> None:

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Muon
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._compile import untraced
 from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_MUON
@@ -35,21 +36,21 @@ from decent_opt.integrations._internal.fsdp.whole_matrices import map_whole_matr
 
 logger = logging.getLogger(__name__)
 
-_COLLECTIVES = "decent_collectives"  # An attribute, because a table's values would keep their parameters alive.
+# Each has the attribute `decent_collectives` unless it is paused. A table's values would keep their parameters alive.
 _parameters: WeakSet[FSDPParam] = WeakSet()
 
 
-def adapt_muon(model: nn.Module, sharded: ShardedCollectives | None = None) -> None:
+def adapt_muon(model: nn.Module, attachment: Attachment, compresses_shards: bool) -> None:
     """Apply the patch to a model's DTensors, in present and future optimizers. This does not communicate."""
     parameters = fsdp_parameters(fsdp_groups(model))
-    is_inside_host = sharded is not None and not sharded.active and sharded.allreduce.size == 1
+    is_inside_host = compresses_shards and not attachment.has_collectives
     # With unequal hosts, a tensor-parallel peer's shard group may span hosts although this rank's does not.
     meshes = (cast(DTensor, parameter.sharded_param).device_mesh for parameter in parameters)
     has_other_groups = any(max(mesh.shape) < mesh.size() for mesh in meshes)
     if is_inside_host and not has_other_groups:
         return
     for parameter in parameters:
-        vars(parameter)[_COLLECTIVES] = sharded
+        attachment.replacements.set(parameter, decent_collectives=attachment.sharded if compresses_shards else None)
         _parameters.add(parameter)
     try:
         FSDP_MUON.check()
@@ -75,7 +76,8 @@ def patch_muon() -> None:
     @wraps(original)
     def step(params: list[Tensor], grads: list[Tensor], momenta: list[Tensor], **options: Any) -> None:
         # Looked up in every step, because loading a model may replace its DTensors.
-        attached = {id(parameter.sharded_param): vars(parameter)[_COLLECTIVES] for parameter in _parameters}
+        active: list[Any] = [parameter for parameter in _parameters if hasattr(parameter, "decent_collectives")]
+        attached = {id(parameter.sharded_param): parameter.decent_collectives for parameter in active}
         by_model: dict[ShardedCollectives | None, dict[int, Tensor]] = {}
         for index, parameter in enumerate(params):
             if isinstance(parameter, Shard) or id(parameter) in attached:

@@ -21,6 +21,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.fsdp._fully_shard import _fsdp_collectives, _fsdp_param_group
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.integrations._internal.fsdp.collectives import Arguments
 from decent_opt._patching import once, patch, replaced
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
@@ -39,33 +41,40 @@ from decent_opt.state.ddp_ignored import is_ddp_ignored
 
 
 class QuantizedReplicateGroup:
-    """Takes the place of FSDP2's replicate group, of which FSDP2 itself calls only `size`."""
+    """Takes the place of FSDP2's replicate group, of which FSDP2 itself calls only `size`.
 
-    def __init__(
-        self, allreduce: QuantizedAllReduce, replicas: dist.ProcessGroup, check: DivergenceCheck | None = None
-    ) -> None:
-        self._allreduce = allreduce
-        self._replicas = replicas
-        self._check = check
+    Args:
+        groups: The parameter groups that have copies on the ranks of `process_group`.
+
+    Attributes:
+        check: Compares the replicas after exchanges, if it is set.
+    """
+
+    def __init__(self, groups: Sequence[FSDPParamGroup], process_group: dist.ProcessGroup) -> None:
+        self.groups = groups
+        self.process_group = process_group
+        self.check: DivergenceCheck | None = None
         self._has_averaged = False
 
-    def install(self, groups: Sequence[FSDPParamGroup], states: Sequence[FSDPState]) -> None:
-        """Make FSDP2 all-reduce the gradients of `groups` through this object. `states` are those of the model."""
-        _patch_foreach_reduce()
-        is_sharded = any(isinstance(group.mesh_info, FSDPMeshInfo) for group in groups)
-        self._allreduce.monitor.report.engine = "HSDP" if is_sharded and self.size() > 1 else "FSDP2"
-        for group in groups:
-            # Changed in place, because the group's parameters share this object and FSDP2 compares it with others.
-            info: Any = group.mesh_info
-            if type(info) is FSDPMeshInfo:
+    @property
+    def is_hybrid(self) -> bool:
+        """Whether there are several replicas, and each is sharded."""
+        return self.size() > 1 and any(isinstance(group.mesh_info, FSDPMeshInfo) for group in self.groups)
+
+    def install(self, attachment: Attachment) -> None:
+        """Make FSDP2 all-reduce the gradients through this object."""
+        self._allreduce = attachment.allreduce
+        # Changed in place, because a group's parameters share this object and FSDP2 compares it with others.
+        infos: dict[int, Any] = {id(group.mesh_info): group.mesh_info for group in self.groups}
+        for info in infos.values():
+            if type(info) is FSDPMeshInfo:  # The replicas need an all-reduce even while ours is paused.
                 info.__class__ = HSDPMeshInfo
-            info.replicate_process_group = self
-        for state in states:
-            vars(state)["_root_post_backward_final_callback"] = partial(self._end_backward, state)
+                vars(info)["replicate_process_group"] = self.process_group
+            attachment.replacements.set(info, replicate_process_group=self)
 
     def size(self) -> int:
         """Return the number of replicas."""
-        return self._allreduce.size
+        return self.process_group.size()
 
     def all_reduce(
         self, parameters: Sequence[FSDPParam], buffer: Tensor, *, group: Any, op: Any, **options: Any
@@ -80,43 +89,21 @@ class QuantizedReplicateGroup:
         if op == dist.ReduceOp.SUM:  # FSDP2 divides by itself in float16 or with a custom factor
             buffer.mul_(self.size())
 
-    @torch.compiler.disable
-    def reduce_gradients(
-        self, reduce: Callable[..., Any], fsdp_params: list[FSDPParam], *args: Any, **kwargs: Any
-    ) -> Any:
-        """Run FSDP2's reduction of these parameters' gradients, which calls `all_reduce` unless they accumulate."""
-        if has_custom_all_reduce(kwargs):  # The script's code needs the real process group.
-            args = tuple(self._replicas if argument is self else argument for argument in args)
-            kwargs = {name: self._replicas if argument is self else argument for name, argument in kwargs.items()}
-            return reduce(fsdp_params, *args, **kwargs)
-        with replaced(_fsdp_collectives, dist=DistributedProxy(all_reduce=partial(self.all_reduce, fsdp_params))):
-            return reduce(fsdp_params, *args, **kwargs)
+    def reduce_gradients(self, reduce: Callable[..., Any], arguments: Arguments) -> Any:
+        """Run `foreach_reduce`, which calls `all_reduce` unless the gradients accumulate."""
+        if has_custom_all_reduce(arguments):  # The script's code needs the real process group.
+            return reduce(**arguments | {"all_reduce_group": self.process_group})
+        all_reduce = partial(self.all_reduce, arguments["fsdp_params"])
+        with replaced(_fsdp_collectives, dist=DistributedProxy(all_reduce=all_reduce)):
+            return reduce(**arguments)
 
-    @torch.compiler.disable
-    def _end_backward(self, state: FSDPState) -> None:
-        """Run FSDP2's callback at the end of a backward pass, record its traffic, and compare the replicas."""
-        with self._allreduce.timer.span("exposed"):  # the callback waits for the stream of the all-reduce
-            type(state)._root_post_backward_final_callback(state)
+    def end_backward(self) -> None:
+        """Record the traffic of a backward pass that has averaged gradients, and compare the replicas."""
         if self._has_averaged:
             self._has_averaged = False
             self._allreduce.end_step()
-            if self._check is not None:
-                self._check.after_exchange()
-
-
-@once
-def _patch_foreach_reduce() -> None:
-    """Route the reductions that use a `QuantizedReplicateGroup` through it. Those of other models are unchanged."""
-    original = _fsdp_param_group.foreach_reduce
-
-    @wraps(original)
-    def foreach_reduce(*args: Any, **kwargs: Any) -> Any:
-        for argument in (*args, *kwargs.values()):
-            if isinstance(argument, QuantizedReplicateGroup):
-                return argument.reduce_gradients(original, *args, **kwargs)
-        return original(*args, **kwargs)
-
-    patch(_fsdp_param_group.__name__, foreach_reduce=foreach_reduce)
+            if self.check is not None:
+                self.check.after_exchange()
 
 
 def _runs_of_matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[dict[Matrix, FSDPParam]]:

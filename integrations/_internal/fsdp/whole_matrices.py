@@ -114,7 +114,7 @@ def _exchange_over(group: dist.ProcessGroup, sharded: ShardedCollectives | None)
         members = dist.get_process_group_ranks(group)
         for connected, _, _ in sharded.active:
             if members == [global_rank(connected.weights, rank) for rank in range(connected.size)]:
-                return DirectExchange(connected, sharded.allreduce.meter)
+                return DirectExchange(connected, sharded.state.meter)
     return CollectiveExchange(group)
 
 

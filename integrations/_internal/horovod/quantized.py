@@ -19,6 +19,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
+from decent_opt.monitoring import engine_info
 from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import warn_of_unused_command
@@ -96,7 +97,7 @@ def compression_name(optimizer: Any) -> str:
 def attach(optimizer: Any, config: DecentConfig, monitor: Monitor) -> QuantizedCompression:
     """Replace the gradient exchange of an optimizer that has passed `check_optimizer`."""
     parameters = {optimizer._parameter_names[p]: p for p in optimizer._requires_update}
-    monitor.report.engine = "Horovod"
+    monitor.report.info = engine_info.HOROVOD
     reducer = Reducer(parameters, optimizer.process_set, config, monitor)
     compression = QuantizedCompression(optimizer, reducer)
     optimizers.add(optimizer)

@@ -17,7 +17,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
-from decent_opt.integrations._internal.fsdp1.collectives import compress_other_models
+from decent_opt.integrations._internal.fsdp1.adapter import compress_other_models
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1

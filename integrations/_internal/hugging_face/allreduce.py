@@ -14,10 +14,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp
-from decent_opt.integrations._internal.fsdp1.collectives import compress_collectives
+from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from decent_opt.integrations._internal.hugging_face.layout import (
     REPLICATE,
     SHARD,
@@ -48,7 +49,7 @@ def attach_allreduce(
     """
     is_ddp = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
     if is_fsdp1(accelerator):
-        allreduce = compress_collectives(model, config).allreduce
+        allreduce = attach(FSDP1Adapter(model), config).allreduce
         wrappers = together(optimizers, model=model, allreduce=allreduce, config=config)
     elif keeps_sharding(accelerator) and has_own_parallelism(accelerator, model) and not is_ddp:
         wrappers = _attach_to_own_mesh(getattr(model, "_orig_mod", model), optimizers, config)
@@ -97,8 +98,7 @@ def _attach_to_own_mesh(model: nn.Module, optimizers: Sequence[Optimizer], confi
     from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 
     free_gathered(model)
-    allreduce = compress_as_sharded(model, config)
-    allreduce.monitor.report.is_tunable = False  # The other methods need replicas of the whole model.
+    allreduce = compress_as_sharded(model, config).allreduce
     return together(optimizers, model=model, allreduce=allreduce, config=config)
 
 

@@ -14,7 +14,7 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
-from decent_opt.integrations._internal.fsdp1.collectives import compress_other_models
+from decent_opt.integrations._internal.fsdp1.adapter import compress_other_models
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, keeps_sharding, load_options
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics

@@ -16,12 +16,14 @@ from accelerate import DistributedType
 from torch import nn
 from torch.optim import Optimizer
 
+from decent_opt.integrations._internal.launcher.messages import tell_one_host, tell_one_shard_group
+from decent_opt.integrations._internal.launcher.callers import calling_integration
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._patching import replaced
 from decent_opt.algorithms.sharded.group import shard_group
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
 from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
-from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
 from decent_opt.integrations._internal.hugging_face.allreduce import wrapper_of
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
@@ -42,7 +44,6 @@ from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_l
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
-from decent_opt.integrations._internal.launcher.sharded_scripts import tell_one_host, tell_one_shard_group
 from decent_opt.monitoring import Monitor
 
 Pair = tuple[nn.Module, Optimizer]
@@ -126,31 +127,27 @@ def announce(
     plugin = accelerator.state.deepspeed_plugin
     config = load_options(source, plugin)
     framework = "ZeRO" if plugin is not None else f"FSDP{2 if accelerator.is_fsdp2 else 1}"
-    is_plain = _is_left_plain(accelerator, config)
-    if is_plain and has_own_parallelism(accelerator):
+    is_plain = accelerator.num_processes > 1 and _is_left_plain(accelerator)
+    if not keeps_sharding(accelerator) and has_one_shard_group(accelerator, source):
+        tell_one_shard_group(what, framework)
+    elif is_plain and has_own_parallelism(accelerator):
         print_rank0(f"{what} trains unchanged, because it has no data parallelism across hosts.")
     elif is_plain:
         tell_one_host(what, framework)
-    elif not keeps_sharding(accelerator) and has_one_shard_group(accelerator, source):
-        tell_one_shard_group(what, framework)
     else:
         what += f", sharded by {framework}" if is_sharded(accelerator) else ""
         tell_replaced(what, accelerator.num_processes, left_alone, config, running, load_options(None, plugin), monitor)
 
 
-def _is_left_plain(accelerator: Any, config: DecentConfig) -> bool:
-    """Return whether the script's layout is kept, and has no data-parallel traffic to compress. Collective."""
-    if accelerator.num_processes == 1:
+def _is_left_plain(accelerator: Any) -> bool:
+    """Return whether the script's layout has no data-parallel traffic to compress."""
+    wrapped = getattr(accelerator, "deepspeed_engine_wrapped", None)
+    models = accelerator._models if wrapped is None else [wrapped.engine]
+    if any(ddp_around(model) is not None for model in models):
         return False
-    if (wrapped := getattr(accelerator, "deepspeed_engine_wrapped", None)) is not None:
-        return not getattr(getattr(wrapped.engine, "decent", None), "spans_hosts", True)
-    if is_fsdp1(accelerator):
-        return not any(adapter and adapter.is_active for adapter in map(adapter_of, accelerator._models))
-    if has_own_parallelism(accelerator):
-        from decent_opt.integrations._internal.fsdp.allreduce import is_compressed
-
-        return not any(is_compressed(model) or ddp_around(model) is not None for model in accelerator._models)
-    return keeps_sharding(accelerator) and shard_group(None, config) is None
+    if attachments := list(filter(None, map(attachment_of, models))):
+        return not any(attachment.has_collectives for attachment in attachments)
+    return has_own_parallelism(accelerator)
 
 
 def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:

@@ -21,9 +21,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt._compile import untraced
 from decent_opt._patching import after_import, patch
-from decent_opt.integrations._internal.hooks import call_after, call_before
 from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
 from decent_opt.state.param_groups import STEP, WARMUP
 from decent_opt.worker.worker import Worker
@@ -102,14 +102,14 @@ def register_for_averaging(mixing: Any) -> None:
     if not is_new:
         return
     for method in ("after_step", "enter_loaded"):  # These change the step count.
-        call_after(rounds, method, _keep_until_averaged)
+        Replacements().after(rounds, method, _keep_until_averaged)
     if script.rendezvous is not None:
         script.rendezvous.close()
         script.rendezvous = None
     if any(worker.alone or worker.elastic is not None for worker in registered()):
         return
     script.rendezvous = Rendezvous([transport for worker in registered() for transport in worker.transports])
-    call_before(rounds, "before_step", _count_step)
+    Replacements().before(rounds, "before_step", _count_step)
 
 
 def average_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
@@ -118,7 +118,7 @@ def average_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
         return
     reads = _Reads(rounds, methods)
     script.reads[model] = reads
-    call_after(rounds, "after_step", reads.count_step)
+    Replacements().after(rounds, "after_step", reads.count_step)
 
 
 def registered() -> list[Worker]:

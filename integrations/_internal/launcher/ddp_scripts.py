@@ -16,6 +16,8 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from decent_opt.integrations._internal.launcher.messages import announce, tell_one_host, tell_one_shard_group
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._compile import untraced
 from decent_opt._patching import DDP, is_in_integration, patch
 from decent_opt._private_api import LAUNCHER_DDP
@@ -49,9 +51,9 @@ resumed_optimizers: WeakSet[Optimizer] = WeakSet()  # These have loaded the stat
 trainer_accelerators: WeakSet[Any] = WeakSet()  # Whatever these prepare belongs to the Trainer integration.
 
 
-def patch_ddp() -> None:
+def patch_ddp(parallel: Any) -> None:
     """Patch DistributedDataParallel so that it averages gradients with the quantized all-reduce."""
-    ddp: Any = DistributedDataParallel
+    ddp = parallel.DistributedDataParallel
     original_init = ddp.__init__
     original_lazy_init: Any = getattr(ddp, "_lazy_init", None)
     original_join_hook = ddp.join_hook
@@ -132,7 +134,7 @@ def _intercept(model: DistributedDataParallel, hook: Hook) -> bool:
         accept_later_hook(model, hook)
         return True
     if model in _pending and hook.is_mean_of(model):
-        report_replaced(model, hook, _pending[model])
+        report_replaced(model, hook, _pending[model].allreduce)
         return True
     return False
 
@@ -148,12 +150,12 @@ def _register_hook(model: DistributedDataParallel) -> None:
         state.close()
         return
     refuse_to_meet("an unmodified loop")
-    if not install_hook(model, state):
+    if not install_hook(model, state, state.config) or (attachment := attachment_of(model)) is None:
         state.close()
         return
     state.allreduce.index(model.module.parameters())
     _hooked.add(model)
-    tell_replaced(type(model.module).__name__, model.process_group.size(), [], state.config, monitor=state.monitor)
+    announce(attachment, type(model.module).__name__)
     tell_if_state_is_unsaved(state.allreduce)
-    if state.config is not None and "buffers" in state.config.model_fields_set:
+    if "buffers" in attachment.config.model_fields_set:
         print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")

@@ -14,6 +14,9 @@ from typing import Any
 
 import torch.distributed as dist
 
+from decent_opt.integrations._internal.launcher.messages import announce, tell_one_host, tell_one_shard_group
+from decent_opt.integrations._internal.launcher.callers import calling_integration
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._patching import after_import, patch
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
@@ -35,29 +38,12 @@ from decent_opt.integrations._internal.launcher.averaging import average_replica
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import tell_replaced
 from decent_opt.integrations._internal.launcher.options import launcher_options, options_for_shard_groups
-from decent_opt.integrations._internal.launcher.sharded_scripts import (
-    calling_integration,
-    tell_one_host,
-    tell_one_shard_group,
-)
 from decent_opt.monitoring.activity import record_active
 
-_options: Callable[[], DecentConfig] = DecentConfig
 
-
-def patch_deepspeed(options: Callable[[], DecentConfig]) -> None:
-    """Patch `deepspeed.initialize` and `zero.Init` as soon as DeepSpeed is imported. Idempotent.
-
-    Args:
-        options: Returns the launcher's options, with its default method. It is used if DeepSpeed's config has no block.
-    """
-    global _options
-    _options = options
-    after_import("deepspeed", _patch)
-
-
-def _patch(deepspeed: Any) -> None:
-    shard_by_host(lambda: options_for_shard_groups(_options()))
+def patch_deepspeed(deepspeed: Any) -> None:
+    """Patch `deepspeed.initialize` and `zero.Init`."""
+    shard_by_host(lambda: options_for_shard_groups(launcher_options()))
     original = deepspeed.initialize
 
     @wraps(original)
@@ -70,7 +56,7 @@ def _patch(deepspeed: Any) -> None:
         if has_block(settings) and keeps_blocks(settings):  # `has_block` reports misspelled blocks.
             return (original if caller else integration.initialize)(*args, **kwargs)
         block = with_block(None, settings)
-        config = _options() if block is None else launcher_options(block)
+        config = launcher_options(block)
         if call_keeps_layout(given, config) and not _has_shard_groups(given):
             record_active()
             init_distributed_for(given)
@@ -105,16 +91,10 @@ def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announc
     """Replace the collectives of an ordinary engine. The Trainer and Accelerate announce their engines themselves."""
     integration.attach(engine, config)
     engine.decent.requested = merge(block)
-    if not announces or engine.basic_optimizer is None:
-        return
-    name = type(engine.module).__name__
-    stage = int(engine.zero_optimization_stage())
-    framework = f"ZeRO-{stage}" if stage else "DeepSpeed"
-    if getattr(engine.decent, "spans_hosts", True):
-        what = f"{name}, sharded by {framework}" if stage else f"{name} with {framework}"
-        tell_replaced(what, dist.get_world_size(), [], config, source=block)
-    else:
-        tell_one_host(name, framework)
+    if announces and engine.basic_optimizer is not None and (attachment := attachment_of(engine)) is not None:
+        stage = int(engine.zero_optimization_stage())
+        how = f", sharded by ZeRO-{stage}" if stage else " with DeepSpeed"
+        announce(attachment, type(engine.module).__name__, how, block)
 
 
 def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
@@ -152,16 +132,11 @@ def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
 
 def _attach_default(engine: Any, config: DecentConfig, block: Source) -> None:
     """Give the engine the quantized all-reduce until it loads a checkpoint of another method."""
-    attributes = vars(engine)
-    before = dict(attributes)
-    step = engine.optimizer.step
     _attach(engine, config, block)
     requested = merge(block)
     engine.decent.requested = requested
-    changed = [name for name, value in attributes.items() if name not in before or before[name] is not value]
-    load = engine.load_checkpoint
 
-    def load_checkpoint(*args: Any, **kwargs: Any) -> Any:
+    def load_checkpoint(load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         call = signature(load).bind(*args, **kwargs)
         call.apply_defaults()
         given = call.arguments
@@ -169,14 +144,9 @@ def _attach_default(engine: Any, config: DecentConfig, block: Source) -> None:
         saved = saved_method_in(given["load_dir"], given["tag"]) if resumes else None
         if saved is None or not saved.has_rounds:
             return load(*args, **kwargs)
-        engine.decent.close()
-        for name in changed:
-            del attributes[name]
-        attributes.update({name: before[name] for name in changed if name in before})
-        if engine.zero_optimization():
-            engine.optimizer.step = step
+        engine.decent.detach()
         _attach(engine, resolve_method(requested, saved=saved).config, block)
         engine.decent.monitor.report.reason = RESUMED
         return engine.load_checkpoint(*args, **kwargs)
 
-    engine.load_checkpoint = load_checkpoint
+    engine.decent.replacements.wrap(engine, "load_checkpoint", load_checkpoint)

@@ -12,6 +12,9 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
+from decent_opt.integrations._internal.launcher.messages import announce, tell_one_host, tell_one_shard_group
+from decent_opt.integrations._internal.launcher.callers import calling_integration
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._compile import untraced
 from decent_opt._patching import after_import, patch
 from decent_opt._private_api import LAUNCHER_FSDP1
@@ -19,20 +22,15 @@ from decent_opt.integrations._internal.fsdp1.options import check_options
 from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, workers
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.launcher.sharded_scripts import tell_one_host
 from decent_opt.monitoring.activity import connected_optimizers, record_active
 
-_MODULE = "torch.distributed.fsdp.fully_sharded_data_parallel"
+MODULE = "torch.distributed.fsdp.fully_sharded_data_parallel"
 
 _has_trained: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # for each root that has run a forward pass
 
 
-def patch_fsdp1() -> None:
-    """Patch `FullyShardedDataParallel` as soon as it is imported. Idempotent."""
-    after_import(_MODULE, _patch)
-
-
-def _patch(module: Any) -> None:
+def patch_fsdp1(module: Any) -> None:
+    """Make `FullyShardedDataParallel` attach its adapter."""
     original_init = module.FullyShardedDataParallel.__init__
     original_pre_forward: Any = getattr(module, "_root_pre_forward", None)
 
@@ -53,9 +51,9 @@ def _patch(module: Any) -> None:
                 _has_trained[unit] = trains
         return inputs
 
-    patch(f"{_MODULE}.FullyShardedDataParallel", __init__=__init__)
+    patch(f"{MODULE}.FullyShardedDataParallel", __init__=__init__)
     if original_pre_forward is not None:  # Otherwise the constructor raises, and scripts without FSDP1 still work.
-        patch(_MODULE, _root_pre_forward=pre_forward)
+        patch(MODULE, _root_pre_forward=pre_forward)
 
 
 def _connect(root: Any, trains: bool) -> None:
@@ -64,22 +62,20 @@ def _connect(root: Any, trains: bool) -> None:
     Raises:
         ConfigError: If the model trains, and an option cannot apply to FSDP1.
     """
-    from decent_opt.integrations._internal.fsdp1.collectives import adapter_of, compress_collectives
+    from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 
     name = type(root.module).__name__
-    adapter = adapter_of(root)
-    config = launcher_options() if adapter is None else adapter.sharded.config
+    earlier = attachment_of(root)
+    config = launcher_options() if earlier is None else earlier.config
     if trains:
         check_options(config)
     elif config.algorithm != "allreduce":  # It may be the teacher of a model that another framework trains.
         print_rank0(f'left alone: {name}, because FSDP1 needs algorithm="allreduce"')
         return
-    if adapter is not None and not (trains and adapter.lacks_replicas):
+    lacked_replicas = earlier is not None and isinstance(earlier.adapter, FSDP1Adapter) and earlier.adapter.lacks_replicas
+    if earlier is not None and not (trains and lacked_replicas):
         return
-    adapter = compress_collectives(root, config, trains)
-    if adapter.lacks_replicas or connected_optimizers or trainer_accelerators:
-        return
-    if adapter.is_active or workers() == 1:
-        tell_replaced(f"{name} with FSDP1", adapter.ranks, [], config, monitor=adapter.allreduce.monitor)
-    else:
-        tell_one_host(name, "FSDP1")
+    adapter = FSDP1Adapter(root, trains)
+    attachment = attach(adapter, config)
+    if not (adapter.lacks_replicas or connected_optimizers or trainer_accelerators):
+        announce(attachment, name, " with FSDP1")

@@ -19,6 +19,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
+from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.messages import announce, tell_one_host, tell_one_shard_group
+from decent_opt.integrations._internal.launcher.callers import calling_integration
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._patching import after_import, patch
 from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.config import DecentConfig
@@ -26,35 +30,18 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
 from decent_opt.integrations._internal.hugging_face.sharding import is_preparing_by_host
 from decent_opt.integrations._internal.launcher.messages import tell_if_state_is_unsaved, tell_replaced
-from decent_opt.integrations._internal.launcher.sharded_scripts import (
-    calling_integration,
-    tell_one_host,
-    tell_one_shard_group,
-)
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.islands import VARIABLE
 from decent_opt.monitoring.activity import connected_optimizers, record_active
 
-_REPLICATE = "torch.distributed._composable.replicate_with_fsdp"
+REPLICATE_MODULE = "torch.distributed._composable.replicate_with_fsdp"
 
-_options: Callable[[], DecentConfig] = DecentConfig
 # For each world, the meshes of hosts by device type and requested shard group size. None stands for a single host.
 _meshes: WeakKeyDictionary[Any, dict[tuple[str, int | None], DeviceMesh | None]] = WeakKeyDictionary()
 
 
-def patch_fsdp(options: Callable[[], DecentConfig]) -> None:
-    """Patch `fully_shard` and `replicate` as soon as they are imported. Idempotent.
-
-    Args:
-        options: Returns the launcher's options, with its default method.
-    """
-    global _options
-    _options = options
-    after_import("torch.distributed.fsdp", _patch)
-    after_import(_REPLICATE, _patch_replicate)
-
-
-def _patch(fsdp: Any) -> None:
+def patch_fully_shard(fsdp: Any) -> None:
+    """Make `fully_shard` attach its adapter, and form shard groups if the options need them."""
     original = fsdp.fully_shard
     shard = partial(_apply, original)
 
@@ -64,7 +51,7 @@ def _patch(fsdp: Any) -> None:
         if caller == "decent_opt" or is_preparing_by_host() or VARIABLE in os.environ:
             return original(module, mesh=mesh, **kwargs)
         has_mesh_dims = kwargs.get("dp_mesh_dims") is not None
-        if _options().keeps_sharding and (caller or has_mesh_dims or not _has_replicas(mesh)):
+        if launcher_options().keeps_sharding and (caller or has_mesh_dims or not _has_replicas(mesh)):
             return shard(partial(_connect_as_sharded, announces=caller is None), module, mesh=mesh, **kwargs)
         if caller or has_mesh_dims:
             return original(module, mesh=mesh, **kwargs)
@@ -84,7 +71,8 @@ def _patch(fsdp: Any) -> None:
             patch(home, fully_shard=fully_shard)
 
 
-def _patch_replicate(home: Any) -> None:
+def patch_replicate(home: Any) -> None:
+    """Make FSDP2's `replicate` attach its adapter."""
     original = home.replicate
 
     @wraps(original)
@@ -93,7 +81,7 @@ def _patch_replicate(home: Any) -> None:
             return original(module, **kwargs)
         return _apply(original, _connect_replicated, module, **kwargs)
 
-    patch(_REPLICATE, replicate=replicate)
+    patch(REPLICATE_MODULE, replicate=replicate)
 
 
 def _apply(original: Any, connect: Callable[..., None], module: Any, **kwargs: Any) -> Any:
@@ -124,7 +112,7 @@ def _default_mesh() -> DeviceMesh:
 def _mesh_of_hosts(device_type: str) -> DeviceMesh | None:
     """Return the mesh with one row per shard group, or None if there is only one. The first call is collective."""
     meshes = _meshes.setdefault(dist.group.WORLD, {})
-    size = group_size(_options())
+    size = group_size(launcher_options())
     if (device_type, size) not in meshes:
         groups = shard_ranks(size)
         mesh = mesh_of_shard_groups(device_type, groups, ("replicate", "shard")) if len(groups) > 1 else None
@@ -159,21 +147,12 @@ def _before_forward(state: Any, connect: Callable[..., None]) -> None:
 
 def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded", **_: object) -> None:
     """Replace the collectives on the script's mesh, unless an integration has. Collective over the model's ranks."""
-    from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded, is_compressed
-    from decent_opt.integrations._internal.fsdp.groups import fsdp_groups
+    from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 
-    if is_compressed(model):
-        return
-    config = _options()
-    allreduce = compress_as_sharded(model, config)
-    allreduce.monitor.report.is_tunable = False
-    if not announces or connected_optimizers:
-        return
-    if is_compressed(model):
-        ranks = max(group.mesh_info.mesh.size() for group in fsdp_groups(model))
-        tell_replaced(f"{type(model).__name__}, {verb} by FSDP2", ranks, [], config, monitor=allreduce.monitor)
-    else:
-        tell_one_host(type(model).__name__, "FSDP2")
+    if attachment_of(model) is None:
+        attachment = compress_as_sharded(model, launcher_options())
+        if announces and not connected_optimizers:
+            announce(attachment, type(model).__name__, f", {verb} by FSDP2")
 
 
 def _connect_replicated(model: nn.Module, **_: object) -> None:
@@ -184,7 +163,7 @@ def _connect_replicated(model: nn.Module, **_: object) -> None:
     """
     from decent_opt.integrations._internal.fsdp.allreduce import uses_own_all_reduce
 
-    config = _options()
+    config = launcher_options()
     if config.keeps_sharding:
         _connect_as_sharded(model, announces=True, verb="replicated")
     elif any(parameter.requires_grad for parameter in model.parameters()) and uses_own_all_reduce(model):
@@ -210,9 +189,9 @@ def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
     if mesh.ndim == 1 or mesh.size(0) == 1:
         tell_one_shard_group(name, "FSDP2")
         return
-    if not uses_own_all_reduce(model):
+    if attachment_of(model) is not None or not uses_own_all_reduce(model):
         return
-    config = _options()
+    config = launcher_options()
     if config.keeps_sharding and len(groups_by_replicas(model)) > 1:  # Experts may have replicas of their own.
         _connect_as_sharded(model, announces=True)
     elif not config.has_rounds:

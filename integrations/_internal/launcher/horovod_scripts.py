@@ -24,12 +24,8 @@ from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.monitoring.estimate import share_in_16_bits
 
 
-def patch_horovod() -> None:
-    """Patch `hvd.init` and `hvd.DistributedOptimizer` as soon as Horovod is imported. Idempotent."""
-    after_import("horovod.torch", _patch)
-
-
-def _patch(hvd: Any) -> None:
+def patch_horovod(hvd: Any) -> None:
+    """Patch `hvd.init` and `hvd.DistributedOptimizer`."""
     if not hasattr(hvd, "init"):  # Horovod was built without torch, and has said so.
         return
     original_init = hvd.init

@@ -8,15 +8,12 @@ from typing import Any
 
 import torch.multiprocessing
 
+from decent_opt._patching import after_import
+from decent_opt.integrations._internal.launcher import ddp_scripts, deepspeed_scripts, fsdp1_scripts, fsdp_scripts, horovod_scripts
 from decent_opt._patching import has_run, once, patch
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
 from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
-from decent_opt.integrations._internal.launcher.ddp_scripts import patch_ddp
-from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
-from decent_opt.integrations._internal.launcher.fsdp1_scripts import patch_fsdp1
-from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fsdp
-from decent_opt.integrations._internal.launcher.horovod_scripts import patch_horovod
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps, patch_loops
 from decent_opt.integrations._internal.launcher.options import (
     launcher_options,
@@ -25,6 +22,16 @@ from decent_opt.integrations._internal.launcher.options import (
 )
 from decent_opt.integrations._internal.launcher.process_group import patch_process_group
 from decent_opt.integrations._internal.launcher.trainers import patch_trainers
+
+# For each engine's module, the patch that attaches its adapter to the models that a script builds with it.
+ENGINES: dict[str, Callable[[Any], None]] = {
+    "torch.nn.parallel": ddp_scripts.patch_ddp,  # DDPAdapter
+    "torch.distributed.fsdp": fsdp_scripts.patch_fully_shard,  # FSDP2Adapter
+    fsdp_scripts.REPLICATE_MODULE: fsdp_scripts.patch_replicate,  # FSDP2Adapter
+    fsdp1_scripts.MODULE: fsdp1_scripts.patch_fsdp1,  # FSDP1Adapter
+    "deepspeed": deepspeed_scripts.patch_deepspeed,  # ZeROAdapter
+    "horovod.torch": horovod_scripts.patch_horovod,  # Horovod wraps optimizers, and has a transport of its own.
+}
 
 
 def apply_patches() -> None:
@@ -46,13 +53,10 @@ def _install() -> None:
     patch_process_group()
     patch_trainers()
     patch_accelerators()
-    patch_ddp()
     patch_loops()
-    patch_fsdp(launcher_options)
-    patch_fsdp1()
-    patch_deepspeed(launcher_options)
-    prepare_for_sharding(options_for_shard_groups)  # After it, so that `zero.Init` follows an existing config's block.
-    patch_horovod()
+    for module, patch_engine in ENGINES.items():
+        after_import(module, patch_engine)
+    prepare_for_sharding(options_for_shard_groups)  # Last, so that `zero.Init` follows an existing config's block.
     _patch_spawn()
 
 

@@ -6,6 +6,7 @@ import os
 
 import torch.distributed as dist
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
@@ -40,6 +41,19 @@ def print_rank0(sentence: str) -> None:
     """Print one line to stderr on rank 0."""
     if _is_rank0():
         announcements.say(sentence)
+
+
+def announce(attachment: Attachment, name: str, how: str = "", source: Source = None) -> None:
+    """Say what the ranks of a model do, or that it has nothing to compress.
+
+    Args:
+        how: What follows the model's name if it is compressed, such as ", sharded by FSDP2".
+        source: As in `tell_replaced`.
+    """
+    if attachment.has_collectives or workers() == 1:
+        tell_replaced(name + how, attachment.ranks, [], attachment.config, source=source, monitor=attachment.monitor)
+    else:
+        tell_one_host(name, str(attachment.adapter.info.name))
 
 
 def tell_replaced(
@@ -87,6 +101,24 @@ def describe_method(method: str, config: DecentConfig) -> str:
     names = sorted(config.model_fields_set - {"algorithm", "bits", "lossless", "report"})
     options = ", ".join(f"{name}={getattr(config, name)}" for name in names)
     return f"{action}, with {options}" if options else action
+
+
+def tell_one_host(model: str, framework: str) -> None:
+    """Report that no collective of a model leaves its host, so that there is nothing to compress."""
+    record_active()
+    print_rank0(
+        f"{model} trains with plain {framework}, because its data-parallel ranks are on one host. If their connection "
+        "is slow, set host_size to the number of ranks that have a fast one."
+    )
+
+
+def tell_one_shard_group(model: str, framework: str) -> None:
+    """Report that a model is sharded over all ranks, so that there is nothing to compress."""
+    record_active()
+    print_rank0(
+        f"{model} trains with plain {framework}, because all ranks form one shard group. If their connection is slow, "
+        "set a smaller shard_group_size."
+    )
 
 
 def tell_if_state_is_unsaved(allreduce: QuantizedAllReduce) -> None:

@@ -2,6 +2,7 @@
 
 import torch
 
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.group import ShardGroup
@@ -20,7 +21,7 @@ def collectives_on(hosts, host, **options):
 
     config = DecentConfig(algorithm="allreduce", **options)
     group = ShardGroup(hosts, connect(), connect_to)
-    return ShardedCollectives(config, QuantizedAllReduce.of_one_replica(config), "a test").add(group)
+    return ShardedCollectives(config, ExchangeState(config.bits, config.lossless)).add(group)
 
 
 def reduce(collectives, tensors, sizes_of, scale=1.0, hold=False):

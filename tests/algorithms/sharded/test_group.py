@@ -6,6 +6,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.group import ShardGroup
@@ -19,7 +20,7 @@ def connected():
     connect = partial(DistributedTransport, None, 20)
     config = DecentConfig(algorithm="allreduce")
     group = ShardGroup([[0, 1], [2]], connect(cpu_only=True), connect)
-    return ShardedCollectives(config, QuantizedAllReduce.of_one_replica(config), "a test").add(group)
+    return ShardedCollectives(config, ExchangeState(config.bits, config.lossless)).add(group)
 
 
 def sum_in_a_later_group(rank):

@@ -172,7 +172,7 @@ def test_changing_the_method_reuses_the_held_buffers():
 def test_buckets_that_never_repeat_take_memory_proportional_to_the_model():
     def work(rank, collectives, sent):
         gradients = [Gradient(key, (4,), (2, 2), torch.float32) for key in range(9)]
-        layout_of = LayoutCache(BufferLayout.packed, lambda layout: layout)
+        layout_of = LayoutCache(BufferLayout.packed)
         steady = layout_of(tuple(gradients[:3]), torch.float32)
         for bucket in itertools.combinations(gradients, 3):
             assert layout_of(tuple(gradients[:3]), torch.float32) is steady

@@ -16,6 +16,7 @@ from typing import Any, cast
 
 import torch.distributed as dist
 
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO_CHECKPOINTS
 from decent_opt.config.method import resolve_method
@@ -26,10 +27,9 @@ from decent_opt.integrations._internal.deepspeed.repartition import load_host_ch
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.deepspeed.saved_files import saved_shards
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
-from decent_opt.integrations._internal.hooks import call_around
 
 
-def wrap_checkpoints(engine: Any) -> None:
+def wrap_checkpoints(engine: Any, replacements: Replacements) -> None:
     """Wrap `save_checkpoint` and `load_checkpoint` of an engine whose `decent` will be a `ShardedEngine`.
 
     Both keep their signatures and are collective, except for `load_module_only` below stage 3. If a disk is full,
@@ -37,9 +37,9 @@ def wrap_checkpoints(engine: Any) -> None:
     """
     ZERO_CHECKPOINTS.check()
     load_host_checkpoints(engine)
-    call_around(engine, "save_checkpoint", partial(_save_checkpoint, engine))
-    call_around(engine, "load_checkpoint", partial(_load_checkpoint, engine))
-    call_around(engine, "_get_all_zero_checkpoint_names", partial(_optimizer_files_to_read, engine))
+    replacements.wrap(engine, "save_checkpoint", partial(_save_checkpoint, engine))
+    replacements.wrap(engine, "load_checkpoint", partial(_load_checkpoint, engine))
+    replacements.wrap(engine, "_get_all_zero_checkpoint_names", partial(_optimizer_files_to_read, engine))
 
 
 def _save_checkpoint(engine: Any, save: Callable[..., Any], save_dir: Any, *args: Any, **kwargs: Any) -> bool:

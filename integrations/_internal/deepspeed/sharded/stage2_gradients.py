@@ -16,14 +16,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._private_api import ZERO2_GRADIENTS
 from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
 from decent_opt.algorithms.sharded.layout_cache import LayoutCache
 from decent_opt.communication.network_interface import nccl_may_use_rdma
-from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
-from decent_opt.integrations._internal.hooks import call_after, call_around, call_before
 
 _PACKED_ELEMENTS = 2**25  # which bounds the copy of a bucket. A larger gradient needs none, unless it is cast.
 
@@ -43,12 +42,15 @@ class _Packing(NamedTuple):
     own: list[tuple[int, slice]]
 
 
-class Stage2Gradients(HeldGradients):
+class Stage2Gradients:
     """Replaces the reduction of one optimizer. Its `zero_grad` keeps accumulated partitions, and so the held parts."""
 
-    def __init__(self, engine: Any, sharded: ShardedCollectives) -> None:
+    def __init__(self, engine: Any, attachment: Attachment) -> None:
         ZERO2_GRADIENTS.check(engine.optimizer)
-        super().__init__(engine, sharded)
+        self._engine = engine
+        self._zero = engine.optimizer
+        self._attachment = attachment
+        self._sharded = attachment.sharded
         zero = self._zero
         self._positions = {id(p): position for own in zero.params_in_partition for position, p in enumerate(own)}
         tied = engine.module.get_tied_weights_and_groups() if engine.pipeline_parallelism else []
@@ -57,14 +59,14 @@ class Stage2Gradients(HeldGradients):
         self._holds = not zero.cpu_offload or hasattr(zero, "_offload_partition_only_param_ids")
         # Background messages use gloo. Beside RDMA, that could cost far more than the overlap saves.
         has_rdma = engine.device.type != "cpu" and nccl_may_use_rdma()
-        self._overlaps = not any(sharded.active[0].group.control.gather(has_rdma))
+        self._overlaps = not any(self._sharded.active[0].group.control.gather(has_rdma))
         self._packing_of = LayoutCache(self._make_packing, attrgetter("layout"))
+        replacements = attachment.replacements
         # These settings only choose between collectives that give each rank the same partition.
-        zero.reduce_scatter = True
-        zero.use_multi_rank_bucket_allreduce = True
-        call_around(zero, "allreduce_and_scatter", self._reduce)
-        call_before(zero, "independent_gradient_partition_epilogue", self._end_backward)
-        call_after(zero, "_link_all_hp_params", self._watch_accessors)
+        replacements.set(zero, reduce_scatter=True, use_multi_rank_bucket_allreduce=True)
+        replacements.wrap(zero, "allreduce_and_scatter", self._reduce)
+        replacements.before(zero, "independent_gradient_partition_epilogue", self._end_backward)
+        replacements.after(zero, "_link_all_hp_params", self._watch_accessors, always=True)
         self._watch_accessors()
 
     def _reduce(self, plain: Callable[..., None], slices: Sequence[Any], dtype: torch.dtype, **options: Any) -> None:
@@ -140,24 +142,22 @@ class Stage2Gradients(HeldGradients):
         return sizes
 
     def _sends_this_pass(self) -> bool:
-        return self._sharded.config.micro_batches == 1 or bool(self._engine.is_gradient_accumulation_boundary())
+        return not self._attachment.should_hold(self._engine.is_gradient_accumulation_boundary())
 
     def _end_backward(self) -> None:
         if self._sends_this_pass():
             self._zero.reduce_ipg_grads()  # the last bucket
-            self._complete()
+            self._attachment.complete_gradients()
 
     def _watch_accessors(self) -> None:
         """Cover `safe_get_full_grad` and `safe_set_full_grad`, whose methods DeepSpeed binds again after loading."""
         for parameter in (parameter for group in self._zero.bit16_groups for parameter in group):
-            call_before(parameter, "get_full_hp_grad", self._on_access)
-            call_before(parameter, "set_full_hp_grad", self._on_access)
+            for name in ("get_full_hp_grad", "set_full_hp_grad"):
+                self._attachment.replacements.before(parameter, name, self._attachment.on_gradient_access)
 
     @torch.no_grad()
-    def _complete(self) -> None:
+    def complete(self) -> None:
         """Add all held parts to DeepSpeed's gradient partitions."""
-        if not self._sharded.is_holding:
-            return
         from deepspeed.accelerator import get_accelerator
 
         get_accelerator().synchronize()  # Buckets are reduced on another stream, and offloaded asynchronously.

@@ -6,7 +6,8 @@ copied, just before the step. A rank on which the script has edited other partit
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
@@ -14,7 +15,6 @@ from torch import Tensor
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO2_WEIGHTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
-from decent_opt.integrations._internal.hooks import call_around
 
 
 class Stage2Weights:
@@ -29,12 +29,13 @@ class Stage2Weights:
         self._utils = utils
         self._plain = utils.all_gather_into_tensor_dp_groups
         self._remember()  # now, so that the copy gets its memory before the held gradients do
-        call_around(zero, "step", self._step)
 
-    def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    @contextmanager
+    def compressed_step(self) -> Iterator[None]:
+        """Replace the all-gather of the optimizer step inside the context."""
         self._remember()
         with replaced(self._utils, all_gather_into_tensor_dp_groups=self._all_gather):
-            return step(*args, **kwargs)
+            yield
 
     def _remember(self) -> None:
         zero = self._zero

@@ -8,36 +8,39 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._private_api import ZERO3_GRADIENTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
 from decent_opt.algorithms.sharded.layout_cache import LayoutCache
-from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
-from decent_opt.integrations._internal.hooks import call_around, call_before
 
 _REDUCE_SCATTER = "_DeepSpeedZeroOptimizer_Stage3__avg_scatter_grads"
 _REDUCE_BUCKET = "_DeepSpeedZeroOptimizer_Stage3__reduce_and_partition_ipg_grads"
 
 
-class Stage3Gradients(HeldGradients):
+class Stage3Gradients:
     """Replaces the reduce-scatter of one optimizer.
 
     `partition_grads` must stay unwrapped, or DeepSpeed silently stops zeroing the gradients of unused parameters.
     """
 
-    def __init__(self, engine: Any, sharded: ShardedCollectives) -> None:
+    def __init__(self, engine: Any, attachment: Attachment) -> None:
         ZERO3_GRADIENTS.check(engine.optimizer)
-        super().__init__(engine, sharded)
+        self._engine = engine
+        self._zero = engine.optimizer
+        self._attachment = attachment
+        self._sharded = attachment.sharded
         zero = self._zero
         self._parameters = {p.ds_id: p for group in zero.fp16_groups for p in group}
         self._layout_of = LayoutCache(self._make_layout, itemgetter(0))
-        zero.reduce_scatter = True  # The alternative, an all-reduce, gives each rank the same shard.
-        call_around(zero, _REDUCE_SCATTER, self._reduce)
-        call_before(zero, "independent_gradient_partition_epilogue", self._end_backward)
-        call_before(zero, "_get_fp32_grad_state_partition", self._on_access)
-        call_before(zero, "get_fp32_grad_partitions", self._on_access)
-        call_before(zero, "zero_grad", self._drop)
+        replacements = attachment.replacements
+        replacements.set(zero, reduce_scatter=True)  # The alternative, an all-reduce, gives each rank the same shard.
+        replacements.wrap(zero, _REDUCE_SCATTER, self._reduce)
+        replacements.before(zero, "independent_gradient_partition_epilogue", self._end_backward)
+        replacements.before(zero, "_get_fp32_grad_state_partition", attachment.on_gradient_access)
+        replacements.before(zero, "get_fp32_grad_partitions", attachment.on_gradient_access)
+        replacements.before(zero, "zero_grad", attachment.drop_gradients)
 
     def _reduce(self, plain: Any, parameters: list[Any], dtype: torch.dtype) -> list[Tensor]:
         """Return this rank's shards of the mean gradients, without padding."""
@@ -56,7 +59,7 @@ class Stage3Gradients(HeldGradients):
         scale = 1 / size
         if hasattr(zero, "_gradient_averaging_world_size"):  # Older versions always divide by the group's size.
             scale = zero.sequence_parallel_size / zero._gradient_averaging_world_size(parameters, size)
-        hold = self._sharded.config.micro_batches != 1 and not self._engine.is_gradient_accumulation_boundary()
+        hold = self._attachment.should_hold(self._engine.is_gradient_accumulation_boundary())
         own = layout.row(buffer, collectives.group.rank)
         collectives.gradients.reduce_(layout, buffer, own, scale, hold)
         return [own[start:stop] for start, stop in spans]
@@ -76,13 +79,11 @@ class Stage3Gradients(HeldGradients):
 
     def _end_backward(self) -> None:
         if self._engine.is_gradient_accumulation_boundary():
-            self._complete()  # This pass may have skipped some parameters.
+            self._attachment.complete_gradients()  # This pass may have skipped some parameters.
 
     @torch.no_grad()
-    def _complete(self) -> None:
+    def complete(self) -> None:
         """Add all held parts to DeepSpeed's gradient shards, as if another micro-batch had produced them."""
-        if not self._sharded.is_holding:
-            return
         from deepspeed.accelerator import get_accelerator
 
         zero = self._zero
@@ -93,7 +94,3 @@ class Stage3Gradients(HeldGradients):
                 zero.partition_grads([self._parameters[key]], [values])
         if not get_accelerator().resolves_data_dependency():
             zero.reduce_and_partition_stream.synchronize()
-
-    def _drop(self) -> None:
-        for collectives in self._sharded.active:
-            collectives.gradients.drop()

@@ -12,10 +12,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._private_api import ZERO3_MUON
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.matrix_exchange import DirectExchange, Split, Transfer, assign_owners
-from decent_opt.integrations._internal.hooks import call_after, call_around
 
 
 def runs_muon_in_step(engine: Any) -> bool:
@@ -24,23 +24,24 @@ def runs_muon_in_step(engine: Any) -> bool:
     return has_muon and ZERO3_MUON.is_available(engine.optimizer)
 
 
-def send_to_owners(engine: Any, sharded: ShardedCollectives) -> None:
-    """Replace the collectives of an engine's Muon, unless it keeps the momentum in a place for offloading."""
+def send_to_owners(engine: Any, attachment: Attachment) -> bool:
+    """Replace the collectives of an engine's Muon, and return True, unless it keeps the momentum for offloading."""
     zero = engine.optimizer
+    sharded = attachment.sharded
     if not runs_muon_in_step(engine) or zero.offload_optimizer or zero.save_muon_momentum_buffer_in_memory:
-        return
+        return False
     indices = [index for index, members in enumerate(zero.fp16_groups) if members and zero.sub_groups_using_muon[index]]
     sizes = {parameter.ds_process_group.size() for index in indices for parameter in zero.fp16_groups[index]}
     # Experts and MiCS have smaller groups, of which only some may span hosts.
-    if indices and sizes | {zero.partition_count} == {sharded.active[0].group.size}:
-        call_around(zero, "_apply_muon_to_accumulated_grads", lambda _: _apply(zero, sharded, indices))
-        bits = 2 * torch.finfo(zero.communication_data_type).bits  # the gradient and the momentum
-        call_after(zero, "step", partial(sharded.count_muon_step, bits, supports_replicas=False))
+    if not indices or sizes | {zero.partition_count} != {sharded.active[0].group.size}:
+        return False
+    attachment.replacements.wrap(zero, "_apply_muon_to_accumulated_grads", lambda _: _apply(zero, sharded, indices))
+    return True
 
 
 @torch.no_grad()
 def _apply(zero: Any, sharded: ShardedCollectives, indices: list[int]) -> None:
-    exchange = DirectExchange(sharded.active[0].group, sharded.allreduce.meter)
+    exchange = DirectExchange(sharded.active[0].group, sharded.state.meter)
     for index in indices:
         zero.sub_groups_lacking_loss_scale.add(index)
         _update_sub_group(zero, index, exchange)

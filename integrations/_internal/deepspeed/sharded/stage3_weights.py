@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import ZERO3_WEIGHTS
 from decent_opt.algorithms.gradient_allreduce.batching import batched
@@ -23,28 +24,29 @@ from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollec
 from decent_opt.algorithms.sharded.fast_path import Sources
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
-from decent_opt.integrations._internal.hooks import call_around
 
 _COLLECTIVES = "decent_collectives"  # An attribute of each parameter, which can be gathered after its engine is gone.
 
 
-def cache_weights(engine: Any, sharded: ShardedCollectives) -> None:
+def cache_weights(engine: Any, attachment: Attachment) -> None:
     """Gather a ZeRO-3 engine's parameters through the cache from now on."""
     ZERO3_WEIGHTS.check()
     _patch_all_gathers()
     for parameter in engine.module.parameters():
-        setattr(parameter, _COLLECTIVES, sharded)
-    follow_forward_passes(engine.module, sharded)
-    call_around(engine, "backward", partial(_backward, sharded))
+        vars(parameter).pop(_COLLECTIVES, None)  # Pausing must not bring back those of an earlier engine.
+        attachment.replacements.set(parameter, **{_COLLECTIVES: attachment.sharded})
+    follow_forward_passes(engine.module, attachment.sharded, attachment.replacements)
+    attachment.replacements.wrap(engine, "backward", partial(_backward, attachment))
 
 
-def _backward(sharded: ShardedCollectives, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    sharded.begin_backward()
+def _backward(attachment: Attachment, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    attachment.begin_backward()
     try:
         result = backward(*args, **kwargs)
-    finally:
-        sharded.leave_pass()
-    sharded.end_pass(is_backward=True)
+    except BaseException:
+        attachment.abort_pass()
+        raise
+    attachment.end_backward()
     return result
 
 

@@ -1,4 +1,4 @@
-"""Pass FSDP1's collectives through `algorithms/sharded` where they span hosts, and quantize its all-reduce.
+"""The adapter of FSDP1, with all its sharding strategies.
 
 While FSDP1 gathers or reduces a unit, its module sees a stand-in for `torch.distributed`. Streams, divide factors,
 mixed precision, `no_sync` and CPU offloading thus remain FSDP1's own code. A communication hook would not do: hybrid
@@ -21,6 +21,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import fsdp
 
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import FSDP1, FSDP1_HYBRID
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
@@ -41,87 +43,71 @@ from decent_opt.integrations._internal.fsdp1.flat_parameters import (
 
 logger = logging.getLogger(__name__)
 
-_ADAPTER = "decent_adapter"  # An attribute of each unit and its handle, so that the adapter lives as long as the model.
 _OFFLOADED_COPIES = 3  # of a parameter: its gradient and two moments
 
 
-def compress_collectives(model: nn.Module, config: DecentConfig, trains: bool = True) -> Adapter:
-    """Replace a model's collectives, and change no values. A later call replaces an earlier one.
+def compress_other_models(objects: Iterable[object], config: DecentConfig) -> None:
+    """Cache the weights of those objects that are unattached FSDP1 models, such as a teacher. Collective."""
+    for model in objects:
+        if isinstance(model, nn.Module) and _wrappers_in(model) and attachment_of(model) is None:
+            attach(FSDP1Adapter(model, trains=False), config)
+
+
+class FSDP1Adapter(EngineAdapter):
+    """Replaces the collectives of one model's units, and changes no values.
 
     Args:
-        trains: Whether to connect the replicas too. Otherwise the call is collective only over the shard groups.
-    """
-    wrappers = _wrappers_in(model)
-    FSDP1.check(*wrappers)
-    units = [wrapper for wrapper in wrappers if wrapper._handle is not None]
-    handles = [unit._handle for unit in units]
-    FSDP1.check(*handles, *(handle.flat_param for handle in handles))
-    FSDP1_HYBRID.check(*filter(_is_hybrid, units))
-    adapter = Adapter(units, config, trains)
-    for owner in (*wrappers, *handles):
-        if (earlier := vars(owner).get(_ADAPTER)) is not None:
-            earlier.sharded.clear()
-        vars(owner)[_ADAPTER] = adapter
-    _patch_collectives()
-    if adapter.sharded.active:
-        follow_forward_passes(getattr(model, "_orig_mod", model), adapter.sharded)
-    return adapter
-
-
-def compress_other_models(objects: Iterable[object], config: DecentConfig) -> None:
-    """Cache the weights of those objects that are FSDP1 models without an adapter, such as a teacher. Collective."""
-    for model in objects:
-        if isinstance(model, nn.Module) and _wrappers_in(model) and adapter_of(model) is None:
-            compress_collectives(model, config, trains=False)
-
-
-def adapter_of(model: nn.Module) -> Adapter | None:
-    """Return the result of `compress_collectives` for the model's outermost wrapper, if there is one."""
-    return next((vars(wrapper).get(_ADAPTER) for wrapper in _wrappers_in(model)), None)
-
-
-class Adapter:
-    """Connects the units of one model to its collectives.
+        trains: Whether to connect the replicas too. Otherwise attaching is collective only over the shard groups.
 
     Attributes:
-        ranks: The number of ranks that share the model.
         lacks_replicas: Whether the model has replicas that are not connected, because it has not trained so far.
     """
 
-    def __init__(self, units: list[Any], config: DecentConfig, trains: bool) -> None:
-        groups = [group for group in map(_replicas_of, units) if group is not None and group.size() > 1]
+    info = EngineInfo("FSDP1", supports_local_steps=False, replicas_setting="HYBRID_SHARD")
+
+    def __init__(self, model: nn.Module, trains: bool = True) -> None:
+        self._model = getattr(model, "_orig_mod", model)
+        self._wrappers = _wrappers_in(model)
+        FSDP1.check(*self._wrappers)
+        self._units = [wrapper for wrapper in self._wrappers if wrapper._handle is not None]
+        self._handles = [unit._handle for unit in self._units]
+        FSDP1.check(*self._handles, *(handle.flat_param for handle in self._handles))
+        FSDP1_HYBRID.check(*filter(_is_hybrid, self._units))
+        groups = [group for group in map(_replicas_of, self._units) if group is not None and group.size() > 1]
         self.lacks_replicas = bool(groups) and not trains
-        self._replicas: set[dist.ProcessGroup] = set()
+        self._replicas: list[dist.ProcessGroup] = []
         if groups and trains:
             # Units may have separate groups of the same ranks. Those with other replicas, such as experts, stay plain.
             ((ranks, _),) = Counter(map(_ranks_of, groups)).most_common(1)
-            groups = [group for group in groups if _ranks_of(group) == ranks]
-            self._replicas.update(groups)
-            self.allreduce = QuantizedAllReduce.from_config(config, groups[0], host_size=_per_host(ranks, config))
-        else:
-            self.allreduce = QuantizedAllReduce.of_one_replica(config)
-        self.allreduce.monitor.report.is_tunable = False
-        self.allreduce.monitor.report.engine = "FSDP1"
-        self.ranks: int = max(map(_count_ranks, units), default=1)
-        offloaded = [unit._handle.flat_param for unit in units if unit.cpu_offload.offload_params]
-        reserved = _OFFLOADED_COPIES * sum(shard.nbytes for shard in offloaded if shard.requires_grad)
-        self.sharded = ShardedCollectives(config, self.allreduce, "FSDP1", reserved, replicas_setting="HYBRID_SHARD")
-        for unit in units:
-            if unit._handle.uses_sharded_strategy:
-                self.sharded.over(unit.process_group)
+            self._replicas = list(dict.fromkeys(group for group in groups if _ranks_of(group) == ranks))
         self._backlog = Backlog()
-        self._layout_of = LayoutCache(gradient_layout, lambda layout: layout)
+        self._layout_of = LayoutCache(gradient_layout)
         self._has_reduced = False  # in this backward pass
         self._is_bypassed = False  # by the latest reduction
 
-    @property
-    def is_active(self) -> bool:
-        """Whether any collective is compressed."""
-        return bool(self._replicas or self.sharded.active)
+    def layout(self) -> Layout:
+        offloaded = [unit._handle.flat_param for unit in self._units if unit.cpu_offload.offload_params]
+        return Layout(
+            modules=self._wrappers,
+            ranks=max(map(_count_ranks, self._units), default=1),
+            device=self._wrappers[0].compute_device,
+            shard_groups=[unit.process_group for unit in self._units if unit._handle.uses_sharded_strategy],
+            replicas=next(iter(self._replicas), None),
+            reserved_bytes=_OFFLOADED_COPIES * sum(shard.nbytes for shard in offloaded if shard.requires_grad),
+        )
+
+    def install(self, attachment: Attachment) -> None:
+        self._attachment = attachment
+        if attachment.has_collectives:
+            _patch_collectives()
+            for owner in (*self._wrappers, *self._handles):
+                attachment.replacements.set(owner, decent_adapter=self)
+        if attachment.sharded.active:
+            follow_forward_passes(self._model, attachment.sharded, attachment.replacements)
 
     def all_gather(self, original: Callable[..., Any], handle: Any, output: Tensor) -> Any:
         """Run `_all_gather_flat_param`."""
-        collectives = self.sharded.over(handle.process_group)
+        collectives = self._attachment.sharded.over(handle.process_group)
         # Under mixed precision, state dicts gather the master weights, which would triple the cache.
         if collectives is None or output.dtype != handle._fwd_bwd_param_dtype:
             return original(handle, output)
@@ -145,25 +131,22 @@ class Adapter:
 
     def begin_backward(self, original: Callable[..., None], root: Any, module: nn.Module) -> None:
         """Run the function with which the root begins a backward pass."""
-        self.sharded.begin_backward()
+        self._attachment.begin_backward()
         original(root, module)
 
     def end_backward(self, original: Callable[..., None], root: Any, module: nn.Module) -> None:
         """Run the callback at the end of a backward pass, which waits for the reductions, and record their traffic."""
-        with nullcontext() if self.sharded.active else self.allreduce.timer.span("exposed"):
+        attachment = self._attachment
+        with nullcontext() if attachment.sharded.active else attachment.allreduce.timer.span("exposed"):
             original(root, module)
-        self.sharded.end_pass(is_backward=True)
-        if not self._has_reduced:
-            return
-        self._has_reduced = False
-        if self.sharded.active:
-            self.sharded.end_step(root.compute_device)
-        else:
-            self.allreduce.end_step()
+        attachment.end_backward()
+        if self._has_reduced:
+            self._has_reduced = False
+            attachment.end_step()
 
     def _reduce_scatter(self, handle: Any, output: Tensor, gradient: Tensor, group: dist.ProcessGroup) -> None:
         self._is_bypassed = False
-        collectives = self.sharded.over(group)
+        collectives = self._attachment.sharded.over(group)
         if collectives is None:
             getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)(output, gradient, group=group)
             return
@@ -175,8 +158,8 @@ class Adapter:
     def _all_reduce(self, handle: Any, gradient: Tensor, group: dist.ProcessGroup) -> None:
         self._is_bypassed = False
         if group in self._replicas:
-            self.allreduce.average_flat_(gradient, matrices_in(handle, gradient))
-            gradient.mul_(self.allreduce.size)  # FSDP1 divides by itself.
+            self._attachment.allreduce.average_flat_(gradient, matrices_in(handle, gradient))
+            gradient.mul_(self._attachment.allreduce.size)  # FSDP1 divides by itself.
             return
         if group.size() > 1:
             _warn_of_plain(f"FSDP1's all-reduce over ranks {list(_ranks_of(group))}")
@@ -214,14 +197,6 @@ def _ranks_of(group: dist.ProcessGroup) -> tuple[int, ...]:
     return tuple(dist.get_process_group_ranks(group))
 
 
-def _per_host(ranks: tuple[int, ...], config: DecentConfig) -> int | None:
-    """Return how many of these ranks share a host under the option `host_size`, which counts those of the world."""
-    if not isinstance(config.host_size, int):
-        return None
-    counts = {len(set(host).intersection(ranks)) for host in consecutive_ranks(config.host_size)} - {0}
-    return counts.pop() if len(counts) == 1 else 1
-
-
 def _default_hooks() -> object:
     from torch.distributed.algorithms._comm_hooks import default_hooks  # only after the check that it exists
 
@@ -236,13 +211,13 @@ def _warn_of_plain(what: str) -> None:
 
 @once
 def _patch_collectives() -> None:
-    gather = _routed(fsdp._flat_param.FlatParamHandle._all_gather_flat_param, Adapter.all_gather)
+    gather = _routed(fsdp._flat_param.FlatParamHandle._all_gather_flat_param, FSDP1Adapter.all_gather)
     patch("torch.distributed.fsdp._flat_param.FlatParamHandle", _all_gather_flat_param=gather)
     methods: dict[str, Callable[..., None]] = {
-        "_reduce_grad": Adapter.reduce,
-        "_reduce_grad_no_shard": Adapter.reduce,
-        "_register_post_backward_final_callback": Adapter.begin_backward,
-        "_post_backward_final_callback": Adapter.end_backward,
+        "_reduce_grad": FSDP1Adapter.reduce,
+        "_reduce_grad_no_shard": FSDP1Adapter.reduce,
+        "_register_post_backward_final_callback": FSDP1Adapter.begin_backward,
+        "_post_backward_final_callback": FSDP1Adapter.end_backward,
     }
     runtime = fsdp._runtime_utils
     patch(runtime.__name__, **{name: _routed(getattr(runtime, name), method) for name, method in methods.items()})
@@ -253,8 +228,8 @@ def _routed(original: Callable[..., Any], method: Callable[..., Any]) -> Callabl
 
     @wraps(original)
     def call(owner: object, *args: Any) -> Any:
-        adapter = vars(owner).get(_ADAPTER)
-        if adapter is None or not adapter.is_active:
+        adapter = vars(owner).get("decent_adapter")
+        if adapter is None:
             return original(owner, *args)
         return method(adapter, original, owner, *args)
 

@@ -1,0 +1,84 @@
+"""What all collectives of one model share: the current quantization, the meter, and the records of its steps."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
+from decent_opt.algorithms.gradient_allreduce.meter import Meter
+from decent_opt.monitoring import Monitor
+from decent_opt.monitoring.bandwidth import Network
+from decent_opt.monitoring.estimate import Method, baseline
+from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
+
+logger = logging.getLogger(__name__)
+
+
+class ExchangeState:
+    """The state of a model's all-reduce and of its sharded collectives. A checkpoint may change the method.
+
+    Attributes:
+        lossless: Whether gradients are sent without quantization, so that `bits` does not apply.
+        blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
+        step: The number of calls of `end_step`. It only labels the records.
+        has_replicas: Whether an all-reduce averages the gradients over several ranks.
+        is_sharded: Whether the model is sharded across hosts.
+    """
+
+    def __init__(self, bits: int = 4, lossless: bool = False, monitor: Monitor | None = None) -> None:
+        self.bits = bits
+        self.lossless = lossless
+        self.blocks: BlockAllReduce | None = None
+        self.monitor = Monitor() if monitor is None else monitor
+        self.meter = Meter()
+        self.step = 0
+        self.has_replicas = False
+        self.is_sharded = False
+        self._network = Network(workers=1, hosts=1)
+
+    @property
+    def method(self) -> str:
+        """The method and its rate, as in the records."""
+        if self.lossless:
+            return "exact:lossless=True"
+        return f"hadamard:bits={self.bits}" if self.blocks is None else f"blocks:tau={self.blocks.tau:g}"
+
+    def connect(self, network: Network) -> None:
+        """Set the workers that the records and the report describe."""
+        self._network = network
+        self.monitor.report.connect(network)
+        if network.has_processes:
+            count_optimizer_steps(self.monitor.report)
+
+    def include_shards(self, network: Network) -> None:
+        """Note that the model is sharded across these hosts. They are its workers unless it has replicas too."""
+        self.is_sharded = True
+        self.monitor.report.is_sharded = True
+        if self._network.workers == 1:
+            self.connect(network)
+
+    def end_step(self) -> None:
+        """Emit a record of the traffic between workers since the last call."""
+        self.step += 1
+        costs = self.meter.end_step()
+        if not (self.has_replicas or self.is_sharded):
+            return
+        record = costs.record(self.step, self.method, self._network.workers)
+        self.monitor.emit(record)
+        report = self.monitor.report
+        if self.blocks is not None:
+            self.blocks.end_step(record)
+            report.end_exchange(Method("blocks", 32 * self.blocks.tau))
+            return
+        report.add_wait(costs.control_seconds)
+        method = Method("allreduce", self.bits, is_lossless=self.lossless)
+        report.end_exchange(replace(method, has_gradients=costs.has_gradients, has_weights=costs.has_weights))
+        if self.step == 1 and self._network.prints and costs.message_bytes >= costs.gradient_bytes > 0:
+            logger.warning(
+                "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
+                "quantized: %d bytes of gradients take %d bytes. Use %s.",
+                costs.gradient_bytes,
+                costs.message_bytes,
+                baseline(report.engine),
+            )

@@ -1,0 +1,274 @@
+"""The lifecycle of one model's compressed collectives, which is the same for every engine.
+
+    attach       connects the model's ranks, and lets the engine's adapter replace the collectives
+    each step    the adapter marks backward passes, asks whether to hold gradients, and ends the step
+    pause        completes held gradients, and runs the framework's own collectives until `resume`
+    close        does the same for good, and restores everything that the adapter has replaced
+
+An adapter keeps what differs between engines: the layout of their buffers, the places where scripts can access
+gradients, and how held parts are added to them. `docs/architecture.md` shows how to write one.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass
+from weakref import ref
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.communication.hosts import consecutive_ranks
+from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.replacements import Replacements
+from decent_opt.monitoring import Monitor, announcements
+from decent_opt.monitoring.engine_info import EngineInfo
+from decent_opt.monitoring.sharding_advice import AccumulationAdvice
+
+_ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the attachment lives as long as the model
+
+
+@dataclass(frozen=True)
+class Layout:
+    """How an engine has distributed a model.
+
+    Attributes:
+        modules: The objects by which the engine represents the model, such as its wrappers.
+        ranks: The number of ranks that train the model together.
+        device: The device of the collectives' tensors.
+        shard_groups: The process groups of its all-gathers and reduce-scatters. Those inside a host stay plain.
+        replicas: The process group of its all-reduce, if it has one.
+        reserved_bytes: Host memory that the engine will allocate later, and that the cache must leave free.
+    """
+
+    modules: Sequence[nn.Module]
+    ranks: int
+    device: torch.device
+    shard_groups: Sequence[dist.ProcessGroup] = ()
+    replicas: dist.ProcessGroup | None = None
+    reserved_bytes: int = 0
+
+
+class EngineAdapter(ABC):
+    """Connects one model of one engine to its attachment."""
+
+    info: EngineInfo
+
+    @abstractmethod
+    def layout(self) -> Layout:
+        """Describe the model. This does not communicate."""
+
+    @abstractmethod
+    def install(self, attachment: Attachment) -> None:
+        """Replace the engine's collectives through `attachment.replacements`, which pausing suspends."""
+
+    def complete_gradients(self) -> None:
+        """Add all held parts to the engine's gradients. It is collective, and needed only by adapters that hold."""
+        raise NotImplementedError
+
+
+def attach(
+    adapter: EngineAdapter,
+    config: DecentConfig,
+    monitor: Monitor | None = None,
+    allreduce: QuantizedAllReduce | None = None,
+) -> Attachment:
+    """Compress a model's collectives, after closing its earlier attachment. Collective over the model's ranks.
+
+    Args:
+        allreduce: Takes the place of a new all-reduce over the layout's replicas. The caller closes it.
+
+    Raises:
+        ConfigError, Disagreement: On every rank, if an option is invalid or differs between ranks.
+    """
+    layout = adapter.layout()
+    for module in layout.modules:
+        if (earlier := vars(module).get(_ATTRIBUTE)) is not None:
+            earlier.close()
+    attachment = Attachment(adapter, layout, config, monitor, allreduce)
+    adapter.install(attachment)
+    for module in layout.modules:
+        vars(module)[_ATTRIBUTE] = attachment
+    return attachment
+
+
+def attachment_of(model: nn.Module) -> Attachment | None:
+    """Return the attachment of a model, or of the first part of it that has one. It may be paused."""
+    return next(filter(None, (vars(module).get(_ATTRIBUTE) for module in model.modules())), None)
+
+
+class Attachment:
+    """Owns one model's collectives, and decides when its gradients are held. Create it with `attach`.
+
+    Attributes:
+        allreduce: Averages gradients over the replicas, of which there may be only one.
+        sharded: The all-gathers and reduce-scatters of the shard groups that span hosts.
+        replacements: The adapter's changes to the engine's objects.
+        accumulation_advice: Advises `micro_batches`. An adapter that needs the option reports its exchanges to it.
+    """
+
+    def __init__(
+        self,
+        adapter: EngineAdapter,
+        layout: Layout,
+        config: DecentConfig,
+        monitor: Monitor | None,
+        allreduce: QuantizedAllReduce | None,
+    ) -> None:
+        self.adapter = adapter
+        self.config = config
+        self.ranks = layout.ranks
+        self.device = layout.device
+        self.replacements = Replacements()
+        self.allreduce = allreduce or _connect_replicas(layout.replicas, config, monitor)
+        self.monitor = self.allreduce.monitor
+        self.monitor.report.info = adapter.info
+        self.sharded = ShardedCollectives(config, self.allreduce.state, layout.reserved_bytes)
+        for process_group in layout.shard_groups:
+            self.sharded.over(process_group)
+        self.accumulation_advice = AccumulationAdvice(self.monitor.report, config.micro_batches)
+        # Weak, because a DDP wrapper that is part of a cycle would keep reducing gradients after the script drops it.
+        self._modules = list(map(ref, layout.modules))
+        self._owns_allreduce = allreduce is None
+        self._is_closed = False
+        self._is_in_backward = False
+        self._backward_passes = 0  # since gradients were last complete
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Leave copies and pickles of the model without an attachment."""
+        return type(None), ()
+
+    @property
+    def has_collectives(self) -> bool:
+        """Whether the model has any collective to compress."""
+        return self.allreduce.size > 1 or bool(self.sharded.active)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the attachment is neither paused nor closed."""
+        return self.replacements.is_active
+
+    # -- a step, as the adapter reports it -----------------------------------------------------------------------
+
+    def begin_backward(self) -> None:
+        """Begin a backward pass, unless one is running."""
+        if not self._is_in_backward:
+            self._is_in_backward = True
+            self.sharded.begin_backward()
+            self.accumulation_advice.begin_backward(self.sharded.optimizer_steps)
+
+    def end_backward(self) -> None:
+        """End a backward pass. Collective."""
+        self._is_in_backward = False
+        self._backward_passes += 1
+        self.sharded.end_pass(is_backward=True)
+
+    def abort_pass(self) -> None:
+        """End a pass that has failed, and count micro-batches from zero. This does not communicate."""
+        self._is_in_backward = False
+        self._backward_passes = 0
+        self.sharded.leave_pass()
+
+    @property
+    def is_last_micro_batch(self) -> bool:
+        """Whether this backward pass ends a step by the option `micro_batches`, for engines that cannot tell."""
+        return self._backward_passes + 1 >= (self.config.micro_batches or 1)
+
+    def should_hold(self, is_last_micro_batch: bool) -> bool:
+        """Return whether a reduce-scatter should hold the other hosts' parts of its gradients."""
+        return not is_last_micro_batch and self.config.micro_batches != 1
+
+    def complete_gradients(self) -> None:
+        """Send whatever is held. Collective if anything is."""
+        if self.sharded.is_holding:
+            self.adapter.complete_gradients()
+
+    def on_gradient_access(self) -> None:
+        """Complete the gradients before the script sees them, and raise if only some ranks access theirs."""
+        self.sharded.check_collective_access()
+        self.complete_gradients()
+
+    def drop_gradients(self, keys: Iterable[Hashable] | None = None) -> None:
+        """Forget what is held for these gradients, or for all, because the engine drops its own."""
+        for collectives in self.sharded.active:
+            collectives.gradients.drop(keys)
+
+    def end_step(self) -> None:
+        """Complete the gradients, which the last backward pass may have skipped, and record the traffic. Collective."""
+        self.complete_gradients()
+        self._backward_passes = 0
+        if self.sharded.active:
+            self.sharded.end_step(self.device)
+        else:
+            self.allreduce.end_step()
+
+    # -- the lifecycle, between forward and backward passes ------------------------------------------------------
+
+    def pause(self) -> None:
+        """Complete the gradients, and run the framework's own collectives from now on. Collective.
+
+        Raises:
+            Disagreement, PeerLost: If other ranks do not pause at this point.
+        """
+        if self.is_active:
+            self._check_all_ranks("pause")
+            self._suspend()
+            self.monitor.report.pause()
+
+    def resume(self) -> None:
+        """Compress again after `pause`. The cache stays valid, because it is compared with the weights. Collective."""
+        if not (self.is_active or self._is_closed):
+            self._check_all_ranks("resume")
+            self.replacements.resume()
+            self.monitor.report.resume()
+
+    def close(self) -> None:
+        """Restore the engine, release all memory, and print the run's summary.
+
+        All ranks must close at the same point, but they communicate only if gradients are held.
+        """
+        if self._is_closed:
+            return
+        self._is_closed = True
+        self._suspend()
+        self.replacements.undo()
+        self.sharded.clear()
+        for module in (reference() for reference in self._modules):
+            if module is not None:
+                vars(module).pop(_ATTRIBUTE, None)
+        self.monitor.report.finish()
+        announcements.withdraw(self.monitor.report)
+        if self._owns_allreduce:
+            self.allreduce.close()
+
+    def _suspend(self) -> None:
+        self.complete_gradients()
+        self.abort_pass()
+        self.sharded.forget_checks()
+        self.replacements.suspend()
+
+    def _check_all_ranks(self, action: str) -> None:
+        for collectives in self.sharded.active:
+            collectives.group.check_collective_pause()
+        self.allreduce.check_same({"the next action of decent-opt": action})
+
+
+def _connect_replicas(
+    replicas: dist.ProcessGroup | None, config: DecentConfig, monitor: Monitor | None
+) -> QuantizedAllReduce:
+    if replicas is None:
+        return QuantizedAllReduce.of_one_replica(config, monitor)
+    return QuantizedAllReduce.from_config(config, replicas, monitor, _ranks_per_host(replicas, config))
+
+
+def _ranks_per_host(group: dist.ProcessGroup, config: DecentConfig) -> int | None:
+    """Return how many of a group's ranks share a host under the option `host_size`, which counts those of the world."""
+    if not isinstance(config.host_size, int):
+        return None
+    ranks = set(dist.get_process_group_ranks(group))
+    counts = {len(ranks.intersection(host)) for host in consecutive_ranks(config.host_size)} - {0}
+    return counts.pop() if len(counts) == 1 else 1

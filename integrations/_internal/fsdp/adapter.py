@@ -1,0 +1,288 @@
+"""The adapter of FSDP2 and HSDP.
+
+We substitute the communication argument of `foreach_all_gather` and `foreach_reduce` (`collectives.py`), and HSDP's
+replicate group (`replicate_group.py`). Unlike the public setters, these functions know the parameters in the buffer,
+and work with any mesh. Streams, divide factors, mixed precision and CPU offloading remain FSDP2's own code.
+
+Gradients are held only on request, because that makes `.grad` collective: under the option `micro_batches`, or after
+`set_requires_all_reduce(False)`. To complete them early, we repeat FSDP2's reduction with zero gradients.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial, wraps
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.fsdp._fully_shard import _fsdp_param_group
+
+from decent_opt._patching import once, patch
+from decent_opt._private_api import FSDP_ALLREDUCE, FSDP_COLLECTIVES
+from decent_opt.algorithms.sharded.collectives import Collectives
+from decent_opt.algorithms.sharded.layout_cache import LayoutCache
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout
+from decent_opt.integrations._internal.forward_passes import follow_forward_passes
+from decent_opt.integrations._internal.fsdp.collectives import (
+    Arguments,
+    Communication,
+    all_gather,
+    gradient_layout,
+    has_hooks,
+    is_torchs_own,
+    reduce_scatter,
+)
+from decent_opt.integrations._internal.fsdp.grad_access import GradientWatch
+from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters, fsdp_states
+from decent_opt.integrations._internal.fsdp.muon import adapt_muon
+from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParam, FSDPParamGroup
+from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
+from decent_opt.monitoring.engine_info import HSDP, EngineInfo
+
+_OFFLOADED_COPIES = 3  # of a parameter: its gradient and two moments
+
+
+class _Incomplete(NamedTuple):
+    """How to repeat the latest reduction of a parameter whose gradient is partly held.
+
+    Attributes:
+        shape, dtype: Those of its unsharded gradient.
+    """
+
+    arguments: Arguments
+    shape: torch.Size
+    dtype: torch.dtype
+
+
+class FSDP2Adapter(EngineAdapter):
+    """Replaces the collectives of one model.
+
+    Args:
+        replicas: The stand-in for the model's all-reduce, if it has one.
+        compresses_shards: Whether all-gathers and reduce-scatters are compressed where they span hosts.
+        supports_local_steps: As in `EngineInfo`.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        replicas: QuantizedReplicateGroup | None = None,
+        compresses_shards: bool = True,
+        supports_local_steps: bool = False,
+    ) -> None:
+        self._model = model
+        self._replicas = replicas
+        self._compresses_shards = compresses_shards
+        self._groups = fsdp_groups(model)
+        self._sharded_groups = [group for group in self._groups if isinstance(group.mesh_info, FSDPMeshInfo)]
+        self._incomplete: dict[FSDPParam, _Incomplete] = {}
+        self._watch = GradientWatch(self._on_access)
+        self._last_micro_batch: set[bool] = set()  # whether each reduction of this pass was the step's last
+        self._is_completing = False
+        self._layout_of = LayoutCache(gradient_layout)
+        is_hybrid = replicas is not None and replicas.is_hybrid
+        self.info = replace(HSDP if is_hybrid else EngineInfo("FSDP2"), supports_local_steps=supports_local_steps)
+
+    def layout(self) -> Layout:
+        infos: list[Any] = [group.mesh_info for group in self._sharded_groups if self._compresses_shards]
+        trained = [p for p in fsdp_parameters(self._sharded_groups) if p.sharded_param.requires_grad]
+        offloaded = [p.sharded_size.numel() * p.sharded_param.itemsize for p in trained if p.offload_to_cpu]
+        return Layout(
+            modules=[module for module in self._model.modules() if isinstance(module, FSDPModule)],
+            ranks=max((group.mesh_info.mesh.size() for group in self._groups), default=1),
+            device=self._groups[0].device if self._groups else torch.device("cpu"),
+            shard_groups=[info.shard_process_group for info in infos],
+            replicas=None if self._replicas is None else self._replicas.process_group,
+            reserved_bytes=_OFFLOADED_COPIES * sum(offloaded),
+        )
+
+    def install(self, attachment: Attachment) -> None:
+        self._attachment = attachment
+        self._sharded = attachment.sharded
+        adapt_muon(self._model, attachment, self._compresses_shards)
+        if self._replicas is not None:
+            FSDP_ALLREDUCE.check(*fsdp_parameters(self._replicas.groups))
+            self._replicas.install(attachment)
+        if self._sharded.active:
+            self._install_for_shards()
+        elif self._replicas is None:
+            return
+        _patch_reduce()
+        for parameter in fsdp_parameters(self._groups):
+            attachment.replacements.set(parameter, decent_adapter=self)
+        for state in fsdp_states(self._model):
+            attachment.replacements.wrap(state, "_root_post_backward_final_callback", self._end_backward)
+
+    def _install_for_shards(self) -> None:
+        replacements = self._attachment.replacements
+        FSDP_COLLECTIVES.check(*fsdp_parameters(self._sharded_groups))
+        _patch_all_gather()
+        follow_forward_passes(self._model, self._sharded, replacements)
+        for group in self._sharded_groups:
+            if hasattr(group, "_reset_iter_state"):
+                replacements.wrap(group, "_reset_iter_state", partial(self._reset, group))
+        for state in fsdp_states(self._model):
+            replacements.wrap(state, "_pre_backward", self._begin_backward)
+
+    # -- the collectives -----------------------------------------------------------------------------------------
+
+    def all_gather(self, original: Callable[..., Any], arguments: Arguments) -> Any:
+        """Run `foreach_all_gather`. The whole input is one segment, because extensions may pack anything into it."""
+        if (collectives := self._collectives_for(arguments, "group", "all_gather_comm")) is not None:
+            gather = partial(all_gather, collectives, arguments["fsdp_params"])
+            arguments["all_gather_comm"] = Communication(arguments["all_gather_comm"], gather)
+        return original(**arguments)
+
+    def reduce(self, original: Callable[..., Any], arguments: Arguments) -> Any:
+        """Run `foreach_reduce`, which reduce-scatters and then all-reduces across replicas."""
+        reduce: Callable[[Arguments], Any] = partial(_call, original)
+        if self._replicas is not None and arguments["all_reduce_group"] is self._replicas:
+            reduce = partial(self._replicas.reduce_gradients, original)
+        collectives = self._collectives_for(arguments, "reduce_scatter_group", "reduce_scatter_comm")
+        return reduce(arguments) if collectives is None else self._reduce_shards(reduce, collectives, arguments)
+
+    def _collectives_for(self, arguments: Arguments, group: str, communication: str) -> Collectives | None:
+        if not self._sharded.active or arguments[group] is None:
+            return None
+        collectives = self._sharded.over(arguments[group])
+        return collectives if collectives is not None and is_torchs_own(arguments[communication].__class__) else None
+
+    def _reduce_shards(self, reduce: Callable[[Arguments], Any], collectives: Collectives, arguments: Arguments) -> Any:
+        parameters = arguments["fsdp_params"]
+        factor = arguments["gradient_divide_factor"]
+        earlier = [self._incomplete[p].arguments for p in parameters if p in self._incomplete]
+        if any(call["gradient_divide_factor"] != factor for call in earlier):
+            self.complete_gradients()  # FSDP2 may divide after the collective, and so the held part by the new factor.
+        self._forget(self._incomplete.keys() & parameters)
+
+        is_hidden = _is_hidden(arguments)
+        hold = self._should_hold(arguments) and (is_hidden or not has_hooks(arguments))
+        # FSDP2 empties this list.
+        gradients = [(gradient.shape, gradient.dtype) for gradient in arguments["unsharded_grads"]] if hold else []
+        layout_of = partial(self._layout_of, tuple(parameters), collectives.group.size)
+        scatter = partial(reduce_scatter, collectives, layout_of, factor, hold, self._is_completing)
+        result = reduce(arguments | {"reduce_scatter_comm": Communication(arguments["reduce_scatter_comm"], scatter)})
+
+        if not hold:
+            self._attachment.accumulation_advice.count_exchange(parameters[0])
+        elif collectives.gradients.holds(parameters[0]):
+            again = arguments | {"partial_reduce_output": None}
+            for parameter, (shape, dtype) in zip(parameters, gradients, strict=True):
+                self._incomplete[parameter] = _Incomplete(again, shape, dtype)
+                if not is_hidden:
+                    self._watch.add(parameter.sharded_param)
+        return result
+
+    # -- held gradients ------------------------------------------------------------------------------------------
+
+    def complete_gradients(self) -> None:
+        device = self._attachment.device
+        calls: dict[int, dict[FSDPParam, _Incomplete]] = {}
+        for parameter, record in self._incomplete.items():
+            calls.setdefault(id(record.arguments), {})[parameter] = record
+        self._forget(list(self._incomplete))
+        self._is_completing = True
+        for records in calls.values():
+            zeros = [torch.zeros(shape, dtype=dtype, device=device) for _, shape, dtype in records.values()]
+            arguments = next(iter(records.values())).arguments
+            arguments = arguments | {"fsdp_params": list(records), "unsharded_grads": zeros}
+            if _is_hidden(arguments):  # The reduction then adds to HSDP's partial sum, in place.
+                group = next(group for group in self._groups if arguments["fsdp_params"][0] in group.fsdp_params)
+                arguments["partial_reduce_output"] = group._partial_reduce_output
+            buffers = _fsdp_param_group.foreach_reduce(**arguments)
+            torch.get_device_module(device).synchronize(device)
+            del buffers  # FSDP2's streams have used them until now.
+        self._is_completing = False
+
+    def _should_hold(self, arguments: Arguments) -> bool:
+        if self._is_completing:
+            return False
+        is_last = arguments["all_reduce_grads"] and self._attachment.is_last_micro_batch
+        self._last_micro_batch.add(is_last)
+        return self._attachment.should_hold(is_last)
+
+    def _forget(self, parameters: Sequence[FSDPParam] | set[FSDPParam]) -> None:
+        for parameter in parameters:
+            self._incomplete.pop(parameter, None)
+            self._watch.remove(parameter.sharded_param)
+
+    @torch.compiler.disable
+    @torch.inference_mode(False)
+    def _on_access(self) -> None:
+        self._attachment.on_gradient_access()
+        self._attachment.end_step()
+
+    def _reset(self, group: FSDPParamGroup, reset: Callable[[], None]) -> None:
+        """Run `reset_iter_state`, which drops HSDP's partial sums and, in newer versions of torch, `.grad` too."""
+        for parameter in group.fsdp_params:
+            self._watch.remove(parameter.sharded_param)
+        reset()
+        for parameter in group.fsdp_params:
+            record = self._incomplete.get(parameter)
+            if record is not None and not _is_hidden(record.arguments) and parameter.sharded_param.grad is not None:
+                self._watch.add(parameter.sharded_param)
+            else:
+                self._forget([parameter])
+                self._attachment.drop_gradients([parameter])
+        self._attachment.abort_pass()
+        self._last_micro_batch.clear()
+
+    # -- the backward pass ---------------------------------------------------------------------------------------
+
+    @torch.compiler.disable
+    def _begin_backward(self, hook: Callable[..., Any], *args: Any) -> Any:
+        """Run the hook with which each module's backward pass begins."""
+        self._attachment.begin_backward()
+        return hook(*args)
+
+    @torch.compiler.disable
+    def _end_backward(self, callback: Callable[[], None]) -> None:
+        """Run FSDP2's callback, which waits for all reductions. Then end the pass for the replicas and the shards."""
+        with nullcontext() if self._replicas is None else self._attachment.allreduce.timer.span("exposed"):
+            callback()
+        if self._replicas is not None:
+            self._replicas.end_backward()
+        self._attachment.end_backward()
+        if self._last_micro_batch == {True}:
+            self._attachment.end_step()
+        self._last_micro_batch.clear()
+
+
+def _is_hidden(arguments: Arguments) -> bool:
+    """Return whether HSDP keeps this reduction's result until the next all-reduce, so that nobody can access it."""
+    return arguments["all_reduce_group"] is not None and not arguments["all_reduce_grads"]
+
+
+def _call(function: Callable[..., Any], arguments: Arguments) -> Any:
+    return function(**arguments)
+
+
+@once
+def _patch_all_gather() -> None:
+    gather = _routed(_fsdp_param_group.foreach_all_gather, FSDP2Adapter.all_gather)
+    patch(_fsdp_param_group.__name__, foreach_all_gather=gather)
+
+
+@once
+def _patch_reduce() -> None:
+    patch(_fsdp_param_group.__name__, foreach_reduce=_routed(_fsdp_param_group.foreach_reduce, FSDP2Adapter.reduce))
+
+
+def _routed(original: Callable[..., Any], method: Callable[..., Any]) -> Callable[..., Any]:
+    """Pass a function's calls to their parameters' adapter, with arguments by name, because their order varies."""
+    names = list(inspect.signature(original).parameters)
+    method = torch.compiler.disable(method)
+
+    @wraps(original)
+    def call(fsdp_params: list[FSDPParam], *args: Any, **kwargs: Any) -> Any:
+        adapter = getattr(fsdp_params[0], "decent_adapter", None) if fsdp_params else None
+        if adapter is None:
+            return original(fsdp_params, *args, **kwargs)
+        return method(adapter, original, dict(zip(names, (fsdp_params, *args), strict=False)) | kwargs)
+
+    return call
