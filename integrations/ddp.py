@@ -23,7 +23,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.monitoring import engine_info
 from decent_opt import islands
 from decent_opt._private_api import GOSSIP_HOOK
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
@@ -35,7 +34,7 @@ from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
 from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
 from decent_opt.integrations._internal.ddp.script_hooks import warn_if_hook_is_lost
-from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together
 from decent_opt.state.optimizer_state import for_base, restore_own_entries

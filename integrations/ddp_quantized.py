@@ -15,13 +15,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.monitoring.engine_info import DDP
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.engine_info import DDP
 from decent_opt.monitoring.estimate import Usage
 
 __all__ = ["QuantizedState", "quantized_hook"]

@@ -33,7 +33,6 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from decent_opt.monitoring.engine_info import HSDP
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import agreement, connect
 from decent_opt.config import DecentConfig, Source, resolve
@@ -54,6 +53,7 @@ from decent_opt.integrations._internal.fsdp.shards import ShardedModel, check_pa
 from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.islands import VARIABLE, decentralize_shards
 from decent_opt.monitoring import RoundRecord
+from decent_opt.monitoring.engine_info import HSDP
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together
 from decent_opt.worker.base import wait_as_long_as

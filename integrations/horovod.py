@@ -24,7 +24,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from decent_opt.monitoring import engine_info
 from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.compression import SharedCompression
@@ -32,6 +31,7 @@ from decent_opt.integrations._internal.horovod.gather import GatheredCompression
 from decent_opt.integrations._internal.horovod.quantized import QuantizedCompression, quantize_gradients
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
 from decent_opt.islands import refuse_to_meet
+from decent_opt.monitoring import engine_info
 from decent_opt.optim import Decentralized
 
 __all__ = [

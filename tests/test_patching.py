@@ -125,11 +125,10 @@ def changed_since(before: dict[object, dict[str, object]]) -> set[tuple[object, 
 def apply_all() -> None:
     from decent_opt.integrations._internal.deepspeed.gathered_edits import _patch_gathered_parameters
     from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import _patch_all_gathers
-    from decent_opt.integrations._internal.fsdp.collectives import _patch_collectives
+    from decent_opt.integrations._internal.fsdp.adapter import _patch_all_gather, _patch_reduce
     from decent_opt.integrations._internal.fsdp.grad_access import _patch_grad
     from decent_opt.integrations._internal.fsdp.muon import patch_muon
-    from decent_opt.integrations._internal.fsdp.replicate_group import _patch_foreach_reduce
-    from decent_opt.integrations._internal.fsdp1.collectives import _patch_collectives as patch_fsdp1
+    from decent_opt.integrations._internal.fsdp1.adapter import _patch_collectives as patch_fsdp1
     from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
     from decent_opt.integrations._internal.launcher.install import apply_patches
     from decent_opt.integrations._internal.launcher.loops import patch_local_steps
@@ -140,8 +139,8 @@ def apply_all() -> None:
     patch_local_steps()
     load_on_every_host()
     _patch_gathered_parameters()
-    _patch_foreach_reduce()
-    _patch_collectives()
+    _patch_reduce()
+    _patch_all_gather()
     _patch_grad()
     patch_muon()
     patch_fsdp1()

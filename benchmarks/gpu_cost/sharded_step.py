@@ -17,7 +17,7 @@ from benchmarks.gpu_cost.device import CUDA
 from benchmarks.gpu_cost.sharded_device import HOST_SIZE, WEIGHTS, EchoTransport, ShardedDevice, stamps
 from benchmarks.gpu_cost.step import Shapes, isolated
 from decent_opt.algorithms.gradient_allreduce.batching import batched
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
@@ -111,7 +111,7 @@ class ShardedRank:
 
         config = DecentConfig(algorithm="allreduce", report=False, cache_gb=1e6)  # not this machine's budget
         by_host = [list(range(first, first + HOST_SIZE)) for first in range(0, self._ranks, HOST_SIZE)]
-        self.sharded = ShardedCollectives(config, QuantizedAllReduce.of_one_replica(config), "a benchmark")
+        self.sharded = ShardedCollectives(config, ExchangeState(config.bits, config.lossless))
         self._collectives = self.sharded.add(ShardGroup(by_host, self._connect(), self._connect))
         self._change_weights()
         self._take_costs()

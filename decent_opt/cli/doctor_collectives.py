@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from functools import partial
 from itertools import cycle
@@ -20,7 +20,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.all_gather import CachedAllGather
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import STRICT_STEPS

@@ -9,10 +9,10 @@ from weakref import WeakKeyDictionary, ref
 
 import torch
 from torch import nn
-
-from decent_opt.integrations._internal.replacements import Replacements
 from torch.utils.hooks import RemovableHandle
+
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.integrations._internal.replacements import Replacements
 
 
 class _Follower:

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import MixedPrecision
 from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
 from decent_opt.algorithms.sharded.memory import MemoryPool
 from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
-from decent_opt.integrations._internal.fsdp1.collectives import Adapter
+from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from tests.gpu.frameworks import fsdp1, fsdp2, launched, on_hosts, relative_error, zero
 from tests.helpers.combinations import quick
 
@@ -119,7 +119,7 @@ def test_each_stream_has_its_own_scratch_memory():
 
 
 def most_queued_reductions():
-    reduce = Adapter.reduce
+    reduce = FSDP1Adapter.reduce
     events = []
     queued = []
 
@@ -128,7 +128,7 @@ def most_queued_reductions():
         events.append(torch.cuda.current_stream().record_event())
         queued.append(sum(not event.query() for event in events))
 
-    with mock.patch.object(Adapter, "reduce", record):
+    with mock.patch.object(FSDP1Adapter, "reduce", record):
         launched(partial(fsdp1, layers=10), lossless=True)
     return max(queued)
 

@@ -17,10 +17,8 @@ both methods, and a run can change to the method of its checkpoint while it is a
 from __future__ import annotations
 
 import hashlib
-import logging
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import pairwise
 from numbers import Integral
@@ -29,15 +27,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
 from decent_opt.algorithms.gradient_allreduce.flatten import buckets_of, flat_buckets
 from decent_opt.algorithms.gradient_allreduce.intra_node import all_gather_, reduce_scatter_
-from decent_opt.algorithms.gradient_allreduce.meter import Meter
 from decent_opt.algorithms.gradient_allreduce.partition import Partition, chunks, partition
 from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.communication import Traffic, Transport, agreement
 from decent_opt.communication.background import Background
 from decent_opt.communication.loopback import LoopbackTransport
@@ -47,13 +44,9 @@ from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.config.fields import SHARDING_OPTIONS
 from decent_opt.config.method import TITLES, ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.bandwidth import Network
-from decent_opt.monitoring.estimate import Method, baseline
-from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
 
 BUCKET_BYTES = 25_000_000
 

@@ -15,10 +15,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
-from decent_opt.monitoring import sharding_advice
 from decent_opt.algorithms.gradient_allreduce.meter import StepCosts
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
+from decent_opt.algorithms.gradient_allreduce.quantized import method_fingerprint
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.algorithms.sharded.all_gather import CachedAllGather
 from decent_opt.algorithms.sharded.fast_path import FastPath
 from decent_opt.algorithms.sharded.group import ShardGroup, shard_group
@@ -26,9 +25,10 @@ from decent_opt.algorithms.sharded.memory import MemoryPool, pools
 from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.communication import Traffic, agreement
 from decent_opt.config import DecentConfig
+from decent_opt.monitoring import sharding_advice
 from decent_opt.monitoring.estimate import Costs
 from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
-from decent_opt.monitoring.report import EARLY_STEPS, compiled_steps, format_bytes
+from decent_opt.monitoring.report import EARLY_STEPS, compiled_steps
 
 
 class Collectives(NamedTuple):

@@ -26,7 +26,6 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.held import HeldSums
 from decent_opt.algorithms.sharded.layout import BufferLayout

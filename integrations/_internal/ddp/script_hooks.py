@@ -17,15 +17,15 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
-from decent_opt.config import DecentConfig
-from decent_opt.monitoring.engine_info import DDP
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt._private_api import DDP_HOOKS
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
+from decent_opt.monitoring.engine_info import DDP
 from decent_opt.monitoring.estimate import share_in_16_bits
 
 _MEANS = (default_hooks.allreduce_hook, default_hooks.bf16_compress_hook, default_hooks.fp16_compress_hook)

@@ -16,18 +16,17 @@ from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
-from decent_opt.integrations._internal.deepspeed.extension import engine_info
-import torch.distributed as dist
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters, local_part
-from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
+from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas, engine_info
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters

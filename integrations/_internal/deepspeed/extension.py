@@ -8,11 +8,11 @@ from typing import Any
 
 from torch.utils.data import DistributedSampler
 
-from decent_opt.integrations._internal.replacements import Replacements
-from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.estimate import Usage
 
 

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from itertools import chain
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -22,26 +22,24 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
-from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
 from decent_opt._private_api import FSDP_ALLREDUCE
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.attachment import Attachment, attach
 from decent_opt.integrations._internal.divergence import DivergenceCheck
+from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.fsdp.groups import (
     fsdp_groups,
     fsdp_parameters,
-    fsdp_states,
     is_sharded_over_all_ranks,
     mesh_of,
     refuse_other_wrappers,
     replicate_dimension,
 )
-from decent_opt.integrations._internal.fsdp.muon import adapt_muon
 from decent_opt.integrations._internal.fsdp.private_api import DDPMeshInfo, FSDPParamGroup
 from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
 from decent_opt.integrations._internal.fsdp.slices import shard_positions

@@ -2,33 +2,21 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
-from collections import Counter, deque
 from collections.abc import Callable
-from functools import cache, partial, wraps
+from functools import cache, partial
 from itertools import repeat
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
-from torch.distributed.fsdp._fully_shard import _fsdp_param_group
+from torch import Tensor
 
-from decent_opt._patching import once, patch
-from decent_opt._private_api import FSDP_COLLECTIVES
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
+from decent_opt.algorithms.sharded.collectives import Collectives
 from decent_opt.algorithms.sharded.fast_path import Sources
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
-from decent_opt.algorithms.sharded.layout_cache import LayoutCache
-from decent_opt.config import DecentConfig
-from decent_opt.integrations._internal.forward_passes import follow_forward_passes
-from decent_opt.integrations._internal.fsdp.grad_access import GradientWatch
-from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters, fsdp_states
-from decent_opt.integrations._internal.fsdp.muon import adapt_muon
-from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParam, FSDPParamGroup, FSDPState
+from decent_opt.integrations._internal.fsdp.private_api import FSDPParam
 
 logger = logging.getLogger(__name__)
 

@@ -13,28 +13,25 @@ depends on the version of torch, so we read both from the arguments of its `fore
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.fsdp._fully_shard import _fsdp_collectives, _fsdp_param_group
+from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
-from decent_opt.integrations._internal.fsdp.collectives import Arguments
-from decent_opt._patching import once, patch, replaced
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt._patching import replaced
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.errors import DecentError
+from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.divergence import DivergenceCheck
-from decent_opt.integrations._internal.fsdp.collectives import has_custom_all_reduce
+from decent_opt.integrations._internal.fsdp.collectives import Arguments, has_custom_all_reduce
 from decent_opt.integrations._internal.fsdp.private_api import (
     FSDPMeshInfo,
     FSDPParam,
     FSDPParamGroup,
-    FSDPState,
     HSDPMeshInfo,
 )
 from decent_opt.state.ddp_ignored import is_ddp_ignored

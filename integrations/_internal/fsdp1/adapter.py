@@ -21,16 +21,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import fsdp
 
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
-from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import FSDP1, FSDP1_HYBRID
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
+from decent_opt.algorithms.sharded.collectives import Collectives
 from decent_opt.algorithms.sharded.fast_path import Sources
 from decent_opt.algorithms.sharded.layout_cache import LayoutCache
-from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
@@ -40,6 +37,7 @@ from decent_opt.integrations._internal.fsdp1.flat_parameters import (
     next_shard,
     trained_parameters,
 )
+from decent_opt.monitoring.engine_info import EngineInfo
 
 logger = logging.getLogger(__name__)
 

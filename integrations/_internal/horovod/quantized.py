@@ -19,14 +19,13 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
-from decent_opt.monitoring import engine_info
 from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.reducer import TIMEOUT, Reducer
 from decent_opt.integrations._internal.horovod.transport import hvd
-from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.monitoring.estimate import Usage
 
 optimizers: WeakSet[Any] = WeakSet()  # Those whose exchange is replaced, or will be with their first gradient.

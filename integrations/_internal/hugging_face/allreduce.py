@@ -14,10 +14,10 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp
+from decent_opt.integrations._internal.attachment import attach
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from decent_opt.integrations._internal.hugging_face.layout import (
     REPLICATE,

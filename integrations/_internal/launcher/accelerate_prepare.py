@@ -16,13 +16,10 @@ from accelerate import DistributedType
 from torch import nn
 from torch.optim import Optimizer
 
-from decent_opt.integrations._internal.launcher.messages import tell_one_host, tell_one_shard_group
-from decent_opt.integrations._internal.launcher.callers import calling_integration
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._patching import replaced
-from decent_opt.algorithms.sharded.group import shard_group
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
+from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
 from decent_opt.integrations._internal.hugging_face.allreduce import wrapper_of
@@ -31,7 +28,6 @@ from decent_opt.integrations._internal.hugging_face.layout import (
     choose_sharding,
     has_one_shard_group,
     has_own_parallelism,
-    is_fsdp1,
     is_sharded,
     keeps_sharding,
     load_options,
@@ -41,7 +37,12 @@ from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.hugging_face.sharding import launcher_keeps_sharding
 from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging, script
 from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_local_steps
-from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced
+from decent_opt.integrations._internal.launcher.messages import (
+    print_rank0,
+    tell_one_host,
+    tell_one_shard_group,
+    tell_replaced,
+)
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
 from decent_opt.monitoring import Monitor

@@ -21,10 +21,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt._compile import untraced
 from decent_opt._patching import after_import, patch
 from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.state.param_groups import STEP, WARMUP
 from decent_opt.worker.worker import Worker
 

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import sys
 
-from decent_opt.integrations._internal.launcher.messages import print_rank0
-from decent_opt.monitoring.activity import record_active
-
 _INTEGRATIONS = ("accelerate", "decent_opt")
 
 

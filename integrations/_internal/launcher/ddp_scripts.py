@@ -16,8 +16,6 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from decent_opt.integrations._internal.launcher.messages import announce, tell_one_host, tell_one_shard_group
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._compile import untraced
 from decent_opt._patching import DDP, is_in_integration, patch
 from decent_opt._private_api import LAUNCHER_DDP
@@ -25,6 +23,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import (
     Hook,
@@ -35,7 +34,11 @@ from decent_opt.integrations._internal.ddp.script_hooks import (
     report_replaced,
 )
 from decent_opt.integrations._internal.launcher.averaging import script
-from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_if_state_is_unsaved, tell_replaced
+from decent_opt.integrations._internal.launcher.messages import (
+    announce,
+    print_rank0,
+    tell_if_state_is_unsaved,
+)
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.islands import refuse_to_meet

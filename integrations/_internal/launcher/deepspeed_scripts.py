@@ -14,14 +14,12 @@ from typing import Any
 
 import torch.distributed as dist
 
-from decent_opt.integrations._internal.launcher.messages import announce, tell_one_host, tell_one_shard_group
-from decent_opt.integrations._internal.launcher.callers import calling_integration
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
-from decent_opt._patching import after_import, patch
+from decent_opt._patching import patch
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import RESUMED, resolve_method
 from decent_opt.integrations import deepspeed as integration
+from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, with_block
 from decent_opt.integrations._internal.deepspeed.by_host import (
     call_keeps_layout,
@@ -35,8 +33,13 @@ from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_
 from decent_opt.integrations._internal.deepspeed.config_guard import has_block
 from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
+from decent_opt.integrations._internal.launcher.callers import calling_integration
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
-from decent_opt.integrations._internal.launcher.messages import tell_replaced
+from decent_opt.integrations._internal.launcher.messages import (
+    announce,
+    tell_one_shard_group,
+    tell_replaced,
+)
 from decent_opt.integrations._internal.launcher.options import launcher_options, options_for_shard_groups
 from decent_opt.monitoring.activity import record_active
 

@@ -12,15 +12,16 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
-from decent_opt.integrations._internal.launcher.messages import announce, tell_one_host, tell_one_shard_group
-from decent_opt.integrations._internal.launcher.callers import calling_integration
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._compile import untraced
-from decent_opt._patching import after_import, patch
+from decent_opt._patching import patch
 from decent_opt._private_api import LAUNCHER_FSDP1
+from decent_opt.integrations._internal.attachment import attach, attachment_of
 from decent_opt.integrations._internal.fsdp1.options import check_options
 from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
-from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, workers
+from decent_opt.integrations._internal.launcher.messages import (
+    announce,
+    print_rank0,
+)
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring.activity import connected_optimizers, record_active
 
@@ -72,8 +73,7 @@ def _connect(root: Any, trains: bool) -> None:
     elif config.algorithm != "allreduce":  # It may be the teacher of a model that another framework trains.
         print_rank0(f'left alone: {name}, because FSDP1 needs algorithm="allreduce"')
         return
-    lacked_replicas = earlier is not None and isinstance(earlier.adapter, FSDP1Adapter) and earlier.adapter.lacks_replicas
-    if earlier is not None and not (trains and lacked_replicas):
+    if earlier is not None and not (trains and getattr(earlier.adapter, "lacks_replicas", False)):
         return
     adapter = FSDP1Adapter(root, trains)
     attachment = attach(adapter, config)

@@ -19,17 +19,20 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.launcher.messages import announce, tell_one_host, tell_one_shard_group
-from decent_opt.integrations._internal.launcher.callers import calling_integration
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
-from decent_opt._patching import after_import, patch
+from decent_opt._patching import patch
 from decent_opt._private_api import LAUNCHER_FSDP
-from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
 from decent_opt.integrations._internal.hugging_face.sharding import is_preparing_by_host
-from decent_opt.integrations._internal.launcher.messages import tell_if_state_is_unsaved, tell_replaced
+from decent_opt.integrations._internal.launcher.callers import calling_integration
+from decent_opt.integrations._internal.launcher.messages import (
+    announce,
+    tell_if_state_is_unsaved,
+    tell_one_shard_group,
+    tell_replaced,
+)
+from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.islands import VARIABLE
 from decent_opt.monitoring.activity import connected_optimizers, record_active

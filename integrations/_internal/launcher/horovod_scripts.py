@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decent_opt._patching import after_import, patch
+from decent_opt._patching import patch
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved

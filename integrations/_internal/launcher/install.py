@@ -8,15 +8,19 @@ from typing import Any
 
 import torch.multiprocessing
 
-from decent_opt._patching import after_import
-from decent_opt.integrations._internal.launcher import ddp_scripts, deepspeed_scripts, fsdp1_scripts, fsdp_scripts, horovod_scripts
-from decent_opt._patching import has_run, once, patch
+from decent_opt._patching import after_import, has_run, once, patch
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
+from decent_opt.integrations._internal.launcher import (
+    ddp_scripts,
+    deepspeed_scripts,
+    fsdp1_scripts,
+    fsdp_scripts,
+    horovod_scripts,
+)
 from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps, patch_loops
 from decent_opt.integrations._internal.launcher.options import (
-    launcher_options,
     options_for_shard_groups,
     uses_allreduce,
 )

@@ -6,11 +6,11 @@ import os
 
 import torch.distributed as dist
 
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import EntryPoint, resolve_method, running_name
+from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active

@@ -3,7 +3,6 @@
 import torch
 
 from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient

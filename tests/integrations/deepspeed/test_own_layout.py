@@ -11,6 +11,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 from decent_opt.algorithms.sharded import fast_path
+from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
 from tests.helpers.own_layout import assert_same_on_all_ranks, compare_updates, launcher
 from tests.integrations.deepspeed import small_deepspeed as small
@@ -265,7 +266,7 @@ def compare_bf16_optimizers(rank, stage):
     with launcher(host_size=2):
         engine, found = run(with_bf16_optimizer, stage)
     assert_same_on_all_ranks(weights(engine))
-    weight_bytes = sum(collectives.weights.sent_bytes for collectives in engine.decent._sharded.active)
+    weight_bytes = sum(collectives.weights.sent_bytes for collectives in attachment_of(engine).sharded.active)
     # Each rank of a host sends half of the gradient.
     bits = 16 * (engine.decent.monitor.bytes_sent - weight_bytes) / len(weights(engine))
     assert 4 < bits < 5.5, bits

@@ -27,7 +27,7 @@ from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement
-from decent_opt.integrations._internal.fsdp import collectives
+from decent_opt.integrations._internal.fsdp import adapter
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 from decent_opt.testing import RankPool
 from tests.helpers.native_path import native_path, natively
@@ -85,7 +85,7 @@ def build(layout="1-D", **options):
 
 
 def compress(model, **options):
-    return compress_as_sharded(model, DecentConfig(**{"algorithm": "allreduce", "host_size": 2, **options}))
+    return compress_as_sharded(model, DecentConfig(**{"algorithm": "allreduce", "host_size": 2, **options})).allreduce
 
 
 def loss_of(model, micro, optional=True, edit=False):
@@ -120,7 +120,7 @@ def only_the_all_gather(rank, host_size, options):
     def plain(*_, output_tensor, input_tensor, **arguments):
         dist.reduce_scatter_tensor(output_tensor, input_tensor, **arguments)
 
-    with mock.patch.object(collectives, "_reduce_scatter", plain):
+    with mock.patch.object(adapter, "reduce_scatter", plain):
         assert torch.equal(editing_script(model), editing_script(build(**options)))
     assert allreduce.monitor.bytes_sent > 0
 

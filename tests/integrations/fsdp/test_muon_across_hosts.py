@@ -69,7 +69,7 @@ def compress(model, layout="rows", **options):
     if "unequal" in layout:
         hosts = {"timeout": 93}  # Ranks remember their hosts for each timeout.
     with mock.patch.dict(os.environ, GROUP_RANK=str(dist.get_rank() // 3)):
-        return compress_as_sharded(model, DecentConfig(algorithm="allreduce", **hosts, **options))
+        return compress_as_sharded(model, DecentConfig(algorithm="allreduce", **hosts, **options)).allreduce
 
 
 def muon_of(model, **options):

@@ -25,8 +25,8 @@ from decent_opt._patching import revert_patches
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.fsdp1 import collectives
-from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
@@ -152,7 +152,7 @@ def lossless(rank, strategy, settings, host_size):
         model = build(strategy, **settings)
         # Only the order of the sums differs.
         torch.testing.assert_close(script(model), expected, atol=1e-6, rtol=1e-5)
-    monitor = adapter_of(model).allreduce.monitor
+    monitor = attachment_of(model).allreduce.monitor
     assert len(monitor.records) == 7  # one for each backward pass outside `no_sync`
     assert monitor.bytes_sent > 0
     assert output.getvalue().count("Model with FSDP1: 4 ranks") == (rank == 0)
@@ -212,7 +212,7 @@ def quantized(rank, strategy, settings, has_hook):
     with launcher():
         model = hooked()
         gradient_of(model)  # This fills the cache.
-        monitor = adapter_of(model).allreduce.monitor
+        monitor = attachment_of(model).allreduce.monitor
         before = monitor.bytes_sent
         found = gradient_of(model)
     return found, expected, monitor.bytes_sent - before
@@ -333,9 +333,9 @@ def reference_model(rank):
         sent = set()
         for _ in range(3):
             assert evaluated(model) == expected
-            sent.add(adapter_of(model).sharded.active[0].weights.sent_bytes)
+            sent.add(attachment_of(model).sharded.active[0].weights.sent_bytes)
         assert len(sent) == 1
-        memory = weakref.ref(adapter_of(model).sharded.memory)
+        memory = weakref.ref(attachment_of(model).sharded.memory)
         del model
         gc.collect()
         assert memory() is None
@@ -355,7 +355,7 @@ def evaluated_by_one_replica(rank):
             with torch.no_grad():
                 loss_of(model.eval(), 0)
         gradient_of(model.train())
-    assert adapter_of(model).allreduce.monitor.bytes_sent > 0
+    assert attachment_of(model).allreduce.monitor.bytes_sent > 0
 
 
 def test_one_replica_may_evaluate_alone_before_training(own_ranks):
@@ -373,7 +373,7 @@ def compiled(rank):
     with launcher(lossless=True):
         model, found = run()
     torch.testing.assert_close(found, expected)
-    assert len(adapter_of(model).allreduce.monitor.records) == 2
+    assert len(attachment_of(model).allreduce.monitor.records) == 2
 
 
 @pytest.mark.long

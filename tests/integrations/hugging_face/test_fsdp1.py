@@ -13,7 +13,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
 from decent_opt._patching import revert_patches
-from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
+from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations.accelerate import prepare
 from decent_opt.integrations.transformers import DecentTrainer
@@ -58,8 +58,8 @@ def trained(root, way, checkpoint=None, files="FULL_STATE_DICT", **options):
         trainer.ref_model = FSDP(torch.nn.Linear(4, 4), device_id=torch.device("cpu"))
         trainer.train(checkpoint and str(root / checkpoint / "a/checkpoint-2"))
         if way != "plain":
-            assert adapter_of(trainer.ref_model).is_active
-            assert len(adapter_of(trainer.model).allreduce.monitor.records) == (2 if checkpoint else small.STEPS)
+            assert attachment_of(trainer.ref_model).has_collectives
+            assert len(attachment_of(trainer.model).allreduce.monitor.records) == (2 if checkpoint else small.STEPS)
         return weights_of(trainer.model), small.logged(trainer.state.log_history, "eval_loss")[-1]
 
 
@@ -117,7 +117,7 @@ def loop(rank, root, way, use_orig_params):
                 accelerator.load_state(root / way)
         with FSDP.summon_full_params(model, recurse=False):  # as in TRL
             tokens = model.generate(texts, min_new_tokens=3, max_new_tokens=3)
-        assert way == "plain" or len(adapter_of(model).allreduce.monitor.records) == 3
+        assert way == "plain" or len(attachment_of(model).allreduce.monitor.records) == 3
         return weights_of(model) | {"tokens": tokens}
 
 

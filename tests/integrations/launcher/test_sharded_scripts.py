@@ -19,10 +19,10 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from decent_opt import ConfigError
+from decent_opt._patching import after_import
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
-from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fsdp
-from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fully_shard
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.integrations.fsdp_blocks import ShardedBlocks
 from decent_opt.testing import RankPool
@@ -71,7 +71,7 @@ def fsdp_script(rank: int, steps: range, load: Path | None = None, save: Path | 
 
 def with_and_without_the_launcher(rank: int, folder: Path, options: str) -> dict[str, Any]:
     with two_hosts(rank) as broadcasts, configured(options):
-        patch_fsdp(launcher_options)
+        after_import("torch.distributed.fsdp", patch_fully_shard)
         with mock.patch.object(fsdp, "fully_shard", fsdp.fully_shard.__wrapped__):
             plain = fsdp_script(rank, range(2), mesh=init_device_mesh("cpu", (4,)))
         model = fsdp_script(rank, range(2), save=folder)
@@ -100,7 +100,7 @@ def test_an_fsdp_script_is_quantized(deepspeed_ranks: RankPool, tmp_path: Path, 
 
 def other_methods(rank: int) -> None:
     with two_hosts(rank):
-        patch_fsdp(launcher_options)
+        after_import("torch.distributed.fsdp", patch_fully_shard)
         model = fsdp.fully_shard(Model())
         with pytest.raises(ConfigError, match="builds that mesh if its --config names"):
             decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=8)
@@ -156,7 +156,7 @@ def deepspeed_script(rank: int, stage: int, steps: range, load: Path | None = No
 
 def save_and_resume(rank: int, stage: int, options: str, folder: Path) -> dict[str, Any]:
     with two_hosts(rank):
-        patch_deepspeed(launcher_options)
+        after_import("deepspeed", patch_deepspeed)
         with configured(options):
             engine = deepspeed_script(rank, stage, range(3), save=folder)
         needs_replicas = stage > 0 and options != "{}"
@@ -191,7 +191,7 @@ def test_a_deepspeed_script_resumes_with_the_saved_method(
 
 def second_engine(rank: int) -> Tensor:
     with two_hosts(rank):
-        patch_deepspeed(launcher_options)
+        after_import("deepspeed", patch_deepspeed)
         with configured(BY_HOST):
             deepspeed_script(rank, 2, range(0))
         with mock.patch.object(small, "ready"):  # which would reset DeepSpeed's global groups

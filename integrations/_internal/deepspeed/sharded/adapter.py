@@ -99,7 +99,9 @@ class ZeROAdapter(EngineAdapter):
         if not (self._reduces_whole or obstacles):
             self._gradients = (Stage3Gradients if self._stage == 3 else Stage2Gradients)(engine, attachment)
         if hasattr(zero, "finalize_gradient_accumulation_boundary"):
-            attachment.replacements.before(zero, "finalize_gradient_accumulation_boundary", attachment.complete_gradients)
+            attachment.replacements.before(
+                zero, "finalize_gradient_accumulation_boundary", attachment.complete_gradients
+            )
         self._sends_muon = send_to_owners(engine, attachment)
         attachment.replacements.wrap(zero, "step", self._step)
 

@@ -16,7 +16,6 @@ from typing import Any, cast
 
 import torch.distributed as dist
 
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO_CHECKPOINTS
 from decent_opt.config.method import resolve_method
@@ -27,6 +26,7 @@ from decent_opt.integrations._internal.deepspeed.repartition import load_host_ch
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.deepspeed.saved_files import saved_shards
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
+from decent_opt.integrations._internal.replacements import Replacements
 
 
 def wrap_checkpoints(engine: Any, replacements: Replacements) -> None:

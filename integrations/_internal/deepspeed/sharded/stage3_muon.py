@@ -6,16 +6,15 @@ We call it with the same values, so the step is bit-identical.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._private_api import ZERO3_MUON
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.matrix_exchange import DirectExchange, Split, Transfer, assign_owners
+from decent_opt.integrations._internal.attachment import Attachment
 
 
 def runs_muon_in_step(engine: Any) -> bool:

@@ -15,7 +15,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import ZERO3_WEIGHTS
 from decent_opt.algorithms.gradient_allreduce.batching import batched
@@ -23,6 +22,7 @@ from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import Sources
 from decent_opt.communication.side_stream import SideWork
+from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 
 _COLLECTIVES = "decent_collectives"  # An attribute of each parameter, which can be gathered after its engine is gone.
