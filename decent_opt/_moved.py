@@ -30,6 +30,7 @@ _PREFIX = "decent_opt."  # left out of all module names in the tables
 
 # Old module -> current module.
 MODULES: dict[str, str] = {
+    "algorithms.gradient_allreduce.exact": "worker.exact_gradients",
     "checkpoint.anew": "checkpoint.rank_local",
     "checkpoint.given": "checkpoint.collect",
     "checkpoint.lending": "checkpoint.transfer",
@@ -167,7 +168,7 @@ MODULES: dict[str, str] = {
     "optim.compressed_runner": "algorithms.cpd_sgdm.algorithm",
     "optim.compressed_setup": "algorithms.cpd_sgdm.setup",
     "optim.consensus": "worker.averaging",
-    "optim.gradients": "algorithms.gradient_allreduce.exact",
+    "optim.gradients": "worker.exact_gradients",
     "optim.healing": "state.nonfinite",
     "optim.hyperparameters": "state.param_groups",
     "optim.iasgd": "sparsification.iasgd",
@@ -203,7 +204,7 @@ MODULES: dict[str, str] = {
     "rounds.first_gradients": "algorithms.onebit.second_moment",
     "rounds.first_moment": "algorithms.onebit.first_moment",
     "rounds.gradient_watch": "algorithms.adam.find_moments",
-    "rounds.gradients": "algorithms.gradient_allreduce.exact",
+    "rounds.gradients": "worker.exact_gradients",
     "rounds.healing": "state.nonfinite",
     "rounds.hyperparameters": "state.param_groups",
     "rounds.layout": "state.sharding",

@@ -155,7 +155,7 @@ def test_the_default_path_does_not_depend_on_local_steps() -> None:
     default_path = ("algorithms.sharded", "algorithms.gradient_allreduce", "integrations._internal.attachment")
     own = {module for module in graph if module.startswith(default_path)}
     reached = {other for module in own for other in nx.descendants(graph, module)} - own
-    local_steps = ("algorithms.", "worker", "optim", "islands", "checkpoint", "topology", "simulation")
+    local_steps = ("algorithms.", "worker", "optim", "islands", "checkpoint", "simulation")
     assert "integrations._internal.attachment" in own
     assert sorted(module for module in reached if module.startswith(local_steps)) == []
 

@@ -18,7 +18,6 @@ from pydantic import ValidationError
 
 from decent_opt.config.hints import value_hint
 from decent_opt.config.layers import Layers
-from decent_opt.config.method_rules import GENERAL_OPTIONS as GENERAL_OPTIONS  # also imported from here
 from decent_opt.config.method_rules import (
     GRADIENT_METHODS,
     check_method,
@@ -27,7 +26,6 @@ from decent_opt.config.method_rules import (
     implied_options,
     with_outer_step,
 )
-from decent_opt.config.method_rules import SHARDING_OPTIONS as SHARDING_OPTIONS  # also imported from here
 from decent_opt.config.schema import ALLOWED, OptionSchema
 from decent_opt.config.sources import as_written, read, short_repr, unknown
 from decent_opt.errors import ConfigError

@@ -33,7 +33,6 @@ from decent_opt.monitoring.wording import (
     describe_times,
     format_count,
 )
-from decent_opt.monitoring.wording import format_bytes as format_bytes  # also imported from here
 
 EARLY_STEPS = 50  # after which the first summary is printed
 _TRAFFIC_STEPS = 20  # before the host's traffic is judged, unless the run ends earlier

@@ -7,7 +7,8 @@ from collections.abc import Hashable
 
 import torch
 
-from decent_opt.monitoring.report import RunReport, format_bytes
+from decent_opt.monitoring.report import RunReport
+from decent_opt.monitoring.wording import format_bytes
 
 _OBSERVED_STEPS = 3  # with the same number of micro-batches, before that number is advised
 

@@ -21,9 +21,9 @@ from torch import Tensor
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam
 from decent_opt.algorithms.base import Algorithm
-from decent_opt.algorithms.gradient_allreduce.exact import average_gradients_
 from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
+from decent_opt.worker.exact_gradients import average_gradients_
 from decent_opt.worker.peer_loss import Surviving, UnevenData
 
 logger = logging.getLogger(__name__)

@@ -46,7 +46,9 @@ class Replacements:
 
     def set(self, owner: object, **attributes: object) -> None:
         """Set attributes of an instance, bypassing its `__setattr__`."""
-        self._attributes += [_apply(owner, name, value) for name, value in attributes.items()]
+        for name, value in attributes.items():
+            self._attributes.append(_apply(owner, name, value))
+            self.on_undo(self._attributes[-1].revert)
 
     def wrap(self, owner: object, name: str, wrapper: Callable[..., Any], always: bool = False) -> None:
         """Make `owner.name(...)` call `wrapper(method, ...)` with the present method.
@@ -84,7 +86,7 @@ class Replacements:
         self.wrap(owner, name, wrapper, always)
 
     def on_undo(self, callback: Callable[[], None]) -> None:
-        """Add the undoing of another kind of change, which is never suspended."""
+        """Call a function in `undo`, for instance to remove a hook."""
         self._undo.append(callback)
 
     def suspend(self) -> None:
@@ -100,8 +102,8 @@ class Replacements:
             change.apply()
 
     def undo(self) -> None:
-        """Restore the objects, and forget them."""
-        self.suspend()
+        """Restore the objects, latest change first, and forget them."""
+        self.is_active = False
         self._is_undone = True
         self._attributes.clear()
         while self._undo:

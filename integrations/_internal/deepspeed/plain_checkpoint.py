@@ -40,12 +40,12 @@ class PlainCheckpoints:
     def __init__(self, decent: AllReduceEngine) -> None:
         self.decent = decent
         engine = decent.engine
-        self._save = engine.save_checkpoint
-        self._load = engine.load_checkpoint
-        decent.replacements.set(engine, save_checkpoint=self.save_checkpoint, load_checkpoint=self.load_checkpoint)
+        decent.replacements.wrap(engine, "save_checkpoint", self._save_checkpoint)
+        decent.replacements.wrap(engine, "load_checkpoint", self._load_checkpoint)
 
-    def save_checkpoint(
+    def _save_checkpoint(
         self,
+        save: Callable[..., Any],
         save_dir: Any,
         tag: Any = None,
         client_state: Any = None,
@@ -64,10 +64,11 @@ class PlainCheckpoints:
         rivals = dist.get_process_group_ranks(engine.mpu.inter_node) if self.decent.masters.shares else [rank]
         writes = rank == min(set(rivals) & set(sharing))
         arguments = (save_dir, tag, client_state, save_latest, exclude_frozen_parameters)
-        return save_on_all_or_none(engine, self._save, sharing, *arguments, writes=writes)
+        return save_on_all_or_none(engine, save, sharing, *arguments, writes=writes)
 
-    def load_checkpoint(
+    def _load_checkpoint(
         self,
+        load: Callable[..., Any],
         load_dir: Any,
         tag: Any = None,
         load_module_strict: bool = True,
@@ -90,7 +91,7 @@ class PlainCheckpoints:
             fingerprint["folder of the checkpoint"] = "one" if Path(load_dir, str(tag or "")).is_dir() else "none"
             if tag is not None and load_optimizer_states:
                 _check_single_replica(Path(load_dir), str(tag))
-        result = self._load(
+        result = load(
             os.fspath(load_dir),
             tag,
             load_module_strict,

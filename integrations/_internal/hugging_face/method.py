@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from decent_opt.communication import agreement, connect
 from decent_opt.config import DecentConfig, Source
-from decent_opt.config.fields import GENERAL_OPTIONS
 from decent_opt.config.method import EntryPoint, SavedMethod, options_to_save, resolve_method
+from decent_opt.config.method_rules import GENERAL_OPTIONS
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks
 from decent_opt.integrations._internal.fsdp1.options import check_options
