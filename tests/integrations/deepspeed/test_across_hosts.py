@@ -16,13 +16,15 @@ from decent_opt.algorithms.sharded.group import ShardGroup, _groups
 from decent_opt.algorithms.sharded.host import Host
 from decent_opt.algorithms.sharded.outbox import Outbox
 from decent_opt.errors import Disagreement
-from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
+from decent_opt.integrations._internal.deepspeed.sharded import adapter
 from decent_opt.monitoring import announcements
 from tests.helpers.native_path import native_path, natively
 from tests.helpers.reports import fresh_reports
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.sharded_engines import BF16, build, deepspeed, masters
 from tests.integrations.deepspeed.training import Model, train
+from tests.integrations.engine_scripts import ROUNDING, WINDOWS, matches_plain
+from tests.integrations.engines import Zero
 
 pytestmark = pytest.mark.timeout(300)
 long = pytest.mark.long
@@ -167,31 +169,10 @@ def test_stage_2_sends_during_the_last_backward_pass(deepspeed_ranks):
     assert first == 0 < last
 
 
-def windows(engine, rank):
-    """Take a full accumulation, a short one, one whose last pass skips a layer, a discarded one, and a full one."""
-    found = []
-    for window, length in enumerate([3, 1, 2, 1, 2]):
-        for micro in range(length):
-            is_last = micro == length - 1 and window != 3
-            engine.set_gradient_accumulation_boundary(is_last)
-            engine.backward(engine(rank, 10 * window + micro, optional=(window, micro) != (2, 1)))
-        if not is_last:
-            engine.optimizer.zero_grad()
-            continue
-        if not engine.zero_round_robin_gradients():  # with which DeepSpeed's accessor fails
-            found.append(deepspeed.utils.safe_get_full_grad(engine.module.optional.weight))
-        engine.step()
-        found.append(torch.as_tensor(engine.get_global_grad_norm()))
-    return found
-
-
 @pytest.mark.parametrize(
     ("world", "stage", "zero", "settings"),
     [
-        (4, 1, {}, {}),
-        (4, 2, {}, {}),
         (4, 2, OFFLOAD, {}),
-        (4, 3, {}, {}),
         pytest.param(4, 3, OFFLOAD, {}, marks=[long, recent]),
         pytest.param(4, 1, OFFLOAD, {}, marks=long),
         pytest.param(4, 1, {}, WIDE, marks=[long, recent]),
@@ -207,10 +188,9 @@ def windows(engine, rank):
     ids=str,
 )
 def test_held_gradients_are_neither_lost_nor_counted_twice(deepspeed_ranks, world, stage, zero, settings):
-    tolerance = 0.03 if "bf16" in settings else 1e-4  # rounding; a micro-batch of one host would be 0.3
-    deepspeed_ranks.run(
-        compare, world, (windows, stage, LOSSLESS, zero, settings | {"gradient_clipping": 0.3}, tolerance)
-    )
+    driver = Zero(stage=stage, zero=zero, settings=settings, host_size=2 if world == 4 else 1)
+    tolerance = 0.03 if "bf16" in settings else ROUNDING  # A micro-batch of one host would be 0.3.
+    deepspeed_ranks.run(matches_plain, world, (driver, WINDOWS, tolerance))
 
 
 def overflowing(engine, rank):
@@ -228,18 +208,9 @@ def test_a_held_overflow_skips_one_step(deepspeed_ranks, stage, zero):
 
 @pytest.mark.parametrize("stage", [pytest.param(1, marks=long), 2, 3])
 def test_held_gradients_and_overflows_on_the_native_path(deepspeed_ranks, stage):
-    deepspeed_ranks.run(natively, 4, (compare, windows, stage, LOSSLESS, {}, {"gradient_clipping": 0.3}, 1e-4))
+    deepspeed_ranks.run(natively, 4, (matches_plain, Zero(stage=stage), WINDOWS))
     settings = {"fp16": {"enabled": True, "initial_scale_power": 8}}
     deepspeed_ranks.run(natively, 4, (compare, overflowing, stage, {}, {}, settings, 0.1))
-
-
-def accessing(engine, rank):
-    found = []
-    for micro in range(3):
-        engine.backward(engine(rank, micro))
-        found.append(deepspeed.utils.safe_get_full_grad(engine.module.hidden.weight))
-        engine.step()
-    return found
 
 
 def unmanaged(engine, rank):
@@ -249,38 +220,29 @@ def unmanaged(engine, rank):
             engine.step()
 
 
+@long
 @recent
-@pytest.mark.parametrize(
-    ("script", "stage", "zero", "settings"),
-    [
-        (accessing, 3, {}, {}),
-        pytest.param(accessing, 2, {}, WIDE, marks=long),
-        pytest.param(unmanaged, 2, {}, {"managed_gradient_accumulation": False}, marks=long),
-        pytest.param(unmanaged, 2, OFFLOAD, {"managed_gradient_accumulation": False}, marks=long),
-        pytest.param(unmanaged, 3, OFFLOAD, {"managed_gradient_accumulation": False}, marks=long),
-    ],
-)
-def test_gradients_are_completed_without_a_boundary(deepspeed_ranks, script, stage, zero, settings):
-    deepspeed_ranks.run(compare, 4, (script, stage, LOSSLESS, zero, settings, 0.01))
+@pytest.mark.parametrize(("stage", "zero"), [(2, {}), (2, OFFLOAD), (3, OFFLOAD)], ids=str)
+def test_gradients_are_completed_without_a_boundary(deepspeed_ranks, stage, zero):
+    deepspeed_ranks.run(compare, 4, (unmanaged, stage, LOSSLESS, zero, {"managed_gradient_accumulation": False}, 0.01))
 
 
-def bytes_of_a_step(rank, stage):
+def without_holding(rank, stage):
     sent = []
-    for options, micro_batches in (({}, 1), ({}, 3), ({"micro_batches": 1}, 3)):
-        engine = build(stage, options, gradient_accumulation_steps=micro_batches)
+    for micro_batches in (1, 3):
+        engine = build(stage, {"micro_batches": 1}, gradient_accumulation_steps=micro_batches)
         for group in engine.optimizer.param_groups:
             group["lr"] = 0.0  # so that only gradients are sent
         train(engine, rank, range(2))
         sent.append(sum(engine.decent.monitor.records[-1].bytes_sent.values()))
-    assert sent[0] > 0
-    assert sent[1:] == pytest.approx([sent[0], 3 * sent[0]], rel=0.2)  # The rest is checksums.
+    assert 0 < sent[1] == pytest.approx(3 * sent[0], rel=0.2)  # The rest is checksums.
     with pytest.raises(ConfigError, match=r"micro_batches must be unset, 1 or .* \(3\), got 2"):
         build(stage, {"micro_batches": 2})
 
 
 @pytest.mark.parametrize("stage", [2, 3])
-def test_gradients_cross_once_per_step(deepspeed_ranks, stage):
-    deepspeed_ranks.run(bytes_of_a_step, 2, (stage,))
+def test_with_micro_batches_of_1_gradients_cross_in_every_pass(deepspeed_ranks, stage):
+    deepspeed_ranks.run(without_holding, 2, (stage,))
 
 
 @torch.no_grad()
@@ -312,7 +274,7 @@ def reported(rank, stage, zero):
 
 @pytest.mark.parametrize(
     ("stage", "zero", "is_compressed"),
-    [(0, {}, True), (3, {"sub_group_size": 1}, True), (2, {"contiguous_gradients": False}, False)],
+    [(3, {"sub_group_size": 1}, True), (2, {"contiguous_gradients": False}, False)],
 )
 def test_the_report_states_what_was_compressed(deepspeed_ranks, stage, zero, is_compressed):
     printed, _ = deepspeed_ranks.run(reported, 2, (stage, zero))

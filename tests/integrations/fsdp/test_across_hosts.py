@@ -1,12 +1,9 @@
 """FSDP2 models that are sharded across hosts, compared with the same script without decent-opt."""
 
 import contextlib
-import gc
 import io
 import os
 import re
-import weakref
-from functools import cache
 from unittest import mock
 
 import pytest
@@ -14,7 +11,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed._composable import checkpoint as recompute
-from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
@@ -22,7 +18,6 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from decent_opt import DecentError, checkpoint, decentralize
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.algorithms.sharded.group import ShardGroup
-from decent_opt.algorithms.sharded.memory import pools
 from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.config import DecentConfig
@@ -32,6 +27,7 @@ from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 from decent_opt.testing import RankPool
 from tests.helpers.native_path import native_path, natively
 from tests.helpers.reports import fresh_reports
+from tests.integrations.engines import Model, flat, mesh_of
 
 BF16 = {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)}
 
@@ -41,29 +37,6 @@ def own_ranks():
     """Ranks remember their hosts, so these tests do not share a pool with others."""
     with RankPool(timeout=150) as pool:
         yield pool
-
-
-class Model(nn.Module):
-    def __init__(self):
-        super().__init__()
-        torch.manual_seed(0)
-        self.body = nn.Sequential(nn.Linear(48, 96), nn.Tanh(), nn.Linear(96, 72))
-        self.frozen = nn.Linear(72, 72).requires_grad_(False)
-        self.optional = nn.Linear(72, 72)
-        self.extra = nn.Parameter(torch.zeros(72))  # Optional too, but in a unit that is always used.
-        self.head = nn.Linear(72, 5)
-
-    def forward(self, x, optional, edit):
-        hidden = self.body(x)
-        if edit:
-            self.frozen.weight.data.mul_(1.01)
-        hidden = self.frozen(hidden)
-        return self.head(self.optional(hidden) + self.extra if optional else hidden)
-
-
-@cache
-def mesh_of(world, shape):
-    return init_device_mesh("cpu", shape, mesh_dim_names=("outer", "inner")[-len(shape) :])
 
 
 def build(layout="1-D", **options):
@@ -93,10 +66,6 @@ def loss_of(model, micro, optional=True, edit=False):
     return (model(x, optional, edit).float() - x[:, :5]).square().mean()
 
 
-def local(tensors):
-    return torch.cat([tensor.detach().to_local().flatten() for tensor in tensors if tensor is not None])
-
-
 def editing_script(model):
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     start = {name: value.clone() for name, value in model.state_dict().items()}
@@ -110,7 +79,7 @@ def editing_script(model):
         losses[-1].backward()
         optimizer.step()
         optimizer.zero_grad()
-    return torch.cat([torch.stack(losses).detach(), local(model.parameters())])
+    return torch.cat([torch.stack(losses).detach(), flat(model.parameters())])
 
 
 def only_the_all_gather(rank, host_size, options):
@@ -141,7 +110,7 @@ def steps_of(model, steps, edit=False):
             loss_of(model, 2 * step + micro, optional=step != 2, edit=edit).backward()
         optimizer.step()
         optimizer.zero_grad()
-    return local(model.parameters())
+    return flat(model.parameters())
 
 
 def on_the_fast_path(rank, options):
@@ -187,7 +156,7 @@ def windows(model, marks):
             for parameter in model.parameters():
                 parameter.grad = None
         elif ending != "zero":
-            found.append(local(parameter.grad for parameter in model.parameters()))
+            found.append(flat(parameter.grad for parameter in model.parameters()))
         model.zero_grad(set_to_none=ending != "zero")
     return torch.stack(found)
 
@@ -218,24 +187,6 @@ def test_held_gradients_are_neither_lost_nor_counted_twice(own_ranks, world, lay
     assert layout == "HSDP" or exchanges == [8] * world  # for 18 micro-batches
 
 
-def hsdp_with_marks(rank):
-    found = []
-    for compresses in (True, False):
-        model = build("HSDP")
-        if compresses:
-            optimizer = decentralize(model, torch.optim.SGD(model.parameters()), config="lossless", host_size=1)
-        for micro in range(3):
-            model.set_requires_all_reduce(micro == 2)
-            loss_of(model, micro).backward()
-        found.append(local(parameter.grad for parameter in model.parameters()))
-    torch.testing.assert_close(*found)
-    assert len(optimizer.monitor.records) == 1
-
-
-def test_hsdp_across_hosts_sends_only_with_its_all_reduce(own_ranks):
-    own_ranks.run(hsdp_with_marks, 4)
-
-
 def hsdp_with_a_new_divide_factor(rank):
     compress(build())  # Now HSDP's patch is the outer one, so held gradients are completed inside its reduction.
     ours, plain = build("HSDP"), build("HSDP")
@@ -246,7 +197,7 @@ def hsdp_with_a_new_divide_factor(rank):
             module.set_gradient_divide_factor(2.0)
             module.set_force_sum_reduction_for_comms(True)  # gloo has no PREMUL_SUM
         loss_of(model, 1).backward()
-    torch.testing.assert_close(*(local(p.grad for p in model.parameters()) for model in (ours, plain)))
+    torch.testing.assert_close(*(flat(p.grad for p in model.parameters()) for model in (ours, plain)))
 
 
 @pytest.mark.long
@@ -266,7 +217,7 @@ def hsdp_with_a_nonlinear_all_reduce(rank):
         model.body.set_custom_all_reduce(Clamping())
         for micro in range(2):
             loss_of(model, micro).backward()
-    torch.testing.assert_close(*(local(p.grad for p in model.parameters()) for model in (ours, plain)))
+    torch.testing.assert_close(*(flat(p.grad for p in model.parameters()) for model in (ours, plain)))
 
 
 def test_gradients_are_not_held_before_a_custom_all_reduce(own_ranks):
@@ -278,7 +229,7 @@ def test_gradients_are_not_held_before_a_custom_all_reduce(own_ranks):
 def scaled_steps(model):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scaler = torch.amp.GradScaler("cpu", init_scale=256.0)
-    start = local(model.parameters())
+    start = flat(model.parameters())
     for step in range(2):
         for micro in range(2):
             model.set_gradient_divide_factor(4.0 + 12 * step * micro)
@@ -288,7 +239,7 @@ def scaled_steps(model):
         scaler.update()
         optimizer.zero_grad()
     assert scaler.get_scale() == 128
-    return local(model.parameters()) - start
+    return flat(model.parameters()) - start
 
 
 def overflow(rank):
@@ -389,7 +340,7 @@ def resumed(rank, folder, options, host_size=1):
                 checkpoint.save(folder, model=model, optimizer=optimizer)
             if step == 1:
                 found.append(reductions)
-        found.append(local(model.parameters()).tolist())
+        found.append(flat(model.parameters()).tolist())
     assert found[:2] == found[2:] and bool(found[0]) == (host_size > 1)
 
 
@@ -479,25 +430,6 @@ def broadcast(value):
 )
 def test_the_advised_micro_batches_send_the_gradients_once_per_step(own_ranks, passes, optimizers, advice):
     assert own_ranks.run(advice_on_micro_batches, 2, (passes, optimizers))[0] == advice
-
-
-def deleted_while_holding(rank):
-    before = set(pools)
-    model = build()
-    compress(model, micro_batches=2)
-    loss_of(model, 0).backward()
-    (pool,) = map(weakref.ref, set(pools) - before)
-    assert pool().nbytes > 0
-    compress(model, micro_batches=2)
-    assert pool().nbytes == 0  # It was replaced.
-    loss_of(model, 1).backward()
-    del model
-    gc.collect()
-    assert pool() is None
-
-
-def test_the_cache_is_freed_with_its_model(own_ranks):
-    own_ranks.run(deleted_while_holding, 4)
 
 
 def access_on_one_rank(rank, micro_batches, other_rank_continues):

@@ -1,11 +1,8 @@
 """FSDP1 scripts under the launcher's patches, on two hosts of two ranks, compared with the same script without them."""
 
 import gc
-import io
-import json
-import os
 import weakref
-from contextlib import contextmanager, nullcontext, redirect_stderr
+from contextlib import contextmanager, nullcontext
 from functools import cache
 from unittest import mock
 
@@ -21,16 +18,14 @@ from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.utils.checkpoint import checkpoint
 
-from decent_opt._patching import revert_patches
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.attachment import attachment_of
-from decent_opt.integrations._internal.fsdp1 import collectives
-from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.integrations._internal.fsdp1 import adapter
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
-from tests.helpers.reports import fresh_reports
+from tests.integrations.engines import flat, launcher
 
 BF16 = {"mixed_precision": MixedPrecision(torch.bfloat16)}
 FLAT = {"use_orig_params": False}
@@ -46,17 +41,6 @@ def own_ranks():
     """Reverting the patches would also remove those on which other tests rely."""
     with RankPool(timeout=90) as pool:
         yield pool
-
-
-@contextmanager
-def launcher(**options):
-    with mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps({"host_size": 2, **options}), DECENT_OPT_REPORT="1"):
-        apply_patches()
-        try:
-            with redirect_stderr(io.StringIO()) as output:
-                yield output
-        finally:
-            revert_patches()
 
 
 @contextmanager
@@ -112,10 +96,6 @@ def loss_of(model, micro, optional=True, edit=False):
     return (model(x, optional, edit).float() - x[:, :5]).square().mean()
 
 
-def flat(tensors):
-    return torch.cat([tensor.detach().flatten() for tensor in tensors if tensor is not None])
-
-
 @as_on_gpus()
 def gradient_of(model):
     model.zero_grad()
@@ -152,7 +132,7 @@ def lossless(rank, strategy, settings, host_size):
         model = build(strategy, **settings)
         # Only the order of the sums differs.
         torch.testing.assert_close(script(model), expected, atol=1e-6, rtol=1e-5)
-    monitor = attachment_of(model).allreduce.monitor
+    monitor = attachment_of(model).monitor
     assert len(monitor.records) == 7  # one for each backward pass outside `no_sync`
     assert monitor.bytes_sent > 0
     assert output.getvalue().count("Model with FSDP1: 4 ranks") == (rank == 0)
@@ -189,8 +169,8 @@ def with_own_hook(rank, settings):
         return script(model)
 
     expected = run()
-    collectives._warn_of_plain.cache_clear()
-    with launcher(), mock.patch.object(collectives.logger, "warning") as warning:
+    adapter._warn_of_plain.cache_clear()
+    with launcher(), mock.patch.object(adapter.logger, "warning") as warning:
         assert torch.equal(run(), expected)
     assert str(warning.call_args_list).count("summing_hook") == (rank == 0)
 
@@ -212,7 +192,7 @@ def quantized(rank, strategy, settings, has_hook):
     with launcher():
         model = hooked()
         gradient_of(model)  # This fills the cache.
-        monitor = attachment_of(model).allreduce.monitor
+        monitor = attachment_of(model).monitor
         before = monitor.bytes_sent
         found = gradient_of(model)
     return found, expected, monitor.bytes_sent - before
@@ -355,7 +335,7 @@ def evaluated_by_one_replica(rank):
             with torch.no_grad():
                 loss_of(model.eval(), 0)
         gradient_of(model.train())
-    assert attachment_of(model).allreduce.monitor.bytes_sent > 0
+    assert attachment_of(model).monitor.bytes_sent > 0
 
 
 def test_one_replica_may_evaluate_alone_before_training(own_ranks):
@@ -373,7 +353,7 @@ def compiled(rank):
     with launcher(lossless=True):
         model, found = run()
     torch.testing.assert_close(found, expected)
-    assert len(attachment_of(model).allreduce.monitor.records) == 2
+    assert len(attachment_of(model).monitor.records) == 2
 
 
 @pytest.mark.long
@@ -398,7 +378,7 @@ def own_hook(state, gradient):
 
 @as_on_gpus()
 def reported(rank, strategy, hook):
-    with launcher() as output, fresh_reports():
+    with launcher() as output:
         evaluated(build(strategy))  # a reference model
         model = build(strategy)
         if hook is not None:

@@ -1,0 +1,337 @@
+"""One driver per engine: an ordinary training script, cut into the calls that the contract needs.
+
+To put an engine under `test_engine_contract.py`, subclass `Driver` and add an instance to `DRIVERS`.
+"""
+
+import io
+import json
+import os
+from abc import ABC, abstractmethod
+from contextlib import contextmanager, nullcontext, redirect_stderr
+from copy import copy
+from functools import cache
+from typing import ClassVar
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.device_mesh import init_device_mesh
+
+from decent_opt._patching import revert_patches
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.integrations._internal.attachment import attach
+from decent_opt.integrations._internal.ddp.script_hooks import install_hook
+from decent_opt.integrations._internal.deepspeed.sharded.adapter import ZeROAdapter
+from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce
+from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
+from decent_opt.integrations._internal.launcher.install import apply_patches, is_installed
+from decent_opt.integrations._internal.launcher.messages import announce
+from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations.ddp_quantized import QuantizedState
+from tests.helpers.reports import fresh_reports
+from tests.integrations.deepspeed import small_deepspeed
+from tests.integrations.toy_adapter import ToyAdapter
+from tests.integrations.toy_engine import ToyEngine
+
+LR = 0.1
+
+
+@contextmanager
+def launcher(**options):
+    """Run the block as under `decent-opt run`, by default with two ranks per host, and yield what it prints."""
+    with mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps({"host_size": 2, **options}), DECENT_OPT_REPORT="1"):
+        apply_patches()
+        try:
+            with fresh_reports(), redirect_stderr(io.StringIO()) as output:
+                yield output
+        finally:
+            revert_patches()
+
+
+class Model(nn.Module):
+    """A model with frozen and optional parameters, and a head whose shards need padding."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.body = nn.Sequential(nn.Linear(48, 96), nn.Tanh(), nn.Linear(96, 72))
+        self.frozen = nn.Linear(72, 72).requires_grad_(False)
+        self.optional = nn.Linear(72, 72)
+        self.extra = nn.Parameter(torch.zeros(72))  # Optional too, but in a unit that is always used.
+        self.head = nn.Linear(72, 5)
+
+    def forward(self, x, optional=True, edit=False):
+        hidden = self.body(x.to(self.head.weight.dtype))
+        if edit:
+            self.frozen.weight.data.mul_(1.01)
+        hidden = self.frozen(hidden)
+        return self.head(self.optional(hidden) + self.extra if optional else hidden)
+
+
+def flat(tensors):
+    """Return a copy of this rank's part of all tensors that are not None, as one float32 vector on the CPU."""
+    parts = [getattr(tensor, "_local_tensor", tensor).detach().flatten() for tensor in tensors if tensor is not None]
+    return torch.cat(parts).float().cpu() if parts else torch.zeros(0)
+
+
+@cache
+def mesh_of(world, shape, device="cpu"):
+    return init_device_mesh(device, shape, mesh_dim_names=("outer", "inner")[-len(shape) :])
+
+
+class Driver(ABC):
+    """Trains `Model` with SGD. The defaults suit an engine with torch's own training loop.
+
+    Args:
+        attributes: They replace those of the class.
+
+    Attributes:
+        name: The engine's name in the report.
+        host_size: The launcher's option.
+        permanent: The attributes of the engine's objects in which decent-opt remains after `close`.
+        model: After `start`, the object that has the attachment.
+    """
+
+    name: str
+    host_size = 2
+    permanent = ()
+    device = "cpu"
+
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+        self._attributes = attributes
+
+    def __repr__(self):
+        return "-".join([type(self).__name__, *(f"{name}:{value}" for name, value in self._attributes.items())])
+
+    def but(self, **attributes):
+        return type(self)(**self._attributes | attributes)
+
+    def start(self):
+        """Return a copy of the driver that has a new model. Collective."""
+        run = copy(self)
+        run.model, run.optimizer = run.build(Model().to(self.device))
+        return run
+
+    @abstractmethod
+    def build(self, model):
+        """Return the wrapped model and its optimizer."""
+
+    @abstractmethod
+    def attach(self, config):
+        """Attach decent-opt without the launcher."""
+
+    @abstractmethod
+    def weights(self):
+        """Return all weights of this rank's replica. Collective."""
+
+    def loss(self, batch, optional=True):
+        x = torch.randn(16, 48, generator=torch.Generator().manual_seed(100 * batch + dist.get_rank()))
+        x = x.to(self.device)
+        return (self.model(x, optional).float() - x[:, :5]).square().mean()
+
+    def backward(self, batch, is_last, optional=True):
+        """Run the forward and backward pass of a micro-batch, telling the engine whether it ends the step."""
+        with nullcontext() if is_last else self.model.no_sync():
+            self.loss(batch, optional).backward()
+
+    def gradients(self):
+        """Return the gradients as a script can read them now. Collective."""
+        return flat(parameter.grad for parameter in self.model.parameters())
+
+    def discard(self):
+        self.optimizer.zero_grad()
+
+    def step(self):
+        """Update the weights and clear the gradients. Return whatever else the engine has computed from them."""
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        return flat([])
+
+    def set_lr(self, lr):
+        for group in self.optimizer.param_groups:
+            group["lr"] = lr
+
+    def destroy(self):
+        """Do what the engine asks of a script that has finished with it."""
+        del self.model, self.optimizer
+
+
+def with_sgd(model):
+    return model, torch.optim.SGD([parameter for parameter in model.parameters() if parameter.requires_grad], LR)
+
+
+class Ddp(Driver):
+    name = "DDP"
+    permanent = ("_comm_hooks",)  # DDP cannot unregister a hook.
+
+    def build(self, model):
+        return with_sgd(nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.02, find_unused_parameters=True))
+
+    def attach(self, config):
+        install_hook(self.model, QuantizedState.around(QuantizedAllReduce.from_config(config, None), config), config)
+
+    def weights(self):
+        return flat(self.model.parameters())
+
+
+class Fsdp2(Driver):
+    name = "FSDP2"
+    permanent = ("_lazy_init",)  # of the launcher
+    shape = (4,)
+
+    def build(self, model):
+        mesh = mesh_of(dist.group.WORLD, self.shape, self.device)
+        for module in (model.body, model.optional, model):
+            fsdp.fully_shard(module, mesh=mesh)
+        return with_sgd(model)
+
+    def attach(self, config):
+        quantize_all_reduce(self.model, config=config)
+
+    def backward(self, batch, is_last, optional=True):
+        self.model.set_requires_all_reduce(is_last)
+        self.loss(batch, optional).backward()
+
+    def weights(self):
+        return flat(value.full_tensor() for value in self.model.state_dict().values())
+
+
+class Hsdp(Fsdp2):
+    name = "HSDP"
+    shape = (2, 2)
+
+    def build(self, model):
+        model.extra.requires_grad_(False)  # HSDP needs the same gradients of a unit in all micro-batches.
+        return super().build(model)
+
+
+class Fsdp1(Driver):
+    name = "FSDP1"
+
+    def build(self, model):
+        # The optional layer stays in the root, because FSDP1 does not reduce a unit that the last micro-batch skips.
+        units = fsdp.wrap.CustomPolicy(lambda module: module is model.body)
+        device = next(model.parameters()).device
+        return with_sgd(
+            fsdp.FullyShardedDataParallel(model, auto_wrap_policy=units, device_id=device, use_orig_params=True)
+        )
+
+    def attach(self, config):
+        attach(FSDP1Adapter(self.model), config)
+
+    def weights(self):
+        return flat(self.model.state_dict().values())
+
+
+class Zero(Driver):
+    """A DeepSpeed engine. As in a large model, it has several buckets, and stage 3 gathers weights in every pass."""
+
+    # `engine.decent` stays, with the methods that it adds and those that keep the options in checkpoints.
+    permanent = ("decent", "averaged", "consensus_", "consensus_distance", "destroy")
+    permanent += ("save_checkpoint", "load_checkpoint", "_get_all_zero_checkpoint_names")
+    stage: int
+    zero: ClassVar = {}  # more of "zero_optimization"
+    settings: ClassVar = {}  # more of the whole config
+
+    @property
+    def name(self):
+        return f"ZeRO-{self.stage}"
+
+    def build(self, model):
+        import deepspeed
+
+        small_deepspeed.ready()
+        sizes = {"reduce_bucket_size": 5000, "stage3_param_persistence_threshold": 400, "stage3_max_reuse_distance": 0}
+        config = {
+            "train_micro_batch_size_per_gpu": 16,
+            "gradient_accumulation_steps": 3,
+            "gradient_clipping": 0.3,
+            "zero_allow_untested_optimizer": True,
+            "zero_force_ds_cpu_optimizer": False,
+            "zero_optimization": {"stage": self.stage, **sizes, **self.zero},
+            **self.settings,
+        }
+        groups = [{"params": [p for p in model.parameters() if p.requires_grad and p.dim() == dim]} for dim in (1, 2)]
+        self._is_at_boundary = False
+        return deepspeed.initialize(model=model, optimizer=torch.optim.SGD(groups, LR), config=config)[:2]
+
+    def attach(self, config):
+        attach(ZeROAdapter(self.model, config), config)
+
+    def backward(self, batch, is_last, optional=True):
+        self._is_at_boundary = is_last
+        self.model.set_gradient_accumulation_boundary(is_last)
+        self.model.backward(self.loss(batch, optional))
+
+    def gradients(self):
+        from deepspeed.utils import safe_get_full_grad
+
+        has_sums = self.stage in (0, 3) or (self.stage == 2 and "data_types" in self.settings)
+        has_sums = self._is_at_boundary or (has_sums and not self.model.zero_cpu_offload())
+        if not has_sums or self.model.zero_round_robin_gradients():  # DeepSpeed's accessor would fail.
+            return flat([])
+        return flat(safe_get_full_grad(parameter) for parameter in self._trained())
+
+    def step(self):
+        self.model.step()
+        return torch.tensor([float(self.model.get_global_grad_norm() or 0)])
+
+    def weights(self):
+        from deepspeed.utils import safe_get_full_fp32_param
+
+        # Gathered copies would show diverging replicas, but in 16 bits they round the updates away.
+        has_copies = self.stage < 3 and not self.model.bfloat16_enabled()
+        return flat(self._trained() if has_copies else map(safe_get_full_fp32_param, self._trained()))
+
+    def destroy(self):
+        self.model.destroy()
+        super().destroy()
+
+    def _trained(self):
+        return [parameter for parameter in self.model.module.parameters() if parameter.requires_grad]
+
+
+class Toy(Driver):
+    name = "Toy"
+
+    def build(self, model):
+        engine = ToyEngine(model, LR)
+        if is_installed():  # For a real engine, its row in the launcher's table does this.
+            announce(attach(ToyAdapter(engine), launcher_options()), "Model")
+        return engine, engine.optimizer
+
+    def attach(self, config):
+        attach(ToyAdapter(self.model), config)
+
+    def backward(self, batch, is_last, optional=True):
+        self.model.is_last_micro_batch = is_last
+        self.model.backward(self.loss(batch, optional))
+
+    def gradients(self):
+        return flat(self.model.gradients())
+
+    def discard(self):
+        self.model.clear_gradients()
+
+    def step(self):
+        self.model.step()
+        return flat([])
+
+    def weights(self):
+        for bucket in self.model.buckets:
+            self.model.all_gather(bucket)
+        return flat(self.model.parameters())
+
+
+DRIVERS = [
+    Toy(),
+    Ddp(),
+    Fsdp2(),
+    Hsdp(),
+    Hsdp(host_size=1),  # Its shard groups span hosts too.
+    Fsdp1(),
+    *(Zero(stage=stage) for stage in range(4)),
+]

@@ -1,0 +1,72 @@
+"""The adapter of `toy_engine.py`, and an example for the adapters of real engines."""
+
+from itertools import accumulate, pairwise
+
+import torch.distributed as dist
+
+from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
+from decent_opt.integrations._internal.attachment import EngineAdapter, Layout
+from decent_opt.integrations._internal.forward_passes import follow_forward_passes
+from decent_opt.monitoring.engine_info import EngineInfo
+
+
+class ToyAdapter(EngineAdapter):
+    info = EngineInfo("Toy", supports_local_steps=False)
+
+    def __init__(self, engine):
+        self._engine = engine
+        self._layouts = {bucket: _gradient_layout(bucket) for bucket in engine.buckets}
+        self._shards = {}  # for each parameter, its bucket's shard and its own span in it
+        for bucket, layout in self._layouts.items():
+            for parameter, span in zip(bucket.parameters, layout.spans(dist.get_rank()), strict=True):
+                self._shards[parameter] = bucket.shard, slice(*span)
+
+    def layout(self):
+        device = self._engine.buckets[0].shard.device
+        return Layout([self._engine], dist.get_world_size(), device, shard_groups=[dist.group.WORLD])
+
+    def install(self, attachment):
+        self._attachment = attachment
+        self._collectives = attachment.sharded.over(dist.group.WORLD)
+        if self._collectives is None:  # All ranks are on one host.
+            return
+        engine = self._engine
+        replacements = attachment.replacements
+        follow_forward_passes(engine, attachment.sharded, replacements)
+        replacements.wrap(engine, "all_gather", self._all_gather)
+        replacements.wrap(engine, "reduce_scatter", self._reduce_scatter)
+        replacements.before(engine, "backward", attachment.begin_backward)
+        replacements.after(engine, "backward", attachment.end_backward)
+        replacements.before(engine, "gradients", attachment.on_gradient_access)
+        replacements.before(engine, "clear_gradients", attachment.drop_gradients)
+        replacements.before(engine, "step", attachment.end_step)
+
+    def complete_gradients(self):
+        for parameter, values in self._attachment.sharded.send_held():
+            shard, span = self._shards[parameter]
+            shard.grad[span] += values
+
+    def _all_gather(self, plain, bucket):
+        shard = bucket.shard.detach()
+        bucket.whole.view(-1, len(shard))[dist.get_rank()] = shard
+        self._collectives.weights.gather_(bucket.whole, [(bucket, len(shard))], {bucket: lambda: [shard]})
+
+    def _reduce_scatter(self, plain, bucket, gradients):
+        layout = self._layouts[bucket]
+        shard = layout.row(gradients, dist.get_rank())
+        hold = self._attachment.should_hold(self._engine.is_last_micro_batch)
+        self._collectives.gradients.reduce_(layout, gradients, shard, 1 / dist.get_world_size(), hold)
+        return shard
+
+
+def _gradient_layout(bucket):
+    """Tell the codec each parameter's shape, and how many of its elements each rank owns."""
+    width = len(bucket.shard)
+    rows = list(pairwise(range(0, len(bucket.whole) + 1, width)))
+    spans = pairwise(accumulate((parameter.numel() for parameter in bucket.parameters), initial=0))
+    gradients = []
+    for parameter, (start, stop) in zip(bucket.parameters, spans, strict=True):
+        sizes = tuple(max(0, min(stop, last) - max(start, first)) for first, last in rows)
+        gradients.append(Gradient(parameter, tuple(parameter.shape), sizes, parameter.dtype))
+    offsets = BufferLayout.packed(gradients, bucket.whole.dtype).offsets
+    return BufferLayout(gradients, bucket.whole.dtype, [width] * len(rows), offsets)  # The last row ends in padding.
