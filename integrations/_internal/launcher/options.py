@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
-from decent_opt.config.method import EntryPoint, resolve_method
+from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_method
 from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
 
 
 def launcher_options(source: Source = None) -> DecentConfig:
     """Return the options of a new run: those in `source`, merged with those of this process."""
     return resolve_method(merge(source), EntryPoint.LAUNCHER).config
+
+
+def is_default_method(source: Source = None) -> bool:
+    """Return whether neither `source` nor the options of this process name a method, or an option of one."""
+    return resolve_method(merge(source), EntryPoint.LAUNCHER).reason == LAUNCHER_DEFAULT
 
 
 def uses_allreduce() -> bool:
