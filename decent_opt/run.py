@@ -16,23 +16,36 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher.start import is_python_file, run_command, run_script
+from decent_opt.integrations._internal.launcher.flags import Flags
+from decent_opt.integrations._internal.launcher.start import is_assignment, is_python_file, run_command, run_script
 
 
 def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse a command line, by default that of this process."""
     parser = argparse.ArgumentParser(
         prog="python -m decent_opt.run",
-        usage="%(prog)s [--config CONFIG] -- COMMAND...\n"
-        "       torchrun ... -m decent_opt.run [--config CONFIG] (SCRIPT | -m MODULE) [FLAGS...]",
+        usage="%(prog)s [OPTIONS] -- COMMAND...\n"
+        "       torchrun ... -m decent_opt.run [OPTIONS] (SCRIPT | -m MODULE) [FLAGS...]",
         description="Run a launch command or a training script with compressed communication, without changing it. "
         "It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP, DeepSpeed and Horovod.",
+        allow_abbrev=False,  # Otherwise a flag of the script, such as --m, could be rejected as ambiguous.
     )
     parser.add_argument(
         "--config",
         help="a method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON text; "
-        "overrides all other sources option by option; default: the 4-bit all-reduce",
+        "overrides all other sources option by option; off runs the job unchanged; default: the 4-bit all-reduce",
     )
+    parser.add_argument(
+        "--compare",
+        action="store_true",
+        help="measure the step time with and without decent-opt inside the run, after about 25 steps, and stay plain "
+        "if plain is as fast",
+    )
+    parser.add_argument(
+        "--require", action="store_true", help="raise an error instead of training a model uncompressed with a warning"
+    )
+    parser.add_argument("--metrics", metavar="PATH", help="write the run's records and summary as JSON lines")
+    parser.add_argument("--tensorboard", metavar="FOLDER", help="write the run's records for TensorBoard")
     parser.add_argument("-m", "--module", action="store_true", help="SCRIPT is the name of a module, as in python -m")
     parser.add_argument("words", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     arguments = parser.parse_args(words)
@@ -43,7 +56,12 @@ def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     script, *flags = rest
     is_command = not arguments.module and _is_program(script, has_separator)
     return argparse.Namespace(
-        config=arguments.config, module=arguments.module, script=script, flags=flags, is_command=is_command
+        config=arguments.config,
+        launcher_flags=Flags(arguments.compare, arguments.require, arguments.metrics, arguments.tensorboard),
+        module=arguments.module,
+        script=script,
+        flags=flags,
+        is_command=is_command,
     )
 
 
@@ -52,7 +70,7 @@ def _is_program(word: str, has_separator: bool) -> bool:
     is_executable = shutil.which(word) is not None
     if Path(word).is_file():
         return has_separator and is_executable and not is_python_file(word)
-    return has_separator or is_executable
+    return has_separator or is_executable or is_assignment(word)
 
 
 def main() -> None:
@@ -60,8 +78,8 @@ def main() -> None:
     arguments = read_arguments()
     try:
         if arguments.is_command:
-            run_command(arguments.config, [arguments.script, *arguments.flags])
-        run_script(arguments.config, arguments.script, arguments.flags, arguments.module)
+            run_command(arguments.config, [arguments.script, *arguments.flags], arguments.launcher_flags)
+        run_script(arguments.config, arguments.script, arguments.flags, arguments.module, arguments.launcher_flags)
     except ConfigError as error:
         sys.exit(f"decent-opt: {error}")
 

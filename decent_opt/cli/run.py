@@ -19,11 +19,28 @@ def run(
         typer.Option(
             metavar="CONFIG",
             help="A method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON "
-            "text. "
-            "It overrides the script, DeepSpeed's JSON and DECENT_OPT_CONFIG, option by option. Default: the 4-bit "
-            "all-reduce.",
+            "text. It overrides the script, DeepSpeed's JSON and DECENT_OPT_CONFIG, option by option. With off, the "
+            "job runs unchanged. Default: the 4-bit all-reduce.",
             show_default=False,
         ),
+    ] = None,
+    compare: Annotated[
+        bool,
+        typer.Option(
+            "--compare",
+            help="Measure the step time with and without decent-opt inside the run, after about 25 steps, and stay "
+            "plain if plain is as fast.",
+        ),
+    ] = False,
+    require: Annotated[
+        bool, typer.Option("--require", help="Raise an error instead of training a model uncompressed with a warning.")
+    ] = False,
+    metrics: Annotated[
+        str | None,
+        typer.Option(metavar="PATH", help="Write the run's records and summary as JSON lines.", show_default=False),
+    ] = None,
+    tensorboard: Annotated[
+        str | None, typer.Option(metavar="FOLDER", help="Write the run's records for TensorBoard.", show_default=False)
     ] = None,
 ) -> None:
     """Run a training command with compressed communication, without changing its script.
@@ -34,16 +51,18 @@ def run(
 
     \b
     decent-opt run -- torchrun --nproc-per-node 8 train.py
+    decent-opt run --compare -- torchrun --nproc-per-node 8 train.py
     decent-opt run -- accelerate launch train.py
     decent-opt run -- horovodrun -np 8 python train.py
     decent-opt run -- llamafactory-cli train sft.yaml
     decent-opt run --config '{"bits": 2}' -- deepspeed train.py
     decent-opt run --config onebit -- srun python train.py
     """  # noqa: D301, E501 (the help keeps line breaks, and \b keeps the examples apart)
+    from decent_opt.integrations._internal.launcher.flags import Flags
     from decent_opt.integrations._internal.launcher.start import run_command
 
     try:
-        run_command(config, command)
+        run_command(config, command, Flags(compare, require, metrics, tensorboard))
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None

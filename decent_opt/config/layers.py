@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
-from decent_opt.config.sources import VARIABLE, short_repr
+from decent_opt.config.sources import OFF, VARIABLE, short_repr
 
 # DeepSpeed forwards names that start with PYTHON. The value is in base64, because launchers paste it into commands.
 INHERITED = "PYTHON_DECENT_OPT_OPTIONS"
@@ -76,6 +76,15 @@ def spell_source(source: object) -> str:
 
 def process_layers() -> list[Layer]:
     """Return the sources that apply to the whole process: the launcher's, that of `enable`, and the variable."""
+    return [layer for layer in _layers_with_off() if layer.source != OFF]
+
+
+def first_process_layer() -> Layer | None:
+    """Return the process's source with the highest priority. Unlike those of `process_layers`, it may be `OFF`."""
+    return min(_layers_with_off(), key=lambda layer: layer.priority, default=None)
+
+
+def _layers_with_off() -> list[Layer]:
     stored = json.loads(base64.b64decode(os.environ[INHERITED])) if os.environ.get(INHERITED) else []
     layers = [Layer(Priority(priority), name, text, is_inherited=True) for priority, name, text in stored]
     variable = os.environ.get(VARIABLE)
@@ -86,7 +95,7 @@ def process_layers() -> list[Layer]:
 
 
 def export_layers(layers: Sequence[Layer]) -> None:
-    """Set the sources of this process and its children. Each must be JSON text or a path."""
+    """Set the sources of this process and its children. Each must be JSON text, a path or `OFF`."""
     if layers:
         ordered = sorted(layers, key=lambda layer: layer.priority)
         stored = [(layer.priority, layer.name, layer.source) for layer in ordered]

@@ -21,6 +21,7 @@ from decent_opt.errors import ConfigError
 logger = logging.getLogger(__name__)
 
 VARIABLE = "DECENT_OPT_CONFIG"
+OFF = "off"  # In place of the launcher's options, it turns decent-opt off. See `switches.why_off`.
 ALGORITHMS = ("allreduce", "onebit", "pd", "cpd", "blocks")  # Each of these names is a configuration by itself.
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
 LARGEST = 2**26  # the maximum file size in bytes; the matrices of a thousand workers take a third of it
@@ -36,7 +37,8 @@ def read(source: object, fields: Iterable[str], field: str = "config") -> tuple[
         ConfigError: If the source cannot be read or a key is not a string.
     """
     if source is None:
-        field, source = VARIABLE, os.environ.get(VARIABLE) or {}
+        field = VARIABLE
+        source = {} if os.environ.get(VARIABLE, "") in ("", OFF) else os.environ[VARIABLE]
     if isinstance(source, Mapping):
         values, origin = source, ""
     elif isinstance(source, str) and source in ALGORITHMS:

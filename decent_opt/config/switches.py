@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import os
 from enum import Enum
+from urllib.parse import quote, unquote_to_bytes
 
+from decent_opt.config.layers import first_process_layer
+from decent_opt.config.sources import OFF
 from decent_opt.errors import ConfigError
 
 _ON = ("1", "true", "yes", "on")
@@ -24,9 +27,19 @@ class Switch(Enum):
     TENSORBOARD = "DECENT_OPT_TENSORBOARD"
 
     @property
+    def flag(self) -> str:
+        """The switch as it is written on the command line."""
+        return f"--{self.name.lower()}"
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether a launcher has set the switch."""
+        return self._exported in os.environ
+
+    @property
     def text(self) -> str:
         """The value that the launcher has exported, or else that of the user's variable. Empty if it is unset."""
-        return os.environ.get(self._exported) or os.environ.get(self.value, "")
+        return os.fsdecode(unquote_to_bytes(os.environ.get(self._exported, ""))) or os.environ.get(self.value, "")
 
     @property
     def is_on(self) -> bool:
@@ -38,8 +51,16 @@ class Switch(Enum):
 
     def export(self, text: str = "1") -> None:
         """Set the switch for this process and its children."""
-        os.environ[self._exported] = text
+        os.environ[self._exported] = quote(os.fsencode(text))  # Launchers paste the value into shell commands.
 
     @property
     def _exported(self) -> str:
         return f"PYTHON_{self.value}"  # DeepSpeed forwards only such variables to other hosts.
+
+
+def why_off() -> str | None:
+    """Return the setting that turns decent-opt off in this process, as the user wrote it, or None if it is on."""
+    if Switch.DISABLE.is_on:
+        return "the launcher" if Switch.DISABLE.is_exported else f"{Switch.DISABLE.value}={Switch.DISABLE.text}"
+    layer = first_process_layer()
+    return layer.name if layer is not None and layer.source == OFF else None

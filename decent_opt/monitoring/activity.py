@@ -15,7 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from weakref import WeakSet
 
+import torch.distributed as dist
 from torch.optim import Optimizer
+
+from decent_opt.config.switches import why_off
 
 MARKER = "PYTHON_DECENT_OPT_MARKER"  # The variable that holds the file's path.
 ENABLED = "PYTHON_DECENT_OPT_ENABLED"  # Set by `decent_opt.enable`.
@@ -41,12 +44,30 @@ def create_marker() -> str:
 
 
 def record_active() -> None:
-    """Record that this process uses decent-opt."""
+    """Record that this process uses decent-opt, and warn once if it does so although decent-opt is turned off."""
+    if not _process.is_active and is_first_rank() and (setting := why_off()):
+        print(
+            f"decent-opt: turned off by {setting}, but the script calls decent-opt itself. Those calls are part of "
+            "its training and still apply. Remove them for a plain run.",
+            file=sys.stderr,
+        )
     _process.is_active = True
+    mark_active()
+
+
+def mark_active() -> None:
+    """Keep the launcher from reporting at its end that decent-opt never became active."""
     with suppress(KeyError, OSError):
         marker = os.open(os.environ[MARKER], os.O_WRONLY | os.O_APPEND)  # Never create it on another host.
         os.write(marker, b"active\n")
         os.close(marker)
+
+
+def is_first_rank() -> bool:
+    """Return whether this is rank 0 or no rank at all, from the environment if there is no process group yet."""
+    if dist.is_initialized():
+        return dist.get_rank() == 0
+    return (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or "0") == "0"
 
 
 def is_active() -> bool:
@@ -65,7 +86,7 @@ def report_as_first_rank() -> None:
 
 
 def _report(program: str) -> None:
-    if not is_active():
+    if not (is_active() or why_off()):
         print(
             f"decent-opt: never became active in {program}, which trained no model with the Trainer, Accelerate, "
             "DistributedDataParallel, FSDP, DeepSpeed or Horovod.",

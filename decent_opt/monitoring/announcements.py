@@ -36,6 +36,7 @@ class _Process:
     has_started: bool = False
     introduction: Introduction | None = None  # for the next report that starts
     announcements: list[_Announcement] = field(default_factory=list)  # which no report has confirmed yet
+    said: set[str] = field(default_factory=set)  # the lines of `say_once`
     has_warned: bool = False  # that nothing is compressed
     paused: list[object] = field(default_factory=list)  # the reports of models that use the framework's collectives
 
@@ -51,6 +52,13 @@ def is_enabled() -> bool:
 def say(sentence: str) -> None:
     """Print one line to stderr. It bypasses `logging`, which shows no information unless the program configures it."""
     print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
+
+
+def say_once(sentence: str) -> None:
+    """Print a line unless this process has printed it before."""
+    if sentence not in _process.said:
+        _process.said.add(sentence)
+        say(sentence)
 
 
 def introduced_by_launcher(reason: str | None, method: str | None = None) -> None:

@@ -2,7 +2,7 @@
 
 DeepSpeed ignores unknown keys, so `deepspeed.initialize` builds a plain engine from a config that contains the block.
 Accelerate and the Trainer build their engines this way too, and pass them to `attach` before the first step. If
-`attach` was never called, the first step raises `ConfigError`.
+`attach` was never called, the first step raises `ConfigError`, unless decent-opt is turned off.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from decent_opt._patching import after_import, patch
+from decent_opt.config.switches import why_off
 from decent_opt.errors import ConfigError
 
 BLOCK = "decent_opt"
@@ -64,7 +65,8 @@ def _guard_step(module: ModuleType) -> None:
 
     @wraps(step)
     def checked(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if "decent" not in self.__dict__ and isinstance(self.config, dict) and has_block(self.config):
+        is_plain = "decent" not in self.__dict__ and isinstance(self.config, dict)
+        if is_plain and not why_off() and has_block(self.config):
             raise ConfigError(
                 f"The DeepSpeed config has a {BLOCK} block, which deepspeed.initialize does not read. Call "
                 "decent_opt.integrations.deepspeed.initialize instead (with Accelerate, use prepare from "

@@ -16,10 +16,12 @@ def enable(config: Source = None) -> None:
     Calling it again changes nothing unless `config` differs. That config then replaces the earlier one for new models.
     While a distributed model exists, only the all-reduce's options can change.
 
+    With `DECENT_OPT_DISABLE=1` or under `decent-opt run --config off`, it does nothing.
+
     Args:
         config: A method's name, a dict of options, a JSON or YAML file, JSON text or a `DecentConfig`. The command's
             `--config` overrides it, and it overrides DeepSpeed's block and `DECENT_OPT_CONFIG`, option by option.
-            Without any options, the method is the 4-bit all-reduce.
+            Without any options, the method is the 4-bit all-reduce. With "off", the job runs unchanged.
 
     Raises:
         ConfigError: If the options are invalid, or if a distributed model or a Trainer was created without them.

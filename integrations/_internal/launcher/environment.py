@@ -15,15 +15,20 @@ from typing import Any, NoReturn
 
 import torch.distributed as dist
 
+from decent_opt._patching import revert_patches
 from decent_opt.communication import network_interface
 from decent_opt.compression import make_compressor, names
 from decent_opt.config import VARIABLE, DecentConfig, short_repr
 from decent_opt.config.layers import Layer, Priority, export_layers, process_layers
 from decent_opt.config.merge import merge_layers, options_of
+from decent_opt.config.switches import why_off
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
+from decent_opt.integrations._internal.launcher.install import apply_patches, is_installed
+from decent_opt.integrations._internal.launcher.messages import tell_off
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations._internal.launcher.slurm import enter_variables
+from decent_opt.monitoring.activity import mark_active
 from decent_opt.topology.factory import check_names
 
 INTERFACE = f"PYTHON_DECENT_OPT_{network_interface.VARIABLE}"
@@ -94,7 +99,11 @@ def export_bootstrap() -> None:
 
 
 def activate() -> None:
-    """Apply the launcher's options in this process, and install the patches."""
+    """Apply the launcher's options in this process, and install the patches, unless decent-opt is turned off."""
+    if setting := why_off():  # A job script may have set it after the launcher started.
+        tell_off(setting)
+        mark_active()
+        return
     if VARIABLE not in os.environ:  # DeepSpeed does not forward it to other hosts.
         export_layers(process_layers())
     if INTERFACE in os.environ:
@@ -102,6 +111,14 @@ def activate() -> None:
     if not dist.is_initialized():  # Otherwise Slurm's tasks need not be the ranks, as when srun has started Ray.
         enter_variables()
     apply_patches()
+
+
+def switch_off() -> None:
+    """Undo `activate`, if an enclosing launcher or an earlier `enable` has called it."""
+    mark_active()
+    if is_installed():
+        revert_patches()
+        refuse_unread_blocks()
 
 
 def _refuse_object(value: object) -> NoReturn:

@@ -10,10 +10,11 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import EntryPoint, resolve_method, running_name
+from decent_opt.config.switches import Switch
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import Monitor, announcements
-from decent_opt.monitoring.activity import record_active
+from decent_opt.monitoring.activity import is_first_rank, record_active
 
 _ACTIONS = {
     "allreduce": "average their gradients with the {bits}-bit all-reduce",
@@ -31,16 +32,16 @@ def workers() -> int:
     return int(os.environ.get("WORLD_SIZE") or os.environ.get("HOROVOD_SIZE") or 1)
 
 
-def _is_rank0() -> bool:
-    if dist.is_initialized():
-        return dist.get_rank() == 0
-    return int(os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or 0) == 0
-
-
 def print_rank0(sentence: str) -> None:
     """Print one line to stderr on rank 0."""
-    if _is_rank0():
+    if is_first_rank():
         announcements.say(sentence)
+
+
+def tell_off(setting: str) -> None:
+    """Say that the job runs without decent-opt, unless a launcher has said so."""
+    if not Switch.DISABLE.is_exported and is_first_rank():
+        announcements.say_once(f"turned off by {setting}, so the job runs unchanged.")
 
 
 def announce(attachment: Attachment, name: str, how: str = "", source: Source = None) -> None:
@@ -85,7 +86,7 @@ def tell_replaced(
     name = resolve_method(config).name if running is None else running_name(running)
     default = resolve_method(merge(source), EntryPoint.LAUNCHER)
     announcements.introduced_by_launcher(default.reason if default.name == name == "allreduce" else None, name)
-    if _is_rank0():
+    if is_first_rank():
         line = f"{what}: {among} ranks {describe_method(name, config)}{rest}"
         is_printed = config.report and announcements.is_enabled()
         announcements.announce_when_counted(

@@ -20,6 +20,7 @@ from torch.distributed import device_mesh, distributed_c10d
 from decent_opt._patching import patch
 from decent_opt._private_api import PROCESS_GROUPS
 from decent_opt.communication.distributed import time_limit
+from decent_opt.config.switches import Switch
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.launcher.options import uses_allreduce
 from decent_opt.monitoring.activity import MARKER, report_as_first_rank
@@ -66,10 +67,12 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
         is_new_group: Whether the group has just been initialized. Otherwise other ranks may be busy for a long time.
 
     Raises:
-        Disagreement: If a rank does not, or if its options select another kind of method.
+        Disagreement: If a rank does not, or if it has another kind of method or other flags.
     """
     keys = [f"decent_opt/launcher/{rank}" for rank in range(dist.get_world_size())]
     own = "the quantized all-reduce" if uses_allreduce() else "a method with local steps"
+    if flags := [switch.flag for switch in (Switch.COMPARE, Switch.REQUIRE) if switch.is_on]:
+        own += f" with {' and '.join(flags)}"
     store.set(keys[dist.get_rank()], own)
     if missing := _missing_ranks(store, keys, PATIENCE):
         # gloo connects all ranks in init_process_group. NCCL connects later, so the others may just be slow.
@@ -81,8 +84,8 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
     for rank, other in enumerate(value.decode() for value in store.multi_get(keys)):
         if other != own:
             raise Disagreement(
-                f"All ranks must use the same method, got {own} on rank {dist.get_rank()} and {other} on rank {rank}. "
-                "Pass the same config on every host."
+                f"All ranks must use the same method and flags, got {own} on rank {dist.get_rank()} and {other} on "
+                f"rank {rank}. Pass the same config and flags on every host."
             )
 
 

@@ -18,11 +18,14 @@ import torch.distributed as dist
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.layers import Layer, Priority, export_layers, process_layers, spell_source
 from decent_opt.config.merge import merge_layers
+from decent_opt.config.sources import OFF
+from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import environment
+from decent_opt.integrations._internal.launcher.flags import NO_FLAGS, export_flags
 from decent_opt.integrations._internal.launcher.imported_names import updating_imported_names
 from decent_opt.integrations._internal.launcher.install import is_installed
-from decent_opt.integrations._internal.launcher.messages import print_rank0
+from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_off
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import join_ranks
 from decent_opt.monitoring.activity import ENABLED, MARKER, create_marker
@@ -41,17 +44,26 @@ _WRAPPERS = {
 
 def enable_here(config: Source) -> None:
     """Implement `decent_opt.enable`. Nothing has changed if it raises `ConfigError`."""
+    if Switch.DISABLE.is_on or config is None:
+        if setting := why_off():
+            tell_off(setting)
+            return
+    elif isinstance(config, str) and config == OFF:
+        _switch_off()
+        return
     layers = process_layers()
     if config is not None:  # It replaces the config of an earlier call, which is no conflict.
         layers = [layer for layer in layers if layer.priority is not Priority.ENABLE]
         layers.append(Layer(Priority.ENABLE, f"decent_opt.enable({spell_source(config)})", config))
     layers = environment.portable_layers(layers)
     is_first = not is_installed()
+    options = launcher_options(merge_layers(layers, {}))
     if is_first:
         _require_no_wrapper("decent_opt.enable() must be called")
     else:
-        _check_change(launcher_options(), launcher_options(merge_layers(layers, {})))
+        _check_change(launcher_options(), options)
 
+    export_flags(NO_FLAGS, options)
     export_layers(layers)
     os.environ.setdefault(ENABLED, "")
     if MARKER not in os.environ:
@@ -62,6 +74,22 @@ def enable_here(config: Source) -> None:
         environment.activate()
     if is_first and dist.is_initialized():
         join_ranks(is_new_group=False)
+
+
+def _switch_off() -> None:
+    """Implement `enable("off")`, which like any config of `enable` yields to the command's and to a later one."""
+    name = f"decent_opt.enable({OFF!r})"
+    layers = [layer for layer in process_layers() if layer.priority is not Priority.ENABLE]
+    if command := next((layer for layer in layers if layer.priority is Priority.COMMAND), None):
+        print_rank0(f"ignoring {name}, in favor of {command.name}")
+        enable_here(None)
+        return
+    if is_installed():
+        _require_no_wrapper(f"{name} must be called")
+    export_layers([*layers, Layer(Priority.ENABLE, name, OFF)])
+    with updating_imported_names():
+        environment.switch_off()
+    tell_off(name)
 
 
 def _check_change(old: DecentConfig, new: DecentConfig) -> None:
