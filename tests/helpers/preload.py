@@ -31,6 +31,8 @@ FRAMEWORKS = [
     "transformers.models.llama.modeling_llama",
     "transformers.trainer",  # This also imports Accelerate, peft and datasets.
     "deepspeed",
+    "deepspeed.module_inject.auto_ep_config",
+    "deepspeed.module_inject.auto_ep_layer",
     "deepspeed.runtime.zero.muon.muon_optimizer",  # Its `torch.compile` imports Inductor and builds Dynamo's tables.
 ]
 _VARIABLE = "FORK_SERVER_MODULES"
