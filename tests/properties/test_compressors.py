@@ -19,7 +19,6 @@ SPECS = [
 ]  # fmt: skip
 SHAPES = [(), (0,), (1,), (2,), (33,), (5, 0), (4097,), (64, 64), (70, 97), (3, 11, 200), (129, 32)]
 DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float16]
-RANDOM = [spec for spec in SPECS if spec.startswith(("rand", "int"))]
 every = pytest.mark.parametrize("spec", SPECS)
 # float16 ends at 65504 and below 6e-5; the others are asked for 1e-30 to 1e30.
 EXPONENTS = {torch.float16: (-4, 4)}

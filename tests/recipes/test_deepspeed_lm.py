@@ -26,7 +26,6 @@ from tests.recipes.launching import launch
 from tests.recipes.toys import check_language_model, saved, write_language_model, write_text
 
 pytestmark = pytest.mark.timeout(200)
-ROOT = Path(__file__).resolve().parents[2]
 TOY = {"layers": 1, "width": 32, "context": 16, "steps": 14, "eval_every": 7, "eval_tokens": 2048}
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -50,6 +52,38 @@ def train(ddp: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: ra
 
 def sgd(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+
+
+def distance_after_training(plain: Any, ours: Any, rank: int, micro_batches: int) -> float:
+    """Train two DDP models alike, and return the relative distance between their weights."""
+    for ddp in (plain, ours):
+        optimizer = torch.optim.AdamW(ddp.parameters(), lr=0.01)
+        for step in range(6):
+            optimizer.zero_grad()
+            for micro in range(micro_batches):
+                with ddp.no_sync() if micro < micro_batches - 1 else nullcontext():
+                    ddp(batch(rank, 3 * step + micro)).square().mean().backward()
+            optimizer.step()
+    return float((flat(ours) - flat(plain)).norm() / flat(plain).norm())
+
+
+def resumes_exactly(rank: int, folder: str, wrap: Callable[..., Any], options: Any, memories: list[str]) -> bool:
+    """Return whether a run that is saved and loaded ends with an uninterrupted one's weights and hook state."""
+    straight, straight_state = wrap(net(), options)
+    train(straight, sgd(straight), rank, range(10))
+    first, state = wrap(net(), options)
+    optimizer = sgd(first)
+    train(first, optimizer, rank, range(5))
+    file = Path(folder) / f"rank{rank}.pt"
+    torch.save([first.module.state_dict(), optimizer.state_dict(), state.state_dict()], file)
+    second, state = wrap(Net(), options)  # Its first buckets differ from those of the uninterrupted run.
+    optimizer = sgd(second)
+    for owner, saved in zip((second.module, optimizer, state), torch.load(file, weights_only=True), strict=True):
+        owner.load_state_dict(saved)
+    train(second, optimizer, rank, range(5, 10))
+    before, after = straight_state.state_dict(), state.state_dict()
+    same = all(torch.equal(value, after[kind][name]) for kind in memories for name, value in before[kind].items())
+    return same and before["step"] == after["step"] == 10 and torch.equal(flat(straight), flat(second))
 
 
 def wait_for(path: Path) -> None:

@@ -22,7 +22,8 @@ from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_ho
 from decent_opt.monitoring import RoundRecord
 from decent_opt.sparsification import BlockSampler
 from decent_opt.testing import RankFailed, RankPool
-from tests.integrations.ddp.small_ddp import BUCKET, Net, batch, flat, net, sgd, train
+from tests.integrations.ddp import small_ddp
+from tests.integrations.ddp.small_ddp import BUCKET, batch, flat, net, sgd, train
 
 ESTIMATORS = ["unbiased", "error_feedback", "control_variate"]
 MEMORIES = {
@@ -219,16 +220,7 @@ def against_ddp(rank: int, variant: str, options: dict[str, Any]) -> float:
                 nn.Parameter(torch.empty(0, dtype=t)) for t in (torch.float32, torch.float64)
             )
     pair = [DistributedDataParallel(models[0], **ddp_options), wrap(models[1], options, **ddp_options)[0]]
-    for ddp in pair:
-        optimizer = torch.optim.AdamW(ddp.parameters(), lr=0.01)
-        for step in range(6):
-            optimizer.zero_grad()
-            for micro in range(3 if variant == "no_sync" else 1):
-                with ddp.no_sync() if variant == "no_sync" and micro < 2 else contextlib.nullcontext():
-                    ddp(batch(rank, 3 * step + micro)).square().mean().backward()
-            optimizer.step()
-    reference, ours = (flat(ddp) for ddp in pair)
-    return float((ours - reference).norm() / reference.norm())
+    return small_ddp.distance_after_training(*pair, rank, 3 if variant == "no_sync" else 1)
 
 
 @pytest.mark.parametrize("variant", ["plain", "unused", "no_sync", "static"])
@@ -298,31 +290,6 @@ def test_steps_are_exchanged_backward_passes(ranks: RankPool) -> None:
     assert ranks.run(steps_counted, 2) == [(3, 3)] * 2
 
 
-def resumed(rank: int, folder: str, options: dict[str, Any]) -> bool:
-    straight, straight_state = wrap(net(), options)
-    train(straight, sgd(straight), rank, range(10))
-    first, state = wrap(net(), options)
-    optimizer = sgd(first)
-    train(first, optimizer, rank, range(5))
-    file = Path(folder) / f"rank{rank}.pt"
-    torch.save(
-        {"model": first.module.state_dict(), "optimizer": optimizer.state_dict(), "hook": state.state_dict()}, file
-    )
-    second, state = wrap(Net(), options)  # its first buckets are others than those of the run that goes on
-    optimizer, saved = sgd(second), torch.load(file, weights_only=True)
-    second.module.load_state_dict(saved["model"])
-    optimizer.load_state_dict(saved["optimizer"])
-    state.load_state_dict(saved["hook"])
-    train(second, optimizer, rank, range(5, 10))
-    before, after = straight_state.state_dict(), state.state_dict()
-    same = all(
-        torch.equal(e, after[kind][name])
-        for kind in MEMORIES[state.estimator_name]
-        for name, e in before[kind].items()
-    )  # fmt: skip
-    return same and before["step"] == after["step"] == 10 and torch.equal(flat(straight), flat(second))
-
-
 @pytest.mark.parametrize(
     "options",
     [
@@ -332,7 +299,8 @@ def resumed(rank: int, folder: str, options: dict[str, Any]) -> bool:
     ],
 )
 def test_resume_is_exact(ranks: RankPool, tmp_path: Path, options: dict[str, Any]) -> None:
-    assert ranks.run(resumed, 3, (str(tmp_path), options)) == [True] * 3
+    memories = MEMORIES[options["estimator"]]
+    assert ranks.run(small_ddp.resumes_exactly, 3, (str(tmp_path), wrap, options, memories)) == [True] * 3
 
 
 def copied(rank: int, how: str, options: dict[str, Any]) -> tuple[bool, str]:

@@ -20,7 +20,8 @@ from decent_opt.integrations.ddp_compressed import CompressedState, compressed_h
 from decent_opt.monitoring import RoundRecord
 from decent_opt.testing import RankFailed, RankPool, seeded
 from tests.helpers.combinations import quick
-from tests.integrations.ddp.small_ddp import BUCKET, Net, batch, flat, net, sgd, train
+from tests.integrations.ddp import small_ddp
+from tests.integrations.ddp.small_ddp import BUCKET, batch, flat, net, sgd, train
 
 LAWS = ["sign", "topk:share=0.1", "random-blocks", "int8", "identity"]
 
@@ -107,16 +108,7 @@ def against_ddp(rank: int, variant: str) -> float:
     options.update({"static_graph": True} if variant == "static" else {})
     models = [net(skip=variant == "unused") for _ in range(2)]
     pair = [DistributedDataParallel(models[0], **options), wrap(models[1], "identity", **options)[0]]
-    for ddp in pair:
-        optimizer = torch.optim.AdamW(ddp.parameters(), lr=0.01)
-        for step in range(6):
-            optimizer.zero_grad()
-            for micro in range(3 if variant == "no_sync" else 1):
-                with ddp.no_sync() if variant == "no_sync" and micro < 2 else contextlib.nullcontext():
-                    ddp(batch(rank, 3 * step + micro)).square().mean().backward()
-            optimizer.step()
-    reference, ours = (flat(ddp) for ddp in pair)
-    return float((ours - reference).norm() / reference.norm())
+    return small_ddp.distance_after_training(*pair, rank, 3 if variant == "no_sync" else 1)
 
 
 @pytest.mark.parametrize("variant", ["plain", "unused", "no_sync", "static"])
@@ -150,30 +142,9 @@ def test_joined_worker_keeps_exchanging(ranks: RankPool) -> None:
     assert all(torch.equal(parameters, results[0][1]) for _, parameters in results)
 
 
-def resumed(rank: int, folder: str, spec: str) -> bool:
-    straight, straight_state = wrap(net(), spec)
-    train(straight, sgd(straight), rank, range(10))
-    first, state = wrap(net(), spec)
-    optimizer = sgd(first)
-    train(first, optimizer, rank, range(5))
-    file = Path(folder) / f"rank{rank}.pt"
-    torch.save(
-        {"model": first.module.state_dict(), "optimizer": optimizer.state_dict(), "hook": state.state_dict()}, file
-    )
-    second, state = wrap(Net(), spec)
-    optimizer, saved = sgd(second), torch.load(file, weights_only=True)
-    second.module.load_state_dict(saved["model"])
-    optimizer.load_state_dict(saved["optimizer"])
-    state.load_state_dict(saved["hook"])
-    train(second, optimizer, rank, range(5, 10))
-    before, after = straight_state.state_dict(), state.state_dict()
-    same = all(torch.equal(e, after["residuals"][name]) for name, e in before["residuals"].items())
-    return same and before["step"] == after["step"] == 10 and torch.equal(flat(straight), flat(second))
-
-
 @pytest.mark.parametrize("spec", [pytest.param("sign", marks=pytest.mark.long), "random-blocks"])
 def test_resume_is_exact(ranks: RankPool, tmp_path: Path, spec: str) -> None:
-    assert ranks.run(resumed, 3, (str(tmp_path), spec)) == [True] * 3
+    assert ranks.run(small_ddp.resumes_exactly, 3, (str(tmp_path), wrap, spec, ["residuals"])) == [True] * 3
 
 
 def way_to_draw(rank: int) -> list[str]:
