@@ -49,8 +49,10 @@ EMULATED := PYTHONPATH="$(CURDIR)/tests/emulator"
 
 # `make test` runs these paths, and should take at most five minutes on two cores. `make test-rest` runs all others.
 CORE := tests/test_architecture.py tests/test_layout.py tests/released \
-	tests/algorithms/gradient_allreduce tests/algorithms/sharded tests/communication tests/compression tests/config \
-	tests/monitoring tests/integrations/ddp/test_quantized.py tests/integrations/launcher/test_commands.py
+	tests/algorithms/gradient_allreduce tests/algorithms/sharded tests/reference/test_quantized_allreduce.py \
+	tests/communication tests/compression tests/config tests/monitoring \
+	$(addprefix tests/integrations/,test_engine_contract.py test_default_method.py test_dispatch.py \
+		ddp/test_quantized.py launcher/test_commands.py launcher/test_run.py launcher/test_sharded_scripts.py)
 
 test: $(STAMP)  ## run the core tests: the default method in every engine, the launcher and backward compatibility
 	$(BIN)/python $(PYTEST) $(CORE)
