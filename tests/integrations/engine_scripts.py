@@ -1,6 +1,7 @@
 """Training scripts that run with any driver of `engines.py`, and their comparison with the plain engine."""
 
 from contextlib import contextmanager
+from itertools import pairwise
 from unittest import mock
 
 import torch.distributed as dist
@@ -45,12 +46,14 @@ def sent_messages():
 def play(run, script, batch=0):
     """Run a script, and return all that it observes. `batch` is the number of its first micro-batch."""
     seen = []
-    for action in script:
+    for previous, action in pairwise(" " + script):
         if action in "mls":
             run.backward(batch, is_last=action != "m", optional=action != "s")
             batch += 1
         elif action == "r":
-            seen.append(run.gradients())
+            with sent_messages() as sizes:
+                seen.append(run.gradients())
+            assert previous == "m" or not sizes, "gradients must be complete after the last micro-batch"
         elif action == "d":
             run.discard()
         elif action == " ":

@@ -36,7 +36,7 @@ class ToyAdapter(EngineAdapter):
         replacements.wrap(engine, "all_gather", self._all_gather)
         replacements.wrap(engine, "reduce_scatter", self._reduce_scatter)
         replacements.before(engine, "backward", attachment.begin_backward)
-        replacements.after(engine, "backward", attachment.end_backward)
+        replacements.after(engine, "backward", self._end_backward)
         replacements.before(engine, "gradients", attachment.on_gradient_access)
         replacements.before(engine, "clear_gradients", attachment.drop_gradients)
         replacements.before(engine, "step", attachment.end_step)
@@ -45,6 +45,11 @@ class ToyAdapter(EngineAdapter):
         for parameter, values in self._attachment.sharded.send_held():
             shard, span = self._shards[parameter]
             shard.grad[span] += values
+
+    def _end_backward(self):
+        self._attachment.end_backward()
+        if self._engine.is_last_micro_batch:
+            self._attachment.complete_gradients()  # This pass may have skipped some buckets.
 
     def _all_gather(self, plain, bucket):
         shard = bucket.shard.detach()
