@@ -15,6 +15,7 @@ import typer
 
 from decent_opt.cli import quantities as ask
 from decent_opt.cli.plan_model import read_shape
+from decent_opt.cli.plan_names import normalized, read_choice, read_gpu
 from decent_opt.cli.plan_output import as_data, show, wrapped
 from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import VARIABLE, short_repr
@@ -103,14 +104,14 @@ def plan(
         str, _option(MODEL, "N", "Tokens per GPU and forward pass. Larger steps accumulate gradients.")
     ] = "2048",
     precision: Annotated[
-        Precision | None,
+        str | None,
         _option(
             MODEL, "NAME", "fp32, bf16-mixed (float32 weights; default with --gpu) or bf16 (default with --gpu --lora)."
         ),
     ] = None,
     optimizer: Annotated[
-        Optimizer, _option(MODEL, "NAME", "adamw, adamw8bit, sgd with momentum, or torch's muon.")
-    ] = Optimizer.adamw,
+        str, _option(MODEL, "NAME", "adamw, adamw8bit, sgd with momentum, or torch's muon.")
+    ] = "adamw",
     lora: Annotated[str | None, _option(MODEL, "RANK", "Train LoRA adapters on all linear layers.")] = None,
     activations: Annotated[
         str | None, _option(MODEL, "SIZE", "Activations per GPU: 20gb. Estimated with --model or --gpu, otherwise 0.")
@@ -128,19 +129,19 @@ def plan(
     gpu: Annotated[str | None, _option(CLUSTER, "NAME", f"One of {', '.join(GPU_MODELS)}.")] = None,
     memory: Annotated[str | None, _option(CLUSTER, "SIZE", "Memory per GPU. Default: that of --gpu, or 80gb.")] = None,
     bandwidth: Annotated[
-        str | None, _option(CLUSTER, "RATE", "Network bandwidth per host: 100mbit, 10Gbps, 10GbE, or local.")
+        str | None, _option(CLUSTER, "RATE", "Network bandwidth per host: 100mbit, 10G, 10Gb/s, or local.")
     ] = None,
     inside: Annotated[
         str | None,
         _option(CLUSTER, "LINK", "The link inside a host: nvlink, pcie, 200gbit. Default: that of --gpu, or nvlink."),
     ] = None,
     network: Annotated[
-        Network | None, _option(CLUSTER, "NAME", "tcp, or rdma (InfiniBand, RoCE, EFA), the default from 100gbit.")
+        str | None, _option(CLUSTER, "NAME", "tcp, or rdma (InfiniBand, RoCE, EFA), the default from 100gbit.")
     ] = None,
     latency: Annotated[
         str | None, _option(CLUSTER, "TIME", "One-way latency. Default: 0.5ms, or 10us with rdma.")
     ] = None,
-    device: Annotated[Device, _option(CLUSTER, "NAME", "The device that trains: gpu or cpu.")] = Device.gpu,
+    device: Annotated[str, _option(CLUSTER, "NAME", "The device that trains: gpu or cpu.")] = "gpu",
     show_all: Annotated[
         bool, _option(OUTPUT, None, "Show all methods and the evidence on their loss.", "--all")
     ] = False,
@@ -153,7 +154,7 @@ def plan(
     ] = None,
     as_json: Annotated[bool, _option(OUTPUT, None, "Print all rows as JSON.", "--json")] = False,
     engine: Annotated[
-        Engine | None, _option(MODEL, "NAME", "fsdp2, zero3 or zero2. Default: DDP, FSDP2 or ZeRO-3, as memory allows.")
+        str | None, _option(MODEL, "NAME", "fsdp2, zero3 or zero2. Default: DDP, FSDP2 or ZeRO-3, as memory allows.")
     ] = None,
     offload: Annotated[
         bool, _option(MODEL, None, "Offload the optimizer to the CPU, and with FSDP2 the weights.", "--offload")
@@ -181,28 +182,28 @@ def plan(
         --hosts 2 --memory 24gb --bandwidth 1gbit
     """  # noqa: D301 (\b keeps the examples' line breaks)
     try:
-        on_gpu = device is Device.gpu
+        on_gpu = read_choice("device", device, Device) is Device.gpu
         card = _card(gpu, on_gpu)
         ranks, per_host = _ranks(workers, hosts, gpus_per_host)
         bits = _bandwidth(bandwidth, one_host=ranks == per_host, per_host=per_host)
         tokens_per_gpu = None if tokens is None else ask.TOKENS.read(tokens) / ranks
         accumulation, micro_tokens = _micro_batches(tokens_per_gpu, ask.MICRO_BATCH.read(micro_batch))
-        precision = precision or _default_precision(card, frozen=lora is not None)
+        dtypes = _precision(precision, card, frozen=lora is not None)
         shape = _shape(model, parameters)
         lora_rank = 0 if lora is None else int(ask.LORA.read(lora))
         job = Job(
             workers=ranks,
             parameters=shape.parameters,
-            step=_step(step, shape, card, tokens_per_gpu, precision, frozen=lora is not None),
+            step=_step(step, shape, card, tokens_per_gpu, dtypes, frozen=lora is not None),
             gpus_per_host=1 if bits is None else per_host,
             steps=int(ask.STEPS.read(steps)),
             pretrained=pretrained or lora is not None,
             trainer=trainer,
-            precision=precision.value,
+            precision=dtypes.value,
             adapters=float(lora_rank * shape.lora_per_rank),
             accumulation=accumulation,
             single_host=bits is None,
-            engine=None if engine is None else engine.value,
+            engine=None if engine is None else read_choice("engine", engine, Engine).value,
             offload=offload,
             shard_group_size=_shard_group_size(shard_group_size, ranks, ranks if bits is None else per_host),
             learning_rate=None if learning_rate is None else ask.LEARNING_RATE.read(learning_rate),
@@ -212,7 +213,7 @@ def plan(
             width=shape.width,
             gradient_checkpointing=not no_recompute,
         )
-        job = optimizer.applied_to(job)
+        job = read_choice("optimizer", optimizer, Optimizer).applied_to(job)
         _check_combination(job, on_gpu)
         assumptions = [] if step is not None else [f"Compute time assumes {UTILIZATION:.0%} of the GPU's peak FLOP/s."]
         if activations is not None:
@@ -224,7 +225,7 @@ def plan(
 
         if inside is None:  # `--bandwidth local` alone means PCIe
             inside = card.interconnect if card else "pcie" if bits is None and per_host == 1 else "nvlink"
-        rdma = on_gpu and ((bits or math.inf) >= RDMA_FROM if network is None else network is Network.rdma)
+        rdma = _has_rdma(network, bits) and on_gpu
         link_of = _links(latency, inside, rdma, on_gpu)
         link = _bus(link_of(ONE_MACHINE), ranks, on_gpu) if bits is None else link_of(bits)
         processor = _processor(card, memory, on_gpu)
@@ -289,27 +290,27 @@ def _shard_group_size(text: str | None, ranks: int, per_host: int) -> int | None
     return size
 
 
-def _default_precision(card: Gpu | None, frozen: bool) -> Precision:
-    """Return the usual precision on a named GPU. Frozen weights need no float32 copy."""
+def _has_rdma(network: str | None, bits: float | None) -> bool:
+    if network is None:
+        return (bits or math.inf) >= RDMA_FROM
+    return read_choice("network", network, Network) is Network.rdma
+
+
+def _precision(name: str | None, card: Gpu | None, frozen: bool) -> Precision:
+    """Return the precision of this name, or else the usual one on the GPU. Frozen weights need no float32 copy."""
+    if name is not None:
+        return read_choice("precision", name, Precision)
     if card is None:
         return Precision.fp32
     return Precision.bf16 if frozen else Precision.mixed
 
 
 def _card(name: str | None, on_gpu: bool) -> Gpu | None:
-    """Return the GPU of this name, which may be spelled like "RTX 4090" or "4090"."""
     if name is None:
         return None
     if not on_gpu:
         raise ConfigError("--device must be gpu with --gpu, got cpu.")
-    key = name.lower().replace(" ", "")
-    card = GPU_MODELS.get(key) or GPU_MODELS.get(f"rtx{key}")
-    if card is None:
-        raise ConfigError(
-            f"--gpu must be one of {', '.join(GPU_MODELS)}, got {short_repr(name)}. "
-            "For another GPU, pass --step and --memory."
-        )
-    return card
+    return read_gpu(name)
 
 
 def _ranks(workers: str | None, hosts: str | None, gpus_per_host: str) -> tuple[int, int]:
@@ -380,7 +381,7 @@ def _processor(card: Gpu | None, memory: str | None, on_gpu: bool) -> Processor:
 def _links(latency: str | None, inside: str, rdma: bool, on_gpu: bool) -> Callable[[float], Link]:
     """Return a function from a bandwidth to the link between hosts. GPUs use NCCL, and CPUs use gloo."""
     seconds = LATENCIES["rdma" if rdma else "tcp"] if latency is None else ask.LATENCY.read(latency)
-    known = INSIDE.get(inside.strip().lower())
+    known = INSIDE.get(normalized("inside", inside))
     between_gpus = LINK_SHARE * ask.INSIDE.read(inside) / 8 if known is None else known
     return lambda bits: Link.nominal(bits, seconds, between_gpus, rdma, trees=on_gpu)
 

@@ -1,4 +1,4 @@
-"""Parse command-line numbers with units: 250M, 2.5e8, 300ms, "100 Mbit/s"."""
+"""Parse command-line numbers with units: 250M, 2.5e8, 300ms, 10G, "100 Mbit/s"."""
 
 from __future__ import annotations
 
@@ -35,17 +35,59 @@ class Quantity:
         Raises:
             ConfigError: If it is not a number with a known unit, or is out of range.
         """
-        found = re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]{0,18})?(?:e[+-]?[0-9]{1,2})?) ?([a-z/]*)", text.strip().lower())
-        if found is not None and found[2] in self.units and "Bps" not in text:  # which means bytes, not bits
-            value = float(found[1]) * self.units[found[2]]
+        found = _NUMBER_AND_UNIT.fullmatch(_without_separators(text.strip()))
+        if found is not None and "gbit" in self.units:
+            self._reject_bytes(text, float(found[1]), found[2])
+        if found is not None and found[2].lower() in self.units:
+            value = float(found[1]) * self.units[found[2].lower()]
             if self.least <= value <= self.most and (value.is_integer() or not self.whole):
                 return value
         raise ConfigError(f"--{self.field} must be {self.allowed}, got {short_repr(text)}")
 
+    def _reject_bytes(self, text: str, number: float, unit: str) -> None:
+        """Raise if a rate is in bytes. People often write a capital B for bits, so neither reading is safe."""
+        if found := _BYTE_RATE.fullmatch(unit):
+            prefix = found[1].lower()
+            ratio = 8 * 1.024 ** ("kmgt".index(prefix) + 1) if found[2] else 8
+            raise ConfigError(
+                f"--{self.field} must be in bits, got {short_repr(text)}; "
+                f"write {ratio * number:g}{prefix}bit, or {number:g}{prefix}bit if you meant bits"
+            )
 
-_PREFIXES = {"k": 1e3, "m": 1e6, "g": 1e9}
-_RATES = {prefix + unit: bits for prefix, bits in _PREFIXES.items() for unit in ("bit", "bit/s", "bps")} | {"gbe": 1e9}
-_BYTES = {"mb": 1e6, "mib": 2**20, "gb": 1e9, "gib": 2**30, "tb": 1e12}
+
+def _without_separators(text: str) -> str:
+    """Remove the separators of thousands from a number without a unit. In "2,500 Gbit", the comma may be a point."""
+    return re.sub("[,_]", "", text) if re.fullmatch(r"[1-9][0-9]{0,2}(?:[,_][0-9]{3})+", text) else text
+
+
+_NUMBER_AND_UNIT = re.compile(
+    r"((?:[0-9]{1,18}(?:\.[0-9]{0,18})?|\.[0-9]{1,18})(?:[eE][+-]?[0-9]{1,2})?) ?([A-Za-z/\u00b5\u03bc]*)"
+)
+_BYTE_RATE = re.compile(r"([kmgtKMGT])(i?)(?:B|[bB]ytes?)(?:/[sS]|/sec|ps)?")
+_PREFIXES = {"k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
+_PER_SECOND = ("", "ps", "/s", "/sec")
+_RATES = {
+    **{
+        prefix + bit + per: factor
+        for prefix, factor in _PREFIXES.items()
+        for bit in ("", "b", "bit", "bits")
+        for per in _PER_SECOND
+        if bit or not per
+    },
+    **dict.fromkeys(("gbe", "ge", "gig", "gige", "gigabit"), 1e9),
+    "megabit": 1e6,
+}
+_BYTES = {
+    prefix + unit: base**power
+    for power, prefix in enumerate("mgt", 2)
+    for unit, base in (("", 1000), ("b", 1000), ("i", 1024), ("ib", 1024))
+}
+_SECONDS = {
+    **dict.fromkeys(("", "s", "sec", "second", "seconds"), 1.0),
+    **dict.fromkeys(("ms", "msec"), 1e-3),
+    **dict.fromkeys(("us", "usec", "\u00b5s", "\u03bcs"), 1e-6),
+    "min": 60.0,
+}
 
 WORKERS = Quantity("workers", "an integer from 2 to 10**6", {"": 1}, 2, 1e6, whole=True)
 HOSTS = Quantity("hosts", "an integer from 1 to 10**5", {"": 1}, 1, 1e5, whole=True)
@@ -73,9 +115,7 @@ PARAMETERS = Quantity(
     1,
     1e15,
 )
-STEP = Quantity(
-    "step", "a time from 10us to 10**6 seconds, such as 0.25 or 250ms", {"": 1, "s": 1, "ms": 1e-3}, 1e-5, 1e6
-)
+STEP = Quantity("step", "a time from 10us to 10**6 seconds, such as 0.25 or 250ms", _SECONDS, 1e-5, 1e6)
 BANDWIDTH = Quantity(
     "bandwidth",
     "local or a rate from 1kbit to 10000gbit",
@@ -87,6 +127,4 @@ _COUNTS = {"": 1, "k": 1e3, "m": 1e6}
 TOKENS = Quantity("tokens", "a number from 1 to 10**10, such as 65536 or 1M", _COUNTS, 1, 1e10)
 MICRO_BATCH = Quantity("micro-batch", "a number of tokens from 1 to 10**8, such as 4096", _COUNTS, 1, 1e8)
 LORA = Quantity("lora", "a rank from 1 to 4096", {"": 1}, 1, 4096, whole=True)
-LATENCY = Quantity(
-    "latency", "a time from 0 to 60 seconds, such as 0.5ms", {"": 1, "s": 1, "ms": 1e-3, "us": 1e-6}, 0, 60
-)
+LATENCY = Quantity("latency", "a time from 0 to 60 seconds, such as 0.5ms", _SECONDS, 0, 60)

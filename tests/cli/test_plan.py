@@ -371,7 +371,7 @@ def test_another_row_can_be_written_and_a_file_is_never_overwritten(tmp_path: Pa
         ({"lora": "0"}, "--lora must be a rank from 1"),
         ({"bandwidth": "100"}, "--bandwidth must be local or a rate from 1kbit to 10000gbit"),
         ({"bandwidth": "1e99gbit"}, "--bandwidth must be local or a rate"),
-        ({"bandwidth": "10GBps"}, "--bandwidth must be local or a rate"),
+        ({"bandwidth": "10GBps"}, "--bandwidth must be in bits, got '10GBps'; write 80gbit, or 10gbit if you"),
         ({"optimizer": "muon", "engine": "zero2"}, "--engine must be fsdp2 or left out with --optimizer muon"),
         ({"shard-group-size": "3"}, "--shard-group-size must be a multiple of 1 and a proper divisor of 4, got 3"),
         ({"shard-group-size": "2", "bandwidth": "local"}, "--shard-group-size must be left out with one host"),
