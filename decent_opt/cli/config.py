@@ -27,7 +27,10 @@ def schema() -> None:
 @app.command()
 def check(
     file: Annotated[
-        str, typer.Argument(help="A JSON or YAML file, JSON text, or a method's name.", show_default=False)
+        str,
+        typer.Argument(
+            help="A JSON or YAML file, DeepSpeed's JSON file, JSON text, or a method's name.", show_default=False
+        ),
     ],
     size: Annotated[
         int | None,
@@ -42,6 +45,7 @@ def check(
 
     Exits with status 2 if the configuration is invalid.
     """
+    from decent_opt.cli.config_deepspeed import is_deepspeed_file, load_block
     from decent_opt.config import DecentConfig
     from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, with_preset
     from decent_opt.config.method import takes_preset
@@ -50,13 +54,15 @@ def check(
     try:
         for module in modules or ():
             _import(module)
-        config = DecentConfig.load(file)
+        config, scope = load_block(file) if is_deepspeed_file(file) else (DecentConfig.load(file), None)
         workers = _rows(config.topology) if size is None else size
         _check_exchange(with_preset(config, DEFAULT_EXCHANGE) if takes_preset(config) else config, workers)
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None
     typer.echo(json.dumps(config.model_dump(mode="json", include=_known_options(config)), indent=2))
+    if scope is not None:
+        typer.echo(scope, err=True)
     typer.echo("\n".join(_describe_methods(config)), err=True)
     if workers is None and config.has_rounds and ("topology" in config.model_fields_set or not takes_preset(config)):
         typer.echo("The topology was not checked against the number of workers. Pass --size N to check it.", err=True)
@@ -69,11 +75,12 @@ def _known_options(config: DecentConfig) -> set[str]:
     from decent_opt.config.method import EntryPoint, resolve_method, takes_preset
     from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, METHOD_OF_OPTION
 
+    unset = {"timeout"} - config.model_fields_set  # Its default is the framework's own, if there is a framework.
     if not config.has_rounds:
-        return set(GRADIENT_METHODS[config.algorithm])
+        return set(GRADIENT_METHODS[config.algorithm]) - unset
     if takes_preset(config) or not resolve_method(config, EntryPoint.LAUNCHER).config.has_rounds:
-        return config.model_fields_set | GENERAL_OPTIONS
-    return type(config).model_fields.keys() - METHOD_OF_OPTION
+        return (config.model_fields_set | GENERAL_OPTIONS) - unset
+    return type(config).model_fields.keys() - METHOD_OF_OPTION - unset
 
 
 def _describe_methods(config: DecentConfig) -> list[str]:

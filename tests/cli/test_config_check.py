@@ -14,6 +14,7 @@ from decent_opt.cli import app
 from decent_opt.compression import registry
 
 runner = CliRunner(env={"COLUMNS": "120", "NO_COLOR": "1", "TERM": "dumb"})
+SHIPPED = Path(__file__).parents[2] / "recipes" / "configs"
 CPD = {"algorithm": "cpd"}
 
 
@@ -94,3 +95,69 @@ def test_custom_compressor_is_loaded_from_module(tmp_path: Path, monkeypatch: py
 def test_a_name_and_json_text_are_configurations(config: str) -> None:
     result = CliRunner().invoke(app, ["config", "check", config])
     assert json.loads(result.stdout)["algorithm"] == "allreduce"
+
+
+@pytest.mark.parametrize(
+    ("options", "timeout"),
+    [({}, None), ({"micro_batches": 4}, None), ({"timeout": 20}, 20), ({"algorithm": "pd"}, None)],
+    ids=str,
+)
+def test_a_timeout_is_printed_only_if_it_is_set(options: dict[str, Any], timeout: int | None, tmp_path: Path) -> None:
+    assert json.loads(checked(tmp_path, options).stdout).get("timeout") == timeout
+
+
+@pytest.mark.parametrize("file", sorted(SHIPPED.glob("deepspeed*.json")), ids=lambda file: file.name)
+def test_the_shipped_deepspeed_files_pass(file: Path) -> None:
+    result = runner.invoke(app, ["config", "check", str(file)])
+    assert result.exit_code == 0, result.output
+    assert json.loads(result.stdout).items() >= json.loads(file.read_text("utf-8"))["decent_opt"].items()
+    assert 'Only its "decent_opt" block was checked' in result.stderr
+
+
+def checked_deepspeed(folder: Path, rest: str) -> Result:
+    file = folder / "ds.json"
+    file.write_text('{\n"train_batch_size": "auto",\n' + rest, "utf-8")
+    return runner.invoke(app, ["config", "check", str(file)])
+
+
+@pytest.mark.parametrize(
+    ("rest", "option", "told"),
+    [
+        ('// fewer\n"decent_opt": {"bits": 2, /* at most */}, # end\n}', ("bits", 2), '"decent_opt" block was'),
+        ('"decent_opt": "lossless"}', ("lossless", True), '"decent_opt" block was'),
+        ('"decent_opt_blocks": {"tau": 0.5}}', ("tau", 0.5), '"decent_opt_blocks" block was'),
+        ('"seed": 1}', ("report", True), 'It has no "decent_opt" block'),
+    ],
+)
+def test_deepspeed_files_are_read_as_deepspeed_does(rest: str, option: tuple, told: str, tmp_path: Path) -> None:
+    pytest.importorskip("hjson")
+    result = checked_deepspeed(tmp_path, rest)
+    assert result.exit_code == 0, result.output
+    assert option in json.loads(result.stdout).items()
+    assert told in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("rest", "sentence"),
+    [
+        ('"decent_opt": {"bits": 7}}', "bits must be"),
+        ('"decent_opt": true}', "decent_opt must be"),
+        ('"decent-opt": {}}', 'key must be "decent_opt"'),
+        ('"bits": 2}', 'bits must be inside the "decent_opt" block'),
+        ('"decent_opt": {"bits": 2, "bits": 3}}', "'bits' appears 2 times"),
+        ('"decent_opt_blocks": {}, "zero_optimization": {"stage": 2}}', "stage must be 0"),
+        ('"decent_opt": {"bits": 2}', "must be valid JSON"),
+        ("/* open", "must be valid JSON"),
+    ],
+)
+def test_mistakes_in_deepspeed_files_are_named(rest: str, sentence: str, tmp_path: Path) -> None:
+    result = checked_deepspeed(tmp_path, rest)
+    assert result.exit_code == 2 and not result.stdout
+    (line,) = result.stderr.splitlines()
+    assert sentence in line and "ds.json" in line
+
+
+def test_only_comments_need_deepspeeds_parser(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "hjson", None)
+    assert checked_deepspeed(tmp_path, '"decent_opt": {}}').exit_code == 0
+    assert "install deepspeed or hjson" in checked_deepspeed(tmp_path, '"decent_opt": {},}').stderr
