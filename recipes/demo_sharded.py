@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from rich import box
 from rich.table import Table
 
 from decent_opt.config import VARIABLE
+from decent_opt.config.switches import Switch
 from decent_opt.native import build
 from decent_opt.recipes.progress import progress_bar
 from decent_opt.recipes.text import Corpus, batch
@@ -33,9 +33,7 @@ CAPTION = (
 
 _OPTIONS = json.dumps({"host_size": 1, "micro_batches": MICRO_BATCHES})
 _LAUNCHER = (sys.executable, "-m", "decent_opt.cli", "run", "--config", _OPTIONS, "--")
-# A run that ends right after the first summary prints no second one.
-_SUMMARY = re.compile(r"(?:so far|in total): sent (\S+) (\w+) where plain FSDP2 sends (\S+) (\w+)")
-_UNITS = {"kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12}
+_METRICS = "metrics.jsonl"
 
 
 @dataclass(frozen=True)
@@ -63,12 +61,12 @@ def compare(corpus: Corpus, steps: int) -> list[ShardedRun]:
         _write_data(corpus, steps, folder)
         prefixes = progress_bar([(), _LAUNCHER], desc="FSDP2", unit="run", leave=False)
         (plain, _), (compressed, output) = (_launch(prefix, folder) for prefix in prefixes)
-    if not (summaries := list(_SUMMARY.finditer(output))):
+        summary = _last_summary(folder / _METRICS)
+    if summary is None:
         raise SystemExit(f"{output}\ndemo: decent-opt has not reported its bytes; its output is above.")
-    summary = summaries[-1]
     return [
-        ShardedRun("plain FSDP2", steps, round(float(summary[3]) * _UNITS[summary[4]]), **plain),
-        ShardedRun("decent-opt run", steps, round(float(summary[1]) * _UNITS[summary[2]]), **compressed),
+        ShardedRun("plain FSDP2", steps, summary["plain_bytes"], **plain),
+        ShardedRun("decent-opt run", steps, summary["sent_bytes"], **compressed),
     ]
 
 
@@ -85,12 +83,17 @@ def tabulate(runs: Sequence[ShardedRun], mbit: float) -> Table:
             run.name,
             f"{run.loss:.3f}",
             "n/a" if run.counted_bytes is None else f"{run.counted_bytes / 1e6:.1f}",
-            f"{run.ring_bytes / 1e6:g}",
+            f"{run.ring_bytes / 1e6:.1f}",
             "" if run is runs[0] else f"1/{runs[0].ring_bytes / run.ring_bytes:.1f}",
             f"{1000 * run.step_seconds:.0f} ms",
             f"{1000 * (run.step_seconds + transfer_seconds):.0f} ms",
         )
     return table
+
+
+def _last_summary(metrics: Path) -> dict[str, Any] | None:
+    lines = metrics.read_text("utf-8").splitlines() if metrics.exists() else []
+    return next((event for event in map(json.loads, reversed(lines)) if event["event"] == "summary"), None)
 
 
 def _write_data(corpus: Corpus, steps: int, folder: Path) -> None:
@@ -110,9 +113,11 @@ def _launch(prefix: Sequence[str], folder: Path) -> tuple[dict[str, Any], str]:
     # With a port, torchrun uses 127.0.0.1. Otherwise it uses the machine's name, which a laptop may not resolve.
     torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={HOSTS}", f"--master-port={port}"]
     command = [*prefix, *torchrun, "-m", "decent_opt.recipes.demo_script", str(folder)]
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "DECENT_OPT_REPORT": "1"}
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
     environment["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
-    environment.pop(VARIABLE, None)
+    for name in (VARIABLE, *(switch.value for switch in Switch)):
+        environment.pop(name, None)
+    environment[Switch.METRICS.value] = str(folder / _METRICS)
     process = subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
     try:
         _, output = process.communicate()

@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+from decent_opt.config.switches import Switch
 from decent_opt.monitoring.engine_info import DDP, EngineInfo
-from decent_opt.monitoring.estimate import SLOW, Costs, Method, Usage, baseline, lost_to_bandwidth
+from decent_opt.monitoring.estimate import (
+    REPLICATED,
+    SLOW,
+    Assumptions,
+    Costs,
+    Method,
+    Usage,
+    baseline,
+    lost_to_bandwidth,
+    speedup,
+)
 from decent_opt.monitoring.measurement import Measurement
 
 NEGLIGIBLE = 0.05  # a share of the time that is not worth any compression
+UNCERTAIN = 1.3  # an estimated speedup up to this may be none at all
 VERY_SLOW = 0.5  # from this share of the time lost to the bandwidth, fewer bits are not enough
 ONEBIT_RATIO = 10  # a method that saves more than this factor gains little from the 1-bit sync
 _STEADY_STEPS = 40  # overlapped steps that advice on sending less needs
@@ -26,16 +38,25 @@ def advice_for_run(
     is_steady = measurement.steady.steps >= _STEADY_STEPS
     costs = measurement.steady if is_steady else measurement.timed
     seconds_per_byte = measurement.bandwidth.seconds_per_byte()
-    if plain_sends_more and (seconds_per_byte is None or plain_ddp_advice(usage, costs, seconds_per_byte)):
-        return None  # The network may not be fast enough for the bytes that were not counted.
+    # Nothing speaks for the plain engine if its bytes were not all counted, or if the run measures it anyway.
+    if plain_sends_more or (_can_compare(method, usage) and Switch.COMPARE.is_on):
+        if seconds_per_byte is None or not is_steady:
+            return None
+        return _bandwidth_advice(method, usage, costs, seconds_per_byte)
     if seconds_per_byte is not None:
-        return advice(method, usage, costs, seconds_per_byte, is_steady, info)
+        return advice(method, usage, costs, seconds_per_byte, is_steady, info, measurement.assumptions)
     # The bandwidth is unknown. Inside a host it is high enough for messages this small; otherwise assume the worst.
     return plain_ddp_advice(usage, costs, 0.0 if measurement.network.hosts == 1 else upper_bound, info)
 
 
 def advice(
-    method: Method, usage: Usage, costs: Costs, seconds_per_byte: float, is_steady: bool, info: EngineInfo = DDP
+    method: Method,
+    usage: Usage,
+    costs: Costs,
+    seconds_per_byte: float,
+    is_steady: bool,
+    info: EngineInfo = DDP,
+    assumptions: Assumptions = REPLICATED,
 ) -> str | None:
     """Return one piece of advice, or None if the measurement supports none.
 
@@ -44,15 +65,23 @@ def advice(
     """
     if (sentence := plain_ddp_advice(usage, costs, seconds_per_byte, info)) is not None:
         return sentence
-    lost = lost_to_bandwidth(costs, seconds_per_byte) / costs.seconds
-    if not is_steady or lost < SLOW or method.is_lossless:
+    if not is_steady:
         return None
-    remedy = _remedy(method, usage, costs, lost)
-    return None if remedy is None else f"bandwidth limits this run; {remedy}"
+    ratio = speedup(costs, seconds_per_byte, assumptions)
+    plain = baseline(info.name)
+    if ratio <= 1:
+        return (
+            f"{plain} is probably at least as fast, because its transfers would delay a step by no more than "
+            f"decent-opt does; {_how_to_measure(method, usage)}"
+        )
+    sentence = _bandwidth_advice(method, usage, costs, seconds_per_byte)
+    if sentence is None and ratio <= UNCERTAIN:
+        return f"the estimated gain over {plain} is within the estimate's error; {_how_to_measure(method, usage)}"
+    return sentence
 
 
 def plain_ddp_advice(usage: Usage, costs: Costs, seconds_per_byte: float, info: EngineInfo = DDP) -> str | None:
-    """Return the advice to use the plain engine if its messages would cost hardly more than the codec, or else None."""
+    """Return the advice to use the plain engine if even without overlap it would be about as fast, or else None."""
     if costs.plain_bytes * seconds_per_byte > costs.codec_seconds + NEGLIGIBLE * costs.seconds:
         return None
     sentence = f"the network is fast enough for {baseline(info.name)} with this model"
@@ -72,6 +101,25 @@ def foreign_traffic_notice(replicas_option: str | None) -> str:
     if replicas_option is None:
         return notice
     return f"{notice} If the model fits one host, {replicas_option} keeps the optimizer's collectives inside it."
+
+
+def _can_compare(method: Method, usage: Usage) -> bool:
+    return method.algorithm == "allreduce" and usage in (Usage.LAUNCHER, Usage.ENABLE)
+
+
+def _how_to_measure(method: Method, usage: Usage) -> str:
+    if not _can_compare(method, usage):
+        return "time a few steps without decent-opt to be sure"
+    switch = "`decent-opt run --compare`" if usage is Usage.LAUNCHER else f"{Switch.COMPARE.value}=1"
+    return f"{switch} measures both and keeps the faster one"
+
+
+def _bandwidth_advice(method: Method, usage: Usage, costs: Costs, seconds_per_byte: float) -> str | None:
+    lost = lost_to_bandwidth(costs, seconds_per_byte) / costs.seconds
+    if lost < SLOW or method.is_lossless:
+        return None
+    remedy = _remedy(method, usage, costs, lost)
+    return None if remedy is None else f"bandwidth limits this run; {remedy}"
 
 
 def _remedy(method: Method, usage: Usage, costs: Costs, lost: float) -> str | None:

@@ -86,10 +86,15 @@ def announce_when_counted(line: str | None, method: str, report: object) -> None
 
 def confirm(report: object, method: str) -> None:
     """Print the lines that were held for a report whose method has run, and drop those that name another method."""
-    for held in _process.announcements:
-        if held.report in (None, report) and held.line is not None and held.method == method:
-            say(held.line)
+    for line in take_lines(report, method):
+        say(line)
+
+
+def take_lines(report: object, method: str) -> list[str]:
+    """Return the lines that `confirm` would print, which are then no longer held."""
+    own = [held for held in _process.announcements if held.report in (None, report) and held.method == method]
     withdraw(report)
+    return [held.line for held in own if held.line is not None]
 
 
 def withdraw(report: object) -> None:

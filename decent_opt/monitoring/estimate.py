@@ -5,10 +5,10 @@
     P  seconds that the bytes of a plain all-reduce would take at that bandwidth
 
 Only min(w, e) is charged to the bandwidth. The rest of w is latency or a slower peer, for which any engine would wait.
-With r = t - c - min(w, e), the engine is estimated to take r + max(0, P - 2 (t - c - w) / 3): it may overlap its
-all-reduce with the whole backward pass, which errs in its favor.
+With the compute k = (1 - x) (t - c - w), the engine is estimated to take k + w - min(w, e) + max(0, P - o k). The last
+term is its exposed transfer time. `Assumptions` holds x and o, which no run measures.
 
-Collectives inside the host stay part of r. The engine has them too, and how much of ours overlaps is not measured.
+Collectives inside the host stay part of k. The engine has them too, and how much of ours overlaps is not measured.
 """
 
 from __future__ import annotations
@@ -18,11 +18,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from enum import Enum
 
+import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt.config.method import REQUESTED
 
 BACKWARD_SHARE = 2 / 3  # of a step's compute
+SHARDED_EXTRA_WORK = 0.1  # of a step's compute, for checksums and the cache's copies. It is assumed, not measured.
 SLOW = 0.2  # from this share of the time lost to the bandwidth, sending less is advised
 
 
@@ -101,6 +103,35 @@ class Costs:
         return min(1.0, self.host_seconds / self.seconds)
 
 
+@dataclass(frozen=True)
+class Assumptions:
+    """What the estimate assumes about a run.
+
+    Attributes:
+        overlap: The share of the compute behind which the plain engine hides its transfers. The default is the whole
+            backward pass, which errs in its favor, most of all with gradient accumulation.
+        extra_work: The share of the compute that is decent-opt's own work, other than the codec.
+        has_rings: Whether the plain engine sends no more than ring collectives do.
+    """
+
+    overlap: float = BACKWARD_SHARE
+    extra_work: float = 0.0
+    has_rings: bool = True
+
+
+REPLICATED = Assumptions()
+SHARDED = Assumptions(extra_work=SHARDED_EXTRA_WORK)
+# Without streams, each of the engine's collectives blocks, and gloo's reduce-scatter is a whole all-reduce.
+SHARDED_WITH_GLOO = Assumptions(overlap=0.0, extra_work=SHARDED_EXTRA_WORK, has_rings=False)
+
+
+def assumptions_for(is_sharded: bool) -> Assumptions:
+    """Return the assumptions for a model of this process. Call it while the process group exists."""
+    if not is_sharded:
+        return REPLICATED
+    return SHARDED_WITH_GLOO if dist.is_initialized() and "nccl" not in dist.get_backend() else SHARDED
+
+
 def baseline(engine: str | None) -> str:
     """Return the name of what a run is compared with."""
     return "a plain all-reduce" if engine is None else f"plain {engine}"
@@ -112,11 +143,11 @@ def share_in_16_bits(parameters: Iterable[Tensor]) -> float:
     return sum(2 * p.numel() for p in trained) / max(1, sum(p.nbytes for p in trained))
 
 
-def speedup(costs: Costs, seconds_per_byte: float) -> float:
-    """Return the estimated time of the same steps with a plain all-reduce, divided by their measured time."""
-    compute = max(0.0, costs.seconds - costs.wait_seconds - costs.codec_seconds)
+def speedup(costs: Costs, seconds_per_byte: float, assumptions: Assumptions = REPLICATED) -> float:
+    """Return the estimated time of the same steps with the plain engine, divided by their measured time."""
+    compute = (1 - assumptions.extra_work) * max(0.0, costs.seconds - costs.wait_seconds - costs.codec_seconds)
     other_waits = costs.wait_seconds - lost_to_bandwidth(costs, seconds_per_byte)
-    exposed = max(0.0, costs.plain_bytes * seconds_per_byte - BACKWARD_SHARE * compute)
+    exposed = max(0.0, costs.plain_bytes * seconds_per_byte - assumptions.overlap * compute)
     return (compute + other_waits + exposed) / costs.seconds
 
 

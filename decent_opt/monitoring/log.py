@@ -6,7 +6,7 @@ import logging
 import time
 from collections import Counter
 
-from decent_opt.monitoring.records import RoundRecord
+from decent_opt.monitoring.round_record import RoundRecord
 from decent_opt.monitoring.sinks import checked_every
 
 logger = logging.getLogger("decent_opt")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from decent_opt.monitoring.bandwidth import BandwidthEstimate, Network
-from decent_opt.monitoring.estimate import Costs, speedup
+from decent_opt.monitoring.estimate import REPLICATED, Assumptions, Costs, speedup
 from decent_opt.monitoring.host_traffic import HostBytes, HostTraffic, Progress
 
 UNTIMED_STEPS = 5  # the first steps allocate, compile and connect
@@ -36,7 +36,10 @@ class Measurement:
         steady: The costs of the timed steps, without those that block only at the start of a run.
         is_steady: Whether later steps will wait as long as the last one did.
         host: The host's traffic, or None if this rank does not follow it.
+        assumptions: Those of the estimated speed.
     """
+
+    assumptions: Assumptions = REPLICATED  # for older pickles too
 
     def __init__(self, clock: Callable[[], float], network: Network) -> None:
         self.clock = clock
@@ -165,7 +168,7 @@ class Measurement:
         seconds_per_byte = self.bandwidth.seconds_per_byte()
         if seconds_per_byte is None or self.seems_mostly_foreign:
             return None
-        return speedup(self.timed, seconds_per_byte)
+        return speedup(self.timed, seconds_per_byte, self.assumptions)
 
     def _now(self) -> float:
         """Return the time on a clock that stands still during pauses."""

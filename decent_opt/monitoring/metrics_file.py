@@ -10,9 +10,11 @@ import json
 import math
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import count
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
@@ -54,6 +56,8 @@ class _File:
 @dataclass
 class _Process:
     files: dict[str, _File] = field(default_factory=dict)  # by the switch's text, because scripts change directories
+    models: WeakKeyDictionary[object, int] = field(default_factory=WeakKeyDictionary)
+    numbers: Iterator[int] = field(default_factory=count)
 
 
 _process = _Process()
@@ -69,6 +73,13 @@ def is_writing_rank() -> bool:
 def is_wanted() -> bool:
     """Return whether `write_event` writes anything in this process."""
     return bool(Switch.METRICS.text) and is_writing_rank()
+
+
+def model_number(report: object) -> int:
+    """Return the number of this report's model. A process counts its models from 0, in the order of their events."""
+    if report not in _process.models:
+        _process.models[report] = next(_process.numbers)
+    return _process.models[report]
 
 
 def write_event(kind: str, values: Mapping[str, object]) -> None:

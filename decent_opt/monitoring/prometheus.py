@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from torch import Tensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.monitoring.records import RoundRecord
+from decent_opt.monitoring.round_record import RoundRecord
 
 # A registry rejects duplicate metrics, but a process may hold several ranks or recreate its optimizer.
 _metrics: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()

@@ -14,18 +14,19 @@ import atexit
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES
 from decent_opt.config.method_rules import SHARDING_OPTIONS
-from decent_opt.monitoring import announcements
+from decent_opt.monitoring import announcements, metrics_file
 from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice
 from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.engine_info import UNKNOWN, EngineInfo
-from decent_opt.monitoring.estimate import Costs, Method, Usage, baseline
+from decent_opt.monitoring.estimate import Costs, Method, Usage, assumptions_for, baseline
 from decent_opt.monitoring.measurement import Measurement
+from decent_opt.monitoring.summary import Summary, summarize
 from decent_opt.monitoring.wording import (
     describe_bytes,
     describe_host_bytes,
@@ -35,6 +36,7 @@ from decent_opt.monitoring.wording import (
 )
 
 EARLY_STEPS = 50  # after which the first summary is printed
+_EXPORT_STEPS = 50  # between summaries in the metrics file, because a job that is killed writes no final one
 _TRAFFIC_STEPS = 20  # before the host's traffic is judged, unless the run ends earlier
 _IDLE_LEADER_STEPS = 8  # A report becomes the leader after this many steps in which its leader took none.
 
@@ -94,6 +96,7 @@ class RunReport:
         self._steps_alone = 0  # since the leader's last step
         self._leader_steps = 0
         self._summarized_at = 0
+        self._finished_at = 0
         self._is_early_done = False
         self._is_advised = False
         self._has_noted_traffic = False
@@ -244,6 +247,9 @@ class RunReport:
             if self._exchanges:
                 self._total.include(self._take_step())
             self._summarize("in total")
+        if self._steps > self._finished_at:
+            self._finished_at = self._steps
+            self._export_summary(is_final=True)
 
     def metrics(self) -> dict[str, float]:
         """Return the numbers of the summary that depend on time, from the first summary on."""
@@ -270,6 +276,8 @@ class RunReport:
             self._report_early()
         elif not self._is_advised and self._measurement.steady.steps >= EARLY_STEPS:
             self._advise()
+        if self._steps % _EXPORT_STEPS == 0:
+            self._export_summary(is_final=False)
 
     @property
     def _network(self) -> Network:
@@ -329,8 +337,12 @@ class RunReport:
 
     def note(self, sentence: str) -> None:
         """Print a line if this rank and this model print the report."""
-        if self._network.prints and self._leader is None and self.enabled and announcements.is_enabled():
+        if self._prints:
             announcements.say(sentence)
+
+    @property
+    def _prints(self) -> bool:
+        return self._network.prints and self._leader is None and self.enabled and announcements.is_enabled()
 
     def _confirm(self, method: Method) -> None:
         """Note that this method has run, and print the launcher's lines, unless a checkpoint has outdated them."""
@@ -341,7 +353,7 @@ class RunReport:
 
     def _start(self, method: Method) -> Method:
         reason = self.reason or method.reason
-        title = "lossless all-reduce," if method.is_lossless else TITLES[method.algorithm] + ","
+        self._measurement.assumptions = assumptions_for(self.is_sharded)
         if self._network.prints:
             self._lead_or_follow()
             announcements.note_started()
@@ -349,14 +361,12 @@ class RunReport:
                 self.usage = announcements.launcher_usage()
                 if introduction.method in (None, method.algorithm):  # A checkpoint may have changed it since.
                     reason = self.reason or introduction.reason or reason
-                    title = "this method was"
         if reason == LAUNCHER_DEFAULT and self.usage is Usage.ENABLE:
             reason = "it is the default of `decent_opt.enable()`"
         is_tunable = self.is_tunable and self.info.supports_local_steps and not self.is_sharded
         self._method = replace(method, reason=reason, is_tunable=method.is_tunable and is_tunable)
-        self._confirm(method)
         if method.has_gradients:
-            self.note(f"{title} chosen because {reason}; {describe_run(method, self._network, self.is_sharded)}")
+            self._announce(self._method)
         elif self._network.prints:
             announcements.warn_nothing_compressed(
                 "gradients are not compressed: the first step quantized none. Most likely they are sparse, or a hook "
@@ -365,6 +375,20 @@ class RunReport:
         if self.sharding_options and not self.is_sharded:
             self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")
         return self._method
+
+    def _announce(self, method: Method) -> None:
+        """Print the method and the reason, in the launcher's line if it has one for this model."""
+        network = self._network
+        details = f"chosen because {method.reason}; {describe_run(method, network, self.is_sharded)}"
+        lines = announcements.take_lines(self, method.algorithm)
+        if self._prints and lines:
+            lines[-1] += f"; this method was {details}"
+        elif self._prints:
+            lines = [f"{'lossless all-reduce' if method.is_lossless else TITLES[method.algorithm]}, {details}"]
+        for line in lines:
+            announcements.say(line)
+        values = {"algorithm": method.algorithm, "bits": None if method.is_lossless else method.bits}
+        self._export("method", {**values, "reason": method.reason, "workers": network.workers, "hosts": network.hosts})
 
     def _report_early(self) -> None:
         measurement = self._measurement
@@ -377,18 +401,28 @@ class RunReport:
             self._advise()
 
     def _summarize(self, when: str) -> None:
-        measurement = self._measurement
-        measurement.bandwidth.read_peers()
+        summary = self._summary()
         self._summarized_at = self._steps
         line = f"{format_count(self._steps, 'step')} {when}: {self._describe_bytes(self._total)}"
-        if self._has_times:
-            # Before the other ranks' estimates are known, a slow peer would look like a slow network.
-            knows_peers = self._is_early_done or measurement.bandwidth.knows_peers
-            speedup = measurement.speedup() if knows_peers else None
-            times = describe_times(measurement, speedup, baseline(self.engine), is_lower_bound=self.plain_sends_more)
-            line += f"; {times}"
-        self.note(line)
+        times = describe_times(self._measurement, summary, baseline(self.engine), is_lower_bound=self.plain_sends_more)
+        self.note("; ".join([line, *times]))
         self._note_foreign_traffic()
+
+    def _summary(self) -> Summary:
+        bandwidth = self._measurement.bandwidth
+        bandwidth.read_peers()
+        return summarize(self._measurement, self._has_times, self._is_early_done or bandwidth.knows_peers)
+
+    def _export_summary(self, is_final: bool) -> None:
+        if self._leader is None and metrics_file.is_wanted():
+            self._export(
+                "summary", {"is_final": is_final, "baseline": baseline(self.engine), **asdict(self._summary())}
+            )
+
+    def _export(self, kind: str, values: dict[str, object]) -> None:
+        # After the process group is destroyed, only the network still knows whether this is rank 0.
+        if self._network.prints and metrics_file.is_wanted():
+            metrics_file.write_event(kind, {"model": metrics_file.model_number(self), **values})
 
     def _describe_bytes(self, costs: Costs) -> str:
         own = describe_bytes(
@@ -431,6 +465,18 @@ class RunReport:
 
 @atexit.register
 def _finish_at_exit() -> None:
-    # After an uncaught exception, the traceback should remain the last thing that the user sees.
-    if _process.leader is not None and not hasattr(sys, "last_value"):
-        _process.leader.finish()
+    # No signal handler is needed: Ctrl-C raises KeyboardInterrupt in the script, after which Python runs this hook.
+    leader = _process.leader
+    if leader is None:
+        return
+    error = getattr(sys, "last_value", None)
+    if error is not None and not _is_interrupt(error):
+        leader.enabled = False  # The traceback should remain the last thing that the user sees.
+    leader.finish()
+
+
+def _is_interrupt(error: BaseException | None) -> bool:
+    """Return whether this is Ctrl-C, or an error in its wake, as when a peer has already exited."""
+    while error is not None and not isinstance(error, KeyboardInterrupt):
+        error = error.__context__
+    return error is not None

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from decent_opt.errors import ConfigError
-from decent_opt.monitoring.records import RoundRecord
+from decent_opt.monitoring.round_record import RoundRecord
 
 
 class JsonLines:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from decent_opt.errors import ConfigError
-from decent_opt.monitoring.records import RoundRecord
+from decent_opt.monitoring.round_record import RoundRecord
 from decent_opt.monitoring.sinks import checked_every
 
 

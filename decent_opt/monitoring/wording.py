@@ -6,6 +6,7 @@ from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.estimate import SLOW, Costs, Method
 from decent_opt.monitoring.host_traffic import HostBytes
 from decent_opt.monitoring.measurement import Measurement
+from decent_opt.monitoring.summary import Summary
 
 _NOTABLE_HOST_SHARE = 0.1  # of the time, from which the summary mentions the collectives inside the host
 
@@ -36,9 +37,8 @@ def describe_bytes(costs: Costs, network: Network, baseline: str, *, is_lower_bo
         only_weights: Whether the bytes include no gradients.
     """
     sent = format_bytes(costs.sent_bytes) + (" of weights" if only_weights else "")
-    sender = "host" if network.turns > 1 else "rank"
     verb = "sends at least" if is_lower_bound else "sends"
-    return f"sent {sent} where {baseline} {verb} {format_bytes(costs.plain_bytes)}, per {sender}"
+    return f"sent {sent} where {baseline} {verb} {format_bytes(costs.plain_bytes)}, per {_sender(network)}"
 
 
 def describe_host_bytes(sent: HostBytes | None) -> str:
@@ -51,21 +51,32 @@ def describe_host_bytes(sent: HostBytes | None) -> str:
     )
 
 
-def describe_times(measurement: Measurement, speedup: float | None, baseline: str, *, is_lower_bound: bool) -> str:
-    """Return the share of the time that communication took, and the speedup over `baseline` if there is an estimate."""
-    timed = measurement.timed
+def describe_times(measurement: Measurement, summary: Summary, baseline: str, *, is_lower_bound: bool) -> list[str]:
+    """Return the clauses on the step time, the bandwidth, the waits and the speedup, as far as they are known."""
+    clauses = []
+    if summary.step_seconds is not None:
+        clauses.append(f"{format_seconds(summary.step_seconds)} per step")
+    if summary.bits_per_second is not None:
+        bound = "" if summary.is_bandwidth_resolved else "at least "
+        clauses.append(f"bandwidth {bound}{format_rate(summary.bits_per_second)} per {_sender(measurement.network)}")
+    if summary.host_bits_per_second is not None:
+        clauses[-1] += f" ({format_rate(summary.host_bits_per_second)} per host)"
+    if summary.wait_share is None:
+        return clauses
     awaited = "decent-opt's messages" if measurement.seems_mostly_foreign else "the network"
-    line = f"waited for {awaited} {timed.wait_share:.0%} of the time"
-    if timed.wait_share >= SLOW and measurement.bandwidth.waits_for_slower_rank:
-        line += " (mostly for a slower rank)"
-    if timed.host_share >= _NOTABLE_HOST_SHARE:
-        line += f"; collectives inside the host ran {timed.host_share:.0%} of the time"
-    if speedup is not None:
+    clauses.append(f"waited for {awaited} {summary.wait_share:.0%} of the time")
+    if summary.wait_share >= SLOW and measurement.bandwidth.waits_for_slower_rank:
+        clauses[-1] += " (mostly for a slower rank)"
+    if summary.host_share is not None and summary.host_share >= _NOTABLE_HOST_SHARE:
+        clauses.append(f"collectives inside the host ran {summary.host_share:.0%} of the time")
+    if summary.estimated_speedup is not None:
         bound = "at least " if is_lower_bound else ""
-        line += f"; estimated speed {bound}{speedup:.1f}x that of {baseline} on this network"
+        clauses.append(f"estimated speed {bound}{summary.estimated_speedup:.1f}x that of {baseline} on this network")
+        if not measurement.assumptions.has_rings:
+            clauses[-1] += " if it used ring collectives (gloo sends more, so the real gain may be larger)"
     if not measurement.is_steady:
-        line += " (these first steps block; later ones overlap communication with compute)"
-    return line
+        clauses[-1] += " (these first steps block; later ones overlap communication with compute)"
+    return clauses
 
 
 def format_count(count: int, noun: str) -> str:
@@ -81,3 +92,24 @@ def format_bytes(nbytes: int) -> str:
             return f"{value:.3g} {unit}"
         value /= 1e3
     return f"{value:.3g} PB"
+
+
+def format_rate(bits_per_second: float) -> str:
+    """Return a bandwidth with three digits and a decimal unit."""
+    value = bits_per_second / 1e3
+    for unit in ("kbit/s", "Mbit/s", "Gbit/s"):
+        if value < 999.5:
+            return f"{value:.3g} {unit}"
+        value /= 1e3
+    return f"{value:.3g} Tbit/s"
+
+
+def format_seconds(seconds: float) -> str:
+    """Return a duration with at least three digits."""
+    if seconds < 0.9995:
+        return f"{1000 * seconds:.3g} ms"
+    return f"{seconds:.3g} s" if seconds < 100 else f"{seconds:.0f} s"
+
+
+def _sender(network: Network) -> str:
+    return "host" if network.turns > 1 else "rank"

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from decent_opt.monitoring import announcements, report
+from decent_opt.monitoring import announcements, job_sinks, metrics_file, report
 
 
 @contextmanager
@@ -13,5 +13,7 @@ def fresh_reports() -> Iterator[None]:
     with (
         mock.patch.object(report, "_process", report._Process()),
         mock.patch.object(announcements, "_process", announcements._Process()),
+        mock.patch.object(metrics_file, "_process", metrics_file._Process()),
+        mock.patch.object(job_sinks, "_process", job_sinks._Process()),
     ):
         yield

@@ -57,7 +57,8 @@ def test_four_bits_train_alike_on_identical_replicas_and_are_announced_once(on_r
     weights, errors, (printed, *others) = zip(*on_ranks(quantized), strict=True)
     assert all(torch.equal(weights[0], other) for other in weights)
     assert 0.01 < errors[0] < 0.15  # The codec's error is 0.1.
-    assert printed.count("4-bit all-reduce") == 1
+    (announcement,) = [line for line in printed.splitlines() if "4-bit all-reduce" in line or "chosen because" in line]
+    assert "4-bit all-reduce" in announcement and "chosen because" in announcement
     assert "2 steps in total" in printed
     assert f"where plain {driver.name} sends" in printed
     assert not any("decent-opt" in text for text in others)

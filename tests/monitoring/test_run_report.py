@@ -27,52 +27,21 @@ from decent_opt.config.method import LAUNCHER_DEFAULT
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.monitoring import Monitor, RoundRecord, announcements, bypass, report
+from decent_opt.monitoring import announcements, bypass, report
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.advice import advice
-from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.engine_info import DDP, HSDP, UNKNOWN, EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage
 from decent_opt.monitoring.report import RunReport
 from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.reports import fresh_reports
-
-NETWORK = Network(workers=2, hosts=2, prints=True)
-ALLREDUCE = Method("allreduce", 4)
-ONEBIT = Method("onebit", 1)
+from tests.monitoring.simulated import ALLREDUCE, NETWORK, ONEBIT, Simulated, lines
 
 
 @pytest.fixture(autouse=True)
 def new_process() -> Iterator[None]:
     with fresh_reports():
         yield
-
-
-class Simulated:
-    """A rank that sends 1 MB per step in place of 8 MB, on a clock that only its steps advance."""
-
-    def __init__(self, method: Method = ALLREDUCE, network: Network = NETWORK) -> None:
-        self.now = 0.0
-        self.host_seconds = 0.0
-        self.method = method
-        self.monitor = Monitor()
-        self.report = self.monitor.report = RunReport(lambda: self.now)
-        self.report.info = DDP
-        self.report.connect(network)
-
-    def train(self, steps: int, compute: float, wait: float, overlapped: float = 0.0, is_steady: bool = True) -> None:
-        record = RoundRecord("gradient", 0, -1, {1: 10**6}, {}, 8 * 10**6, 0.0, {1: wait})
-        for _ in range(steps):
-            self.now += compute + wait
-            self.monitor.emit(replace(record, overlapped_seconds=overlapped, host_seconds=self.host_seconds))
-            self.report.end_step(lambda: self.method, is_steady)
-
-
-def lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
-    printed = capsys.readouterr()
-    assert not printed.out
-    assert all(line.startswith("decent-opt: ") for line in printed.err.splitlines())
-    return [line.removeprefix("decent-opt: ") for line in printed.err.splitlines()]
 
 
 def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest.CaptureFixture[str]) -> None:
@@ -90,7 +59,8 @@ def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest
     )
     assert early.startswith(
         "50 steps so far: sent 50 MB where plain DDP sends 400 MB, per rank; "
-        "only decent-opt's own messages are counted; waited for the network 25% of the time; estimated speed 2."
+        "only decent-opt's own messages are counted; 400 ms per step; bandwidth 80 Mbit/s per rank; "
+        "waited for the network 25% of the time; estimated speed 2."
     )
     assert told == "advice: bandwidth limits this run; try bits=2, which sends less at a slightly higher loss"
     assert end.startswith("100 steps in total: sent 100 MB where plain DDP sends 800 MB, per rank;")
@@ -303,7 +273,11 @@ def test_models_that_train_one_after_the_other_each_report(capsys: pytest.Captur
 @pytest.mark.parametrize(
     ("method", "usage", "wait", "expected"),
     [
-        (ALLREDUCE, Usage.KEYWORDS, 0.1, None),
+        (ALLREDUCE, Usage.KEYWORDS, 0.15, None),
+        (ALLREDUCE, Usage.KEYWORDS, 0.1, "within the estimate's error; time a few steps without decent-opt"),
+        (ALLREDUCE, Usage.LAUNCHER, 0.1, "within the estimate's error; `decent-opt run --compare` measures"),
+        (ALLREDUCE, Usage.ENABLE, 0.05, "by no more than decent-opt does; DECENT_OPT_COMPARE=1 measures"),
+        (ONEBIT, Usage.LAUNCHER, 0.05, "by no more than decent-opt does; time a few steps"),
         (ALLREDUCE, Usage.KEYWORDS, 0.7, 'try algorithm="onebit" instead'),
         (ALLREDUCE, Usage.LAUNCHER, 0.7, "try decent-opt run --config onebit instead"),
         (ALLREDUCE, Usage.LAUNCHER, 0.3, """try decent-opt run --config '{"bits": 2}',"""),
@@ -340,6 +314,51 @@ def test_advice_names_the_engine(info: EngineInfo, ending: str, capsys: pytest.C
     assert lines(capsys)[-1] == f"advice: the network is fast enough for {ending}"
 
 
+def test_an_engine_that_overlaps_its_transfers_is_advised(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated()
+    run.report.is_sharded = True
+    run.report.usage = Usage.LAUNCHER
+    run.train(50, compute=1.0, wait=0.02, overlapped=0.03)  # Plain transfers would take 40% of the compute.
+    # They overlap fully, and the assumed extra work is gone.
+    assert run.report.metrics()["decent/estimated_speedup"] == pytest.approx(0.9 / 1.02)
+    told = lines(capsys)[-1]
+    assert told.startswith("advice: plain DDP is probably at least as fast") and "--compare" in told
+
+
+def test_a_run_that_compares_gets_no_guess_about_the_plain_engine(capsys, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DECENT_OPT_COMPARE", "1")
+    run = Simulated()
+    run.report.usage = Usage.LAUNCHER
+    run.train(50, compute=1.0, wait=0.001)
+    assert lines(capsys)[-1].startswith("50 steps so far")
+
+
+def test_sharding_with_gloo_overlaps_nothing_and_sends_more_than_the_estimate(capsys) -> None:
+    run = Simulated()
+    run.report.is_sharded = True
+    with mock.patch.multiple(torch.distributed, is_initialized=lambda: True, get_backend=lambda: "gloo"):
+        run.train(1, compute=0.3, wait=0.1)
+    run.train(49, compute=0.3, wait=0.1)
+    assert run.report.metrics()["decent/estimated_speedup"] == pytest.approx((0.27 + 0.8) / 0.4)
+    assert "2.7x that of plain DDP on this network if it used ring collectives (gloo sends more" in lines(capsys)[1]
+
+
+@pytest.mark.parametrize(
+    ("changes", "times"),
+    [
+        ({"ranks_on_host": 8}, "1.3 s per step; bandwidth 80 Mbit/s per rank (640 Mbit/s per host); waited"),
+        ({"latency": 0.02}, "1.3 s per step; bandwidth 100 Mbit/s per rank; waited"),
+        ({"latency": 0.09}, "1.3 s per step; bandwidth at least 80 Mbit/s per rank; waited"),
+        ({"is_timed": False}, "are counted; 1.3 s per step"),
+    ],
+    ids=str,
+)
+def test_the_summary_has_the_step_time_and_the_bandwidth(changes: dict[str, Any], times: str, capsys) -> None:
+    run = Simulated(network=replace(NETWORK, **changes))
+    run.train(50, compute=1.2, wait=0.1)
+    assert times in lines(capsys)[1]
+
+
 def test_only_a_method_that_has_run_is_announced(capsys: pytest.CaptureFixture[str]) -> None:
     run = Simulated()
     announcements.announce_when_counted("a reference model", "allreduce", Simulated().report)
@@ -347,7 +366,10 @@ def test_only_a_method_that_has_run_is_announced(capsys: pytest.CaptureFixture[s
     announcements.announce_when_counted("trained", "allreduce", run.report)
     assert not lines(capsys)
     run.train(2, compute=0.1, wait=0.1)
-    assert lines(capsys)[:-1] == ["trained"]
+    assert lines(capsys) == [
+        "trained; this method was chosen because the options ask for it; 2 workers on 2 hosts; "
+        "about 4 bits per parameter and step"
+    ]
 
 
 @pytest.mark.parametrize(("variables", "name"), [({}, "decent-opt run"), ({ENABLED: ""}, "decent_opt.enable()")])
@@ -355,7 +377,7 @@ def test_the_default_is_that_of_the_entry_point(variables: dict[str, str], name:
     with mock.patch.dict(os.environ, variables, clear=True):
         announcements.introduced_by_launcher(LAUNCHER_DEFAULT, "allreduce")
         Simulated().train(1, compute=0.1, wait=0.1)
-    assert lines(capsys)[0].startswith(f"this method was chosen because it is the default of `{name}`;")
+    assert lines(capsys)[0].startswith(f"quantized all-reduce, chosen because it is the default of `{name}`;")
 
 
 class Descent(torch.optim.Optimizer):
@@ -433,6 +455,19 @@ def test_a_run_that_is_not_closed_reports_at_exit(capsys: pytest.CaptureFixture[
         vars(sys).pop("last_value", None)  # pytest sets it when a test fails
         report._finish_at_exit()
     assert lines(capsys)[-1].startswith("2 steps in total")
+
+
+@pytest.mark.parametrize(
+    ("error", "context", "is_printed"),
+    [(KeyboardInterrupt(), None, True), (RuntimeError(), KeyboardInterrupt(), True), (RuntimeError(), None, False)],
+    ids=repr,
+)
+def test_only_ctrl_c_is_followed_by_a_summary(error: BaseException, context: Any, is_printed: bool, capsys) -> None:
+    Simulated().train(8, compute=0.1, wait=0.1)
+    error.__context__ = context
+    with mock.patch.object(sys, "last_value", error, create=True):
+        report._finish_at_exit()
+    assert ("200 ms per step" in lines(capsys)[-1]) == is_printed
 
 
 def told(

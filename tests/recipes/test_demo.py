@@ -57,6 +57,17 @@ def test_rows_of_a_group_share_learning_rate_schedule_and_data() -> None:
             assert getattr(row.settings, name) == getattr(first.settings, name)
 
 
+def launch_that_reports(*summaries: tuple[int, int]) -> mock.Mock:
+    """Return a stand-in for a launch whose metrics have summaries with these sent and plain bytes."""
+
+    def launch(_: object, folder: Path) -> tuple[dict[str, object], str]:
+        events = [{"event": "summary", "sent_bytes": sent, "plain_bytes": plain} for sent, plain in summaries]
+        (folder / "metrics.jsonl").write_text("\n".join(map(json.dumps, [*events, {"event": "record"}])), "utf-8")
+        return {"loss": 7.0, "counted_bytes": None, "step_seconds": 0.1}, ""  # as on macOS
+
+    return mock.Mock(side_effect=launch)
+
+
 @pytest.mark.parametrize("model", ["small", pytest.param("as it is", marks=pytest.mark.long)])
 def test_the_quick_demo_writes_everything(
     model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
@@ -64,9 +75,7 @@ def test_the_quick_demo_writes_everything(
     if model == "small":  # with a smaller model, and without new interpreters
         toy = {"layers": 1, "width": 64, "heads": 2, "context": 16, "batch": 2}
         monkeypatch.setattr(demo, "ROWS", [replace(row, settings=replace(row.settings, **toy)) for row in ROWS])
-        result = {"loss": 7.0, "counted_bytes": None, "step_seconds": 0.1}  # as on macOS
-        report = "decent-opt: 3 steps in total: sent 900 kB where plain FSDP2 sends 12.6 MB, per rank"
-        monkeypatch.setattr(demo_sharded, "_launch", lambda *_: (result, report))
+        monkeypatch.setattr(demo_sharded, "_launch", launch_that_reports((900_000, 12_600_000)))
     main(["--quick", "--out", str(tmp_path)])
     printed, errors = capfd.readouterr()
     assert "decent-opt:" not in printed + errors
@@ -95,11 +104,8 @@ def test_the_quick_demo_writes_everything(
     assert allreduce["loss"] == pytest.approx(ddp["loss"], rel=0.01)
 
 
-@pytest.mark.parametrize("summaries", [["so far: sent 2"], ["so far: sent 1", "in total: sent 2"]])
-def test_bytes_come_from_the_last_summary(summaries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    report = "".join(f"{summary} MB where plain FSDP2 sends 1 GB, per rank\n" for summary in summaries)
-    result = {"loss": 7.0, "counted_bytes": None, "step_seconds": 0.1}
-    monkeypatch.setattr(demo_sharded, "_launch", lambda *_: (result, report))
+def test_bytes_come_from_the_last_summary(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demo_sharded, "_launch", launch_that_reports((10**6, 10**8), (2 * 10**6, 10**9)))
     monkeypatch.setattr(demo_sharded, "_write_data", mock.Mock())
     assert [run.ring_bytes for run in demo_sharded.compare(mock.Mock(), 50)] == [10**9, 2 * 10**6]
 

@@ -81,9 +81,9 @@ def history(folder: Path) -> list[dict[str, Any]]:
 
 
 def check_announced_once(told: str) -> None:
-    """Check that the launcher's line is followed by the start of the report, and at most by its summary."""
-    _, start, *rest = [line for line in told.splitlines() if "decent-opt:" in line]
-    assert start.startswith("decent-opt: this method was chosen because")
+    """Check that the launcher's line includes the start of the report, and is followed at most by its summary."""
+    start, *rest = [line for line in told.splitlines() if "decent-opt:" in line]
+    assert "; this method was chosen because" in start
     assert len(rest) <= 1 and all("steps in total: sent" in line for line in rest)
 
 

@@ -1,0 +1,44 @@
+"""A rank whose steps take simulated time, and the lines that its report prints."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.bandwidth import Network
+from decent_opt.monitoring.engine_info import DDP
+from decent_opt.monitoring.estimate import Method
+from decent_opt.monitoring.report import RunReport
+
+NETWORK = Network(workers=2, hosts=2, prints=True)
+ALLREDUCE = Method("allreduce", 4)
+ONEBIT = Method("onebit", 1)
+
+
+class Simulated:
+    """A rank that sends 1 MB per step in place of 8 MB, on a clock that only its steps advance."""
+
+    def __init__(self, method: Method = ALLREDUCE, network: Network = NETWORK) -> None:
+        self.now = 0.0
+        self.host_seconds = 0.0
+        self.method = method
+        self.monitor = Monitor()
+        self.report = self.monitor.report = RunReport(lambda: self.now)
+        self.report.info = DDP
+        self.report.connect(network)
+
+    def train(self, steps: int, compute: float, wait: float, overlapped: float = 0.0, is_steady: bool = True) -> None:
+        record = RoundRecord("gradient", 0, -1, {1: 10**6}, {}, 8 * 10**6, 0.0, {1: wait})
+        for _ in range(steps):
+            self.now += compute + wait
+            self.monitor.emit(replace(record, overlapped_seconds=overlapped, host_seconds=self.host_seconds))
+            self.report.end_step(lambda: self.method, is_steady)
+
+
+def lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
+    printed = capsys.readouterr()
+    assert not printed.out
+    assert all(line.startswith("decent-opt: ") for line in printed.err.splitlines())
+    return [line.removeprefix("decent-opt: ") for line in printed.err.splitlines()]
