@@ -14,7 +14,7 @@ from importlib import import_module
 from operator import attrgetter
 from typing import NoReturn
 
-from decent_opt.errors import ConfigError
+from decent_opt.errors import Unsupported
 
 TESTED = {
     "torch": ("2.9.1", "2.13.0", "2.16.0"),
@@ -83,9 +83,10 @@ def _exists(module: str, path: str, instances: Sequence[object]) -> bool:
 
 def _raise_missing(package: str, need: str) -> NoReturn:
     installed = import_module(package).__version__
-    raise ConfigError(
+    raise Unsupported(
         f"decent-opt needs {need}, which {package} {installed} does not have; install a version that it was "
-        f"tested with ({', '.join(TESTED[package])}) or upgrade decent-opt."
+        f"tested with ({', '.join(TESTED[package])}) or upgrade decent-opt.",
+        package,
     )
 
 
@@ -158,6 +159,11 @@ DDP_NO_SYNC = PrivateApi(
 DDP_HOOKS = PrivateApi(
     "finding a script's DDP communication hook",
     {"torch.nn.parallel": ("DistributedDataParallel._get_ddp_logging_data", "DistributedDataParallel()._comm_hooks")},
+)
+
+# Without it, `quantized_hook` recognizes this reducer only in the first backward pass.
+DDP_PYTHON_REDUCER = PrivateApi(
+    "recognizing DDP's Python reducer", {"torch.nn.parallel": ("DistributedDataParallel()._use_python_reducer",)}
 )
 
 GOSSIP_HOOK = PrivateApi("gossip_hook", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks",)})

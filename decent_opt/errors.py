@@ -13,6 +13,20 @@ class ConfigError(DecentError, ValueError):
     """An option or argument is invalid. The message names the field, the accepted values and the given value."""
 
 
+class Unsupported(ConfigError):
+    """A script's setting or a package's version rules out compression, although the job would run without decent-opt.
+
+    It is raised before the model is changed, so that the launcher's default method can leave it uncompressed.
+
+    Attributes:
+        package: The package whose version is at fault, if any.
+    """
+
+    def __init__(self, message: str, package: str = "") -> None:
+        super().__init__(message)
+        self.package = package
+
+
 class Disagreement(ConfigError):
     """The ranks' configurations differ, or one rank's configuration is invalid. It is raised on every rank."""
 

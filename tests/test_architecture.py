@@ -37,7 +37,7 @@ LAYERS: list[set[str]] = [
 ]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
 INTEGRATION_LAYERS: list[set[str]] = [
-    {"distributed", "divergence", "memory_advice", "replacements"},
+    {"distributed", "divergence", "fallback", "memory_advice", "replacements"},
     {"attachment", "forward_passes"},
     {"ddp", "block_files"},
     {"fsdp", "fsdp1", "deepspeed", "horovod"},

@@ -58,6 +58,12 @@ class Switch(Enum):
         return f"PYTHON_{self.value}"  # DeepSpeed forwards only such variables to other hosts.
 
 
+def raise_if_required(fact: str) -> None:
+    """Raise `ConfigError` under `--require`, in place of a warning that gradients are not compressed."""
+    if Switch.REQUIRE.is_on:
+        raise ConfigError(f"--require needs compressed gradients, but {fact}")
+
+
 def why_off() -> str | None:
     """Return the setting that turns decent-opt off in this process, as the user wrote it, or None if it is on."""
     if Switch.DISABLE.is_on:

@@ -36,7 +36,7 @@ class _Process:
     has_started: bool = False
     introduction: Introduction | None = None  # for the next report that starts
     announcements: list[_Announcement] = field(default_factory=list)  # which no report has confirmed yet
-    said: set[str] = field(default_factory=set)  # the lines of `say_once`
+    said: set[str] = field(default_factory=set)  # the keys of `say_once`
     has_warned: bool = False  # that nothing is compressed
     paused: list[object] = field(default_factory=list)  # the reports of models that use the framework's collectives
 
@@ -54,10 +54,11 @@ def say(sentence: str) -> None:
     print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
 
 
-def say_once(sentence: str) -> None:
-    """Print a line unless this process has printed it before."""
-    if sentence not in _process.said:
-        _process.said.add(sentence)
+def say_once(sentence: str, key: str | None = None) -> None:
+    """Print a line unless this process has printed one with the same key, which defaults to the line itself."""
+    key = key or sentence
+    if key not in _process.said:
+        _process.said.add(key)
         say(sentence)
 
 

@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from decent_opt.config.switches import Switch, raise_if_required
 from decent_opt.monitoring.activity import connected_optimizers
 from decent_opt.monitoring.announcements import is_awaiting_gradients, is_paused, warn_nothing_compressed
 from decent_opt.monitoring.report import RunReport
@@ -26,11 +27,11 @@ def watch_ddp(module: nn.Module, report: RunReport) -> None:
 
 
 def check_step(optimizer: Optimizer) -> None:
-    """Warn if this optimizer has taken its first steps without an exchange. Nothing is communicated."""
+    """Warn if this optimizer has taken its first steps without an exchange. Under `--require`, raise for DDP."""
     if is_paused():  # Such a step is expected to have no exchange, so it is not one of the first steps.
         return
     for module, report in list(_ddp_modules.items()):
-        if not report.is_awaiting_gradients:
+        if not (report.is_new if Switch.REQUIRE.is_on else report.is_awaiting_gradients):  # All ranks must raise.
             del _ddp_modules[module]
     if not (_ddp_modules or is_awaiting_gradients()) or not _is_checked_step(optimizer):
         return
@@ -39,11 +40,13 @@ def check_step(optimizer: Optimizer) -> None:
         if trains(optimizer, module) and not _has_other_method(module):
             del _ddp_modules[module]
             name = type(module).__name__
-            warn_nothing_compressed(
+            warning = (
                 f"{name} is not compressed: {fact} through decent-opt. Most likely the script does not call its "
                 "DistributedDataParallel wrapper, or always uses no_sync(). Compute the loss with the wrapper, and "
                 "remove any all-reduce of gradients from the script."
             )
+            raise_if_required(warning)
+            warn_nothing_compressed(warning)
     if is_awaiting_gradients():
         warn_nothing_compressed(
             f"gradients are not compressed: {fact} through decent-opt. Most likely the script reduces them with its "
@@ -79,4 +82,4 @@ def _is_checked_step(optimizer: Optimizer) -> bool:
 def _has_other_method(module: nn.Module) -> bool:
     """Return whether one of our optimizers synchronizes the module in its own step, which needs no wrapper."""
     ours: list[Any] = [optimizer for optimizer in connected_optimizers if trains(optimizer, module)]
-    return any(not optimizer.monitor.report.is_awaiting_gradients for optimizer in ours)
+    return any(not optimizer.monitor.report.is_new for optimizer in ours)

@@ -160,6 +160,11 @@ class RunReport:
         return self.replicas_setting or option
 
     @property
+    def is_new(self) -> bool:
+        """Whether the run has neither started nor finished. Unlike `is_awaiting_gradients`, all ranks know it."""
+        return self._is_new
+
+    @property
     def is_awaiting_gradients(self) -> bool:
         """Whether this rank prints, and the run has neither started nor finished."""
         return self._network.prints and self._is_new

@@ -24,7 +24,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import Hosts, SurvivorsTransport, Transport
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.config.method import SavedMethod
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim.connection import ConnectedOptimizer
 from decent_opt.state.optimizer_state import BLOCKS, for_base, restore_own_entries, without_own_entries
@@ -105,7 +105,7 @@ class Decentralized(ConnectedOptimizer):
                 f"base must be a torch optimizer that is not already decentralized, got {type(base).__name__}"
             )
         if communicating := _COMMUNICATING.intersection(kind.__name__ for kind in type(base).__mro__):
-            raise ConfigError(
+            raise Unsupported(
                 f"base must be an optimizer that steps without communication, got {communicating.pop()}, which needs "
                 "the same gradients on all ranks. Pass the optimizer that it wraps, and use shard_state to shard its "
                 "state inside each host."

@@ -24,6 +24,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.config import DecentConfig
+from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.engine_info import EngineInfo
@@ -90,7 +91,11 @@ def attach(
         if (earlier := vars(module).get(_ATTRIBUTE)) is not None:
             earlier.close()
     attachment = Attachment(adapter, layout, config, monitor, allreduce)
-    adapter.install(attachment)
+    try:
+        adapter.install(attachment)
+    except Unsupported:
+        attachment.close()  # The launcher may let the model train without it.
+        raise
     for module in layout.modules:
         vars(module)[_ATTRIBUTE] = attachment
     return attachment

@@ -237,8 +237,32 @@ def test_a_script_that_calls_us_keeps_its_method(worlds: Worlds, call: str) -> N
     common(worlds[2].run(calling_us, call, False) + worlds[2].run(calling_us, call, True))
 
 
+class Halved(hvd.Compression.none):
+    @staticmethod
+    def decompress(tensor: Tensor, context: None) -> Tensor:
+        return tensor / 2
+
+
+def left_plain(rank: int, arguments: dict[str, Any]) -> str:
+    plain = update_of_script(rank, arguments)
+    with fresh_reports(), under_launcher() as told:
+        assert torch.equal(update_of_script(rank, arguments), plain)
+    return told.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"), [({"op": hvd.Max}, "got hvd.Max"), ({"compression": Halved}, "got Halved")]
+)
+def test_an_unsupported_optimizer_trains_as_without_us(worlds: Worlds, arguments: dict[str, Any], reason: str) -> None:
+    told, quiet = worlds[2].run(left_plain, arguments)
+    (warning,) = told.splitlines()
+    assert warning.startswith("decent-opt: SGD with Horovod trains uncompressed.")
+    assert reason in warning
+    assert quiet == ""
+
+
 def refusals(rank: int) -> None:
-    with under_launcher():
+    with mock.patch.dict(os.environ, DECENT_OPT_REQUIRE="1"), under_launcher():
         with pytest.raises(ConfigError, match=r"op must be .* got hvd\.Adasum"):
             hvd.DistributedOptimizer(sgd(net()), op=hvd.Adasum)
         with pytest.raises(ConfigError, match=r"compression must be .* got Custom"):

@@ -17,9 +17,11 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt._private_api import DDP_HOOKS
+from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
+from decent_opt.config.switches import raise_if_required
+from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
@@ -106,6 +108,13 @@ class DDPAdapter(EngineAdapter):
 
     def install(self, attachment: Attachment) -> None:
         attachment.replacements.set(self._slot, state=self._state)
+
+
+def check_reducer(ddp: DistributedDataParallel) -> None:
+    """Raise `Unsupported` if a model cannot run our hook. This does not communicate."""
+    DDP_HOOKS.check(ddp)
+    if DDP_PYTHON_REDUCER.is_available(ddp) and ddp._use_python_reducer:
+        raise Unsupported('optimize_ddp must not be "python_reducer", which has no buckets of gradients to quantize.')
 
 
 def hook_of(ddp: DistributedDataParallel) -> Hook | None:
@@ -212,6 +221,7 @@ def _detach(ddp: DistributedDataParallel) -> None:
 
 def _warn_of_plain(ddp: DistributedDataParallel, hook: Hook, monitor: Monitor) -> None:
     record_active()
+    raise_if_required(f"the communication hook {hook.name} of {type(ddp.module).__name__} reduces them in its own way.")
     # Stop waiting for gradients that will not come, so that no later warning blames the training loop.
     monitor.report.finish()
     announcements.withdraw(monitor.report)

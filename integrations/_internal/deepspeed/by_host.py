@@ -164,10 +164,11 @@ def _patch_zero_init() -> None:
         placed = any(given.get(name) for name in ("data_parallel_group", "sequence_data_parallel_group", "mpu"))
         config = None
         if given.get("enabled", True) and not placed:
-            DEEPSPEED.check()
-            init_distributed()
+            if DEEPSPEED.is_available():  # Otherwise `deepspeed.initialize` decides whether the job may go on.
+                init_distributed()
             config = _options()
         if config is not None:
+            DEEPSPEED.check()
             groups = _shared_groups(config)
             given["self"].decent_groups = groups
             given["data_parallel_group"] = groups.intra_node

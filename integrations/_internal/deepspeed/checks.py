@@ -15,7 +15,7 @@ import torch.distributed as dist
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.compression import make_compressor
 from decent_opt.config import DecentConfig
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.distributed import group_size
 from decent_opt.optim import Decentralized
 from decent_opt.topology import make_topology
@@ -48,7 +48,7 @@ def stage_of(settings: dict[str, Any]) -> int:
     """
     zero = settings.get("zero_optimization", {})
     if not isinstance(zero, dict):
-        raise ConfigError(f'zero_optimization must be a mapping such as {{"stage": 2}}, got {zero!r}.')
+        raise Unsupported(f'zero_optimization must be a mapping such as {{"stage": 2}}, got {zero!r}.')
     stage = zero.get("stage", 0)
     if isinstance(stage, bool) or stage not in (0, 1, 2, 3):
         raise ConfigError(f"zero_optimization.stage must be 0, 1, 2 or 3, got {stage!r}.")

@@ -2,7 +2,8 @@
 
 DeepSpeed ignores unknown keys, so `deepspeed.initialize` builds a plain engine from a config that contains the block.
 Accelerate and the Trainer build their engines this way too, and pass them to `attach` before the first step. If
-`attach` was never called, the first step raises `ConfigError`, unless decent-opt is turned off.
+`attach` was never called, the first step raises `ConfigError`, unless decent-opt is turned off or has
+warned that it leaves the model uncompressed.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Any
 from decent_opt._patching import after_import, patch
 from decent_opt.config.switches import why_off
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.fallback import is_left_plain
 
 BLOCK = "decent_opt"
 """The top-level key of the decent-opt block in the DeepSpeed config."""
@@ -66,7 +68,7 @@ def _guard_step(module: ModuleType) -> None:
     @wraps(step)
     def checked(self: Any, *args: Any, **kwargs: Any) -> Any:
         is_plain = "decent" not in self.__dict__ and isinstance(self.config, dict)
-        if is_plain and not why_off() and has_block(self.config):
+        if is_plain and not why_off() and has_block(self.config) and not is_left_plain(self):
             raise ConfigError(
                 f"The DeepSpeed config has a {BLOCK} block, which deepspeed.initialize does not read. Call "
                 "decent_opt.integrations.deepspeed.initialize instead (with Accelerate, use prepare from "

@@ -19,7 +19,7 @@ import torch
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import DEEPSPEED, DEEPSPEED_LOCAL_STEPS, DEEPSPEED_RESHARDING, TESTED
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.deepspeed.master_weights import (
     Fused,
     Masters,
@@ -64,7 +64,7 @@ def masters_of(engine: Any) -> Masters:
         return Masters(engine)
     # DeepSpeed 0.18 takes an unsharded optimizer for the same settings.
     if kind not in _MASTERS_BY_OPTIMIZER or (engine.zero_optimization() and kind.startswith("FP16_")):
-        raise ConfigError(
+        raise Unsupported(
             f"DeepSpeed's optimizer must be one of {', '.join(_MASTERS_BY_OPTIMIZER)} with decent_opt, got {kind}. "
             "Remove data_types.grad_accum_dtype, which selects this optimizer for bf16 in stage 1."
         )

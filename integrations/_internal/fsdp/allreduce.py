@@ -27,7 +27,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.attachment import Attachment, attach
 from decent_opt.integrations._internal.divergence import DivergenceCheck
 from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
@@ -191,7 +191,7 @@ def _check_model(model: nn.Module) -> None:
 def _check_values(model: nn.Module, settings: DecentConfig) -> None:
     on_meta = [name for name, tensor in _named_tensors(model).items() if tensor.is_meta]
     if on_meta and settings.sync_init:
-        raise ConfigError(
+        raise Unsupported(
             f"model must have values to compare across replicas, got {short_repr(on_meta)} on the meta device. "
             "Load or initialize the weights first."
         )
@@ -208,7 +208,7 @@ def _replicated_groups(model: nn.Module, replicas: dist.ProcessGroup) -> list[FS
         if isinstance(info, DDPMeshInfo) and info.replicate_mesh_dim is not None:
             found = sorted(dist.get_process_group_ranks(info.mesh.get_group(info.replicate_mesh_dim)))
             if found != ranks:
-                raise ConfigError(
+                raise Unsupported(
                     f"model must be replicated over ranks {ranks} in all its parts, got {found} for a "
                     f"{type(group.modules[0]).__name__}. Use the same replicate dimension in all calls of fully_shard."
                 )

@@ -26,7 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt._private_api import FSDP, FSDP_LOCAL_STEPS
 from decent_opt.communication import ShardedHosts
 from decent_opt.config import short_repr
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.fsdp.private_api import (
     DDPMeshInfo,
     FSDPMeshInfo,
@@ -59,7 +59,7 @@ def mesh_of(model: nn.Module) -> DeviceMesh:
         if isinstance(p, DTensor) and p.device_mesh.ndim > 1 and p.placements[0].is_replicate()
     ]
     if not meshes:
-        raise ConfigError(
+        raise Unsupported(
             "mesh must be given unless the model is sharded over a mesh with replicate and shard dimensions, got None. "
             f"Use fully_shard(..., mesh={advised_mesh()}). Only algorithm='allreduce' without shard_group_size works "
             "without replicas. `decent-opt run` builds that mesh if its --config names other options."
@@ -224,13 +224,13 @@ def _dimension_of_replicas(mesh: DeviceMesh, shared: dict[str, set[int]]) -> str
     """
     names: tuple[str, ...] = mesh.mesh_dim_names or ()
     if not shared:
-        raise ConfigError("model must have parameters that are replicated, got only parameters that DDP ignores.")
+        raise Unsupported("model must have parameters that are replicated, got only parameters that DDP ignores.")
     without = {dimension: _ranks_at_same_coordinate(mesh, dimension) for dimension in names}
     over = {name: {d for d in names if ranks <= without[d]} for name, ranks in shared.items()}
     copies_over = {name: dimensions for name, dimensions in over.items() if dimensions}
     if not copies_over:
         ranks = sorted(next(iter(shared.values())))
-        raise ConfigError(
+        raise Unsupported(
             f"mesh must have a dimension across replicas, but the model is sharded over ranks {ranks}. Use "
             f'fully_shard(..., mesh=mesh["{names[-1]}"]).'
         )
@@ -239,7 +239,7 @@ def _dimension_of_replicas(mesh: DeviceMesh, shared: dict[str, set[int]]) -> str
         raise _no_common_dimension_error(names, copies_over)
     nontrivial = [name for name in names if name in possible and mesh.size(names.index(name)) > 1]
     if len(nontrivial) > 1:
-        raise ConfigError(
+        raise Unsupported(
             f"mesh must have exactly one dimension that the model is not sharded over, got {nontrivial}. For pipeline "
             "stages, use decent_opt.integrations.ddp."
         )
@@ -251,7 +251,7 @@ def _no_common_dimension_error(names: tuple[str, ...], copies_over: dict[str, se
     other = next(name for name, dimensions in copies_over.items() if names[0] not in dimensions)
     one = next(name for name, dimensions in copies_over.items() if dimensions != copies_over[other])
     over = {name: " and ".join(f'"{d}"' for d in names if d not in copies_over[name]) for name in (one, other)}
-    return ConfigError(
+    return Unsupported(
         f"mesh must have one dimension across replicas, got {one} sharded over {over[one]} and {other} over "
         f"{over[other]}. If the latter is not replicated, as with expert parallelism, list all such parameters: "
         f'DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["{other}"])'

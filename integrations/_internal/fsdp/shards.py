@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from decent_opt.errors import ConfigError
+from decent_opt.errors import Unsupported
 from decent_opt.state.ddp_ignored import is_ddp_ignored, leave_alone
 
 
@@ -101,7 +101,7 @@ def check_parameters(optimizer: torch.optim.Optimizer, parameters: Iterable[Tens
     for index, group in enumerate(optimizer.param_groups):
         for position, parameter in enumerate(group["params"]):
             if id(parameter) not in known:
-                raise ConfigError(
+                raise Unsupported(
                     f"optimizer must hold only the model's parameters, but parameter {position} of group {index} is "
                     "not one of them. Create the optimizer from model.parameters() after fully_shard."
                 )

@@ -27,6 +27,7 @@ from decent_opt.algorithms.sharded.collectives import Collectives
 from decent_opt.algorithms.sharded.fast_path import Sources
 from decent_opt.algorithms.sharded.layout_cache import LayoutCache
 from decent_opt.config import DecentConfig
+from decent_opt.config.switches import raise_if_required
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
@@ -125,7 +126,9 @@ class FSDP1Adapter(EngineAdapter):
         with replaced(fsdp._runtime_utils if unit._comm_hook is None else _default_hooks(), dist=stand_in):
             original(unit, handle)
         if self._is_bypassed and (hook := unit._comm_hook) is not None:
-            _warn_of_plain(f"the gradients of the communication hook {getattr(hook, '__name__', type(hook).__name__)}")
+            name = getattr(hook, "__name__", type(hook).__name__)
+            raise_if_required(f"the communication hook {name} reduces them in its own way.")
+            _warn_of_plain(f"the gradients of the communication hook {name}")
 
     def begin_backward(self, original: Callable[..., None], root: Any, module: nn.Module) -> None:
         """Run the function with which the root begins a backward pass."""

@@ -22,7 +22,7 @@ from torch import Tensor
 from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import warn_of_unused_command
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.horovod.reducer import TIMEOUT, Reducer
 from decent_opt.integrations._internal.horovod.transport import hvd
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
@@ -84,7 +84,7 @@ def check_optimizer(optimizer: Any, caller: str) -> None:
     op = getattr(optimizer, "op", hvd.Adasum)  # Adasum's optimizer class has no such attribute.
     if op not in (hvd.Average, hvd.Sum):
         names = {hvd.Adasum: "Adasum", hvd.Min: "Min", hvd.Max: "Max", hvd.Product: "Product"}
-        raise ConfigError(f"op must be hvd.Average or hvd.Sum with {caller}, got hvd.{names[op]}.")
+        raise Unsupported(f"op must be hvd.Average or hvd.Sum with {caller}, got hvd.{names[op]}.")
     check_instance("horovod", "DistributedOptimizer", optimizer, HOROVOD_OPTIMIZER)
 
 

@@ -15,9 +15,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt.config import DecentConfig
-from decent_opt.errors import ConfigError
+from decent_opt.errors import Unsupported
 from decent_opt.integrations import ddp
 from decent_opt.integrations._internal.attachment import attach
+from decent_opt.integrations._internal.ddp.script_hooks import check_reducer
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from decent_opt.integrations._internal.hugging_face.layout import (
     REPLICATE,
@@ -48,6 +49,8 @@ def attach_allreduce(
         ConfigError, Disagreement: If the model is not wrapped, and as in `ddp.decentralize` and `fsdp.decentralize`.
     """
     is_ddp = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
+    if is_ddp:
+        check_reducer(getattr(model, "_orig_mod", model))
     if is_fsdp1(accelerator):
         allreduce = attach(FSDP1Adapter(model), config).allreduce
         wrappers = together(optimizers, model=model, allreduce=allreduce, config=config)
@@ -59,7 +62,7 @@ def attach_allreduce(
         mesh = None if keeps_sharding(accelerator) else accelerator.torch_device_mesh[(REPLICATE, SHARD)]
         wrappers = fsdp.decentralize(model, optimizers, mesh=mesh, config=config)
     elif accelerator.num_processes > 1 and not is_ddp:
-        raise ConfigError(
+        raise Unsupported(
             f'model must be wrapped in DistributedDataParallel with algorithm="{config.algorithm}", got '
             f"{type(model).__name__}. Let Accelerate or the Trainer wrap it, and check that it has trainable "
             "parameters."

@@ -12,14 +12,14 @@ from accelerate import Accelerator, DistributedType
 from accelerate.utils import DDPCommunicationHookType
 from torch.utils.data import IterableDataset
 
-from decent_opt._private_api import ACCELERATE
-from decent_opt.errors import ConfigError
+from decent_opt._private_api import ACCELERATE, PROCESS_GROUPS
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.hugging_face.layout import keeps_sharding
 
 if TYPE_CHECKING:
     from transformers import Trainer
 
-_STEPS_IN_BACKWARD = "steps inside backward(), before the workers can communicate"
+_STEPS_IN_BACKWARD = "steps inside backward(), before the gradients are exchanged"
 _USE_DEFAULT = "run the unmodified script with decent-opt run, its default method and no shard_group_size"
 
 
@@ -29,26 +29,33 @@ def check_accelerator(accelerator: Accelerator) -> None:
     Raises:
         ConfigError: If a setting is not supported. The message names an alternative.
     """
-    ACCELERATE.check(accelerator)
-    kind = accelerator.distributed_type
-    if dist.is_initialized() and dist.get_world_size() != accelerator.num_processes:
-        raise ConfigError(
-            f"num_processes must be the number of launched processes, {dist.get_world_size()}, got "
-            f"{accelerator.num_processes}, because Accelerate found no GPU. Set ACCELERATE_USE_CPU=true, or pass "
-            "--use_cpu to a Trainer."
-        )
-    if kind in (DistributedType.MEGATRON_LM, DistributedType.XLA):
-        raise ConfigError(
-            f"distributed_type must be DDP, FSDP or DeepSpeed, got {kind.value}. Use DDP with one process per GPU."
-        )
+    check_backend(accelerator)
     parallel = accelerator.parallelism_config
     if parallel is not None and parallel.non_data_parallel_size > 1 and not keeps_sharding(accelerator):
         raise ConfigError(
             "parallelism_config must use only data parallelism when decent-opt forms the replicas, got tensor, context "
             f"or sequence parallelism. Remove tp_size, cp_size and sp_size, or {_USE_DEFAULT}."
         )
+
+
+def check_backend(accelerator: Accelerator) -> None:
+    """Raise `Unsupported` if no method can exchange this Accelerator's gradients, whatever the model's layout."""
+    ACCELERATE.check(accelerator)
+    if accelerator.num_processes > 1:
+        PROCESS_GROUPS.check()
+    kind = accelerator.distributed_type
+    if dist.is_initialized() and dist.get_world_size() != accelerator.num_processes:
+        raise Unsupported(
+            f"num_processes must be the number of launched processes, {dist.get_world_size()}, got "
+            f"{accelerator.num_processes}, because Accelerate found no GPU. Set ACCELERATE_USE_CPU=true, or pass "
+            "--use_cpu to a Trainer."
+        )
+    if kind in (DistributedType.MEGATRON_LM, DistributedType.XLA):
+        raise Unsupported(
+            f"distributed_type must be DDP, FSDP or DeepSpeed, got {kind.value}. Use DDP with one process per GPU."
+        )
     if accelerator.mixed_precision == "fp8" and accelerator.fp8_backend == "MSAMP":  # Newer versions lack it.
-        raise ConfigError(
+        raise Unsupported(
             'The fp8 backend must be "TE" or "AO", got "MSAMP", which keeps gradients in a tensor type of its own.'
         )
 
@@ -85,13 +92,13 @@ def check_trainer(trainer: Trainer) -> None:
             f"sharded while loading. Call from_pretrained() without it, or {_USE_DEFAULT}."
         )
     if args.n_gpu > 1:
-        raise ConfigError(
+        raise Unsupported(
             f"n_gpu must be at most 1, because each process is one worker, got {args.n_gpu}. Launch with "
             f"torchrun --nproc_per_node {args.n_gpu}."
         )
     name = _optimizer_name(trainer)
     if "lomo" in name or "layerwise" in name:
-        raise ConfigError(
+        raise Unsupported(
             f'optim must not be an optimizer that {_STEPS_IN_BACKWARD}, got "{name}". Use "adamw_torch" or "adafactor".'
         )
 

@@ -39,10 +39,10 @@ def install_mesh(accelerator: Accelerator, source: Source) -> None:
     """Give an FSDP2 Accelerator a mesh of shard groups, unless it already has replicas. This is a collective call."""
     if not (accelerator.is_fsdp2 and is_sharded(accelerator)) or keeps_sharding(accelerator):
         return
-    FSDP.check()
     present = accelerator.torch_device_mesh
     if present is not None and present.mesh_dim_names != (SHARD,):
         return
+    FSDP.check()
     groups = shard_groups(accelerator, source)
     mesh = mesh_of_shard_groups(accelerator.device.type, groups, (REPLICATE, SHARD))
     # Accelerate's own builder would assume consecutive ranks, and leave out a dimension of size 1.

@@ -43,7 +43,8 @@ def has_own_parallelism(accelerator: Accelerator, model: object = None) -> bool:
     if parallel is not None and parallel.non_data_parallel_size > 1:
         return True
     # This attribute is available from transformers 5.19.
-    return any(getattr(one, "is_distributed_loading_by_transformers", False) for one in (model, *accelerator._models))
+    models = (model, *getattr(accelerator, "_models", ()))  # A Trainer gets here before the check of private APIs.
+    return any(getattr(one, "is_distributed_loading_by_transformers", False) for one in models)
 
 
 def choose_sharding(accelerator: Accelerator, keep: bool, model: object = None) -> None:

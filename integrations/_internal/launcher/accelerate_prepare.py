@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,9 +18,11 @@ from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
 from decent_opt.config import DecentConfig, Source
+from decent_opt.errors import Unsupported
 from decent_opt.integrations import accelerate
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
+from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
 from decent_opt.integrations._internal.hugging_face.allreduce import wrapper_of
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
@@ -45,6 +47,7 @@ from decent_opt.integrations._internal.launcher.messages import (
 )
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
+from decent_opt.integrations._internal.launcher.unsupported import restore
 from decent_opt.monitoring import Monitor
 
 Pair = tuple[nn.Module, Optimizer]
@@ -78,10 +81,18 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
     rest = [item for item in others if not isinstance(item, (nn.Module, Optimizer))]
     config = allreduce_config(accelerator, None, default=ALLREDUCE)
     choose_sharding(accelerator, launcher_keeps_sharding(accelerator.state.deepspeed_plugin))
-    with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))):
+    with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))) as prepared:
         ready = {id(item): accelerator.prepare(item) for item in unpaired}
-        ready |= _attach(accelerator, pairs, rest, config)
-    _announce_pairs(accelerator, pairs, ready, unpaired, config)
+        try:
+            ready |= _attach(accelerator, pairs, rest, config)
+        except Unsupported as error:  # It may come before or after Accelerate has prepared the objects.
+            fall_back(type(pairs[0][0]).__name__, error, load_options(None, accelerator.state.deepspeed_plugin))
+            restore(*(model for model, _ in pairs), *(prepared.get(id(model)) for model, _ in pairs))
+            if remaining := [item for item in objects if id(item) not in prepared]:
+                accelerator.prepare(*remaining)
+            ready = prepared
+        else:
+            _announce_pairs(accelerator, pairs, ready, unpaired, config)
     result = tuple(ready[id(item)] for item in objects)
     return result if len(result) > 1 else result[0]
 
@@ -234,18 +245,25 @@ def _announce_pairs(
     announce(accelerator, names + remark, left_alone, config, running, monitor)
 
 
-def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> AbstractContextManager[None]:
-    """Return a context in which the accelerator keeps the wrappers of objects that it has prepared before.
+@contextmanager
+def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> Iterator[dict[int, Any]]:
+    """Make the accelerator keep the wrappers of objects that it has prepared before.
 
     Args:
         placements: The script's `device_placement` by object ID, which our `prepare` does not take.
+
+    Yields:
+        The results of `accelerator.prepare` inside the context so far, by the IDs of the given objects.
     """
+    prepared: dict[int, Any] = {}
     prepare = accelerator.prepare
     prepare_model = accelerator.prepare_model
     prepare_optimizer = accelerator.prepare_optimizer
 
     def place(*objects: Any) -> Any:
-        return prepare(*objects, device_placement=[placements.get(id(o)) for o in objects] if placements else None)
+        result = prepare(*objects, device_placement=[placements.get(id(o)) for o in objects] if placements else None)
+        prepared.update(zip(map(id, objects), result if len(objects) > 1 else [result], strict=True))
+        return result
 
     def reuse_model(model: nn.Module, *args: Any, **kwargs: Any) -> Any:
         ddp = ddp_around(model) if model in accelerator._models else None
@@ -259,7 +277,8 @@ def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> AbstractC
         wrapper.__init__(optimizer, wrapper.device_placement, wrapper.scaler)
         return wrapper
 
-    return replaced(accelerator, prepare=place, prepare_model=reuse_model, prepare_optimizer=reuse_optimizer)
+    with replaced(accelerator, prepare=place, prepare_model=reuse_model, prepare_optimizer=reuse_optimizer):
+        yield prepared
 
 
 def _watch_checkpoints(accelerator: Any) -> list[_Call]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from contextlib import suppress
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import nn
@@ -12,9 +13,14 @@ from torch.optim import Optimizer
 
 from decent_opt._patching import after_import, in_integration, is_in_integration, patch
 from decent_opt._private_api import ACCELERATE, ACCELERATE_CPU
+from decent_opt.errors import Unsupported
+from decent_opt.integrations._internal.fallback import fall_back, leave_plain
+from decent_opt.integrations._internal.hugging_face.layout import load_options
 from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
 from decent_opt.monitoring.bypass import trains
 from decent_opt.optim import Decentralized
+
+_plain_accelerators: WeakSet[Any] = WeakSet()
 
 
 def patch_accelerators() -> None:
@@ -28,6 +34,11 @@ def leave_to_trainer(accelerator: Any) -> None:
     trainer_accelerators.add(accelerator)
 
 
+def leave_accelerator_plain(accelerator: Any) -> None:
+    """Keep all patches away from whatever an accelerator prepares from now on."""
+    _plain_accelerators.add(accelerator)
+
+
 def _connect_cpu_ranks(module: Any) -> None:
     """Make Accelerate connect the ranks on machines without a GPU, where each would otherwise train alone.
 
@@ -35,7 +46,11 @@ def _connect_cpu_ranks(module: Any) -> None:
     """
     if not hasattr(module.PartialState, "_prepare_backend") and torch.accelerator.is_available():
         return
-    ACCELERATE_CPU.check()
+    try:
+        ACCELERATE_CPU.check()
+    except Unsupported as error:
+        fall_back("A job that does not set ACCELERATE_USE_CPU", error)
+        return
     original = module.PartialState._prepare_backend
 
     @functools.wraps(original)
@@ -54,12 +69,18 @@ def _patch_accelerator(module: Any) -> None:
     def prepare(self: Any, *objects: Any, device_placement: list[Any] | None = None) -> Any:
         from decent_opt.integrations._internal.launcher.accelerate_prepare import prepare_pairs
 
-        if self in trainer_accelerators or is_in_integration():
+        if self in _plain_accelerators:
+            leave_plain(*objects)
+        if self in _plain_accelerators or self in trainer_accelerators or is_in_integration():
             with in_integration():
                 return original_prepare(self, *objects, device_placement=device_placement)
-        ACCELERATE.check(self)
-        pairs = _find_pairs(self, objects)
-        if not pairs or self.num_processes == 1:
+        try:
+            pairs = _checked_pairs(self, objects)
+        except Unsupported as error:
+            fall_back("The Accelerator", error, load_options(None, self.state.deepspeed_plugin))
+            leave_accelerator_plain(self)
+            return prepare(self, *objects, device_placement=device_placement)
+        if not pairs:
             return original_prepare(self, *objects, device_placement=device_placement)
         with in_integration():
             return prepare_pairs(self, objects, pairs, device_placement)
@@ -77,6 +98,18 @@ def _patch_accelerator(module: Any) -> None:
             return self.load_state(*args, **kwargs)
 
     patch("accelerate.accelerator.Accelerator", prepare=prepare, load_state=load_state)
+
+
+def _checked_pairs(accelerator: Any, objects: tuple[Any, ...]) -> list[tuple[nn.Module, Optimizer]]:
+    """Return the pairs that need a method, or raise `Unsupported` if the accelerator cannot give them one."""
+    from decent_opt.integrations._internal.hugging_face.checks import check_backend
+
+    if accelerator.num_processes == 1:
+        return []
+    ACCELERATE.check(accelerator)
+    if pairs := _find_pairs(accelerator, objects):
+        check_backend(accelerator)
+    return pairs
 
 
 def _find_pairs(accelerator: Any, objects: tuple[Any, ...]) -> list[tuple[nn.Module, Optimizer]]:

@@ -18,6 +18,8 @@ _WRAPPERS = {
     ("torch", "FullyShardedDataParallel"): "FSDP1",
     ("torch", "FSDPModule"): "FSDP2",
     ("deepspeed", "DeepSpeedEngine"): "DeepSpeed",
+    ("megatron", "DistributedDataParallel"): "Megatron's DistributedDataParallel",
+    ("megatron", "FullyShardedDataParallel"): "Megatron's FSDP",
 }
 _DDP = "optimizer = decentralize(model, optimizer)"
 _FSDP = """mesh = init_device_mesh("cuda", (hosts, gpus), mesh_dim_names=("replicate", "shard"))
@@ -26,9 +28,13 @@ optimizer = decentralize(model, optimizer, mesh=mesh)"""
 
 
 def why_unserved(optimizer: Optimizer) -> str:
-    """Return the error for an optimizer that trains although no method is attached to any model of this process."""
+    """Explain why an optimizer trains although no method is attached to any model of this process."""
     name = type(optimizer).__name__
     wrapped = _wrapped_models()
+    rule = "The model must be trained by the Trainer, Accelerate, torch's DDP or FSDP, DeepSpeed or Horovod"
+    # Megatron's optimizers step master weights, which belong to no model.
+    if megatron := next((kind for _, kind in wrapped if kind.startswith("Megatron")), None):
+        return f"{rule}, got {name} with {megatron}, which reduces gradients in buffers of its own."
     owners = [kind for model, kind in wrapped if _belongs_to(optimizer, model)]
     if hasattr(optimizer, "_allreduce_grad_async"):
         owners.append("Horovod")
@@ -38,7 +44,6 @@ def why_unserved(optimizer: Optimizer) -> str:
             f"decent-opt must attach its method when {owners[0]} is set up, got {name} with {owners[0]} and no method. "
             f"Most likely the script set it up before decent-opt was active, or through an internal function{layout}."
         )
-    rule = "The model must be trained by the Trainer, Accelerate, torch's DDP or FSDP, DeepSpeed or Horovod"
     if wrapped:
         return (
             f"{rule}, got {name} on parameters that none of them wraps. If these are copies of the {wrapped[0][1]} "

@@ -22,17 +22,19 @@ from decent_opt._private_api import LAUNCHER_DDP
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import (
     Hook,
     accept_later_hook,
+    check_reducer,
     hook_of,
     install_hook,
     is_installed,
     report_replaced,
 )
+from decent_opt.integrations._internal.fallback import fall_back, is_left_plain
 from decent_opt.integrations._internal.launcher.averaging import script
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
@@ -66,11 +68,14 @@ def patch_ddp(parallel: Any) -> None:
     @functools.wraps(original_init)
     def __init__(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         original_init(self, *args, **kwargs)
-        LAUNCHER_DDP.check(self)
-        if not is_in_integration() and self.process_group.size() > 1 and uses_allreduce():
-            config = launcher_options()
-            _pending[self] = QuantizedState.around(QuantizedAllReduce.from_config(config, self.process_group), config)
-            watch_ddp(self.module, _pending[self].monitor.report)
+        if not (is_in_integration() or is_left_plain(self)) and self.process_group.size() > 1:
+            try:
+                LAUNCHER_DDP.check(self)
+                if uses_allreduce():
+                    check_reducer(self)
+                    _connect(self)
+            except Unsupported as error:
+                fall_back(type(self.module).__name__, error)
         ddp_models.add(self)
         for optimizer in resumed_optimizers:  # A script may load its checkpoint before it wraps the model.
             leave_to_local_steps(optimizer)
@@ -98,7 +103,7 @@ def patch_ddp(parallel: Any) -> None:
             original_register_builtin(self, comm_hook_type)
 
     patch(DDP, __init__=__init__, join_hook=join_hook, register_comm_hook=register_comm_hook)
-    # If either is missing, the constructor raises, and scripts without DDP still work.
+    # If either is missing, the constructor reports it, and scripts without DDP still work.
     if original_lazy_init is not None and original_register_builtin is not None:
         patch(DDP, _lazy_init=_lazy_init, _register_builtin_comm_hook=_register_builtin_comm_hook)
 
@@ -129,6 +134,12 @@ def leave_to_local_steps(optimizer: Optimizer) -> None:
 def takes_local_steps(optimizer: Optimizer) -> bool:
     """Return whether the optimizer's state comes from a method with local steps."""
     return any(STEP in group for group in optimizer.param_groups)
+
+
+def _connect(model: DistributedDataParallel) -> None:
+    config = launcher_options()
+    _pending[model] = QuantizedState.around(QuantizedAllReduce.from_config(config, model.process_group), config)
+    watch_ddp(model.module, _pending[model].monitor.report)
 
 
 def _intercept(model: DistributedDataParallel, hook: Hook) -> bool:

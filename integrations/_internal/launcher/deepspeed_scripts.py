@@ -15,9 +15,11 @@ from typing import Any
 import torch.distributed as dist
 
 from decent_opt._patching import patch
+from decent_opt._private_api import DEEPSPEED, PROCESS_GROUPS
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import RESUMED, resolve_method
+from decent_opt.errors import Unsupported
 from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, with_block
@@ -30,8 +32,10 @@ from decent_opt.integrations._internal.deepspeed.by_host import (
     shard_by_host,
 )
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in
+from decent_opt.integrations._internal.deepspeed.checks import stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import has_block
 from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
+from decent_opt.integrations._internal.fallback import fall_back, is_left_plain, leave_plain
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.callers import calling_integration
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
@@ -41,6 +45,7 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options, options_for_shard_groups
+from decent_opt.integrations._internal.launcher.unsupported import plain_if_unsupported
 from decent_opt.monitoring.activity import record_active
 
 
@@ -52,9 +57,9 @@ def patch_deepspeed(deepspeed: Any) -> None:
     @wraps(original)
     def initialize(*args: Any, **kwargs: Any) -> Any:
         caller = calling_integration()
-        if caller == "decent_opt":
-            return original(*args, **kwargs)
         given = signature(original).bind(*args, **kwargs).arguments
+        if caller == "decent_opt" or is_left_plain(given.get("model")) or not _is_supported(given):
+            return original(*args, **kwargs)
         settings = settings_in(given)
         if has_block(settings) and keeps_blocks(settings):  # `has_block` reports misspelled blocks.
             return (original if caller else integration.initialize)(*args, **kwargs)
@@ -64,7 +69,8 @@ def patch_deepspeed(deepspeed: Any) -> None:
             record_active()
             init_distributed_for(given)
             result = original(*args, **kwargs)
-            _attach_as_sharded(result[0], config, block, announces=caller is None)
+            with plain_if_unsupported(result[0], block):
+                _attach_as_sharded(result[0], config, block, announces=caller is None)
             return result
         if caller:
             return original(*args, **kwargs)
@@ -73,13 +79,31 @@ def patch_deepspeed(deepspeed: Any) -> None:
         engine = result[0]
         if engine.basic_optimizer is None:
             return result
-        if not config.has_rounds and merge(block).has_rounds:
-            _attach_default(engine, config, block)
-        else:
-            _attach(engine, config, block)
+        with plain_if_unsupported(engine, block):
+            if not config.has_rounds and merge(block).has_rounds:
+                _attach_default(engine, config, block)
+            else:
+                _attach(engine, config, block)
         return result
 
     patch("deepspeed", initialize=initialize)
+
+
+def _is_supported(given: dict[str, Any]) -> bool:
+    """Check what can be checked before the engine is built, and return False if it must be a plain one."""
+    model = given.get("model")
+    settings = given["config"] if isinstance(given.get("config"), dict) else {}
+    try:
+        DEEPSPEED.check()
+        settings = settings_in(given)
+        stage_of(settings)
+        PROCESS_GROUPS.check()
+    except Unsupported as error:
+        fall_back(type(model).__name__, error, with_block(None, settings))
+        if settings:  # Otherwise the file may have a block that chooses a method, which must not be ignored.
+            leave_plain(model)
+        return False
+    return True
 
 
 def _has_shard_groups(given: dict[str, Any]) -> bool:

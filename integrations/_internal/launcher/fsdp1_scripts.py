@@ -14,8 +14,9 @@ from torch import nn
 
 from decent_opt._compile import untraced
 from decent_opt._patching import patch
-from decent_opt._private_api import LAUNCHER_FSDP1
+from decent_opt._private_api import FSDP1_SHARDS, LAUNCHER_FSDP1
 from decent_opt.integrations._internal.attachment import attach, attachment_of
+from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.fsdp1.options import check_options
 from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
 from decent_opt.integrations._internal.launcher.messages import (
@@ -23,6 +24,7 @@ from decent_opt.integrations._internal.launcher.messages import (
     print_rank0,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.unsupported import plain_if_unsupported
 from decent_opt.monitoring.activity import connected_optimizers, record_active
 
 MODULE = "torch.distributed.fsdp.fully_sharded_data_parallel"
@@ -38,22 +40,23 @@ def patch_fsdp1(module: Any) -> None:
     @wraps(original_init)
     def __init__(self: nn.Module, *args: Any, **kwargs: Any) -> None:
         original_init(self, *args, **kwargs)
-        LAUNCHER_FSDP1.check(self)
+        with plain_if_unsupported(self):
+            LAUNCHER_FSDP1.check(self)
         record_active()  # The script may step its optimizer, or end, before the first forward pass.
 
     @untraced
     def pre_forward(unit: Any, *args: Any) -> Any:
         inputs = original_pre_forward(unit, *args)
-        if unit._is_root and not _has_trained.get(unit):
+        if not (_has_trained.get(unit) or is_left_plain(unit)) and unit._is_root:
             trains = torch.is_grad_enabled() and any(parameter.requires_grad for parameter in unit.parameters())
             if trains or unit not in _has_trained:
-                with torch.inference_mode(False), torch.no_grad():
+                with torch.inference_mode(False), torch.no_grad(), plain_if_unsupported(unit):
                     _connect(unit, trains)
                 _has_trained[unit] = trains
         return inputs
 
     patch(f"{MODULE}.FullyShardedDataParallel", __init__=__init__)
-    if original_pre_forward is not None:  # Otherwise the constructor raises, and scripts without FSDP1 still work.
+    if original_pre_forward is not None:  # Otherwise the constructor reports it, and scripts without FSDP1 still work.
         patch(MODULE, _root_pre_forward=pre_forward)
 
 
@@ -73,6 +76,8 @@ def _connect(root: Any, trains: bool) -> None:
     elif config.algorithm != "allreduce":  # It may be the teacher of a model that another framework trains.
         print_rank0(f'left alone: {name}, because FSDP1 needs algorithm="allreduce"')
         return
+    handles = filter(None, (getattr(module, "_handle", None) for module in root.modules()))
+    FSDP1_SHARDS.check(*(getattr(handle, "flat_param", None) for handle in handles))
     if earlier is not None and not (trains and getattr(earlier.adapter, "lacks_replicas", False)):
         return
     adapter = FSDP1Adapter(root, trains)

@@ -21,9 +21,10 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from decent_opt._patching import patch
 from decent_opt._private_api import LAUNCHER_FSDP
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
+from decent_opt.integrations._internal.fallback import fall_back, is_left_plain
 from decent_opt.integrations._internal.hugging_face.sharding import is_preparing_by_host
 from decent_opt.integrations._internal.launcher.callers import calling_integration
 from decent_opt.integrations._internal.launcher.messages import (
@@ -33,6 +34,7 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.unsupported import plain_if_unsupported
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.islands import VARIABLE
 from decent_opt.monitoring.activity import connected_optimizers, record_active
@@ -91,7 +93,11 @@ def _apply(original: Any, connect: Callable[..., None], module: Any, **kwargs: A
     """Call torch's `fully_shard` or `replicate`, and arrange for `connect` to run before the first forward pass."""
     result = original(module, **kwargs)
     state = original.state(module if isinstance(module, nn.Module) else module[0])
-    LAUNCHER_FSDP.check(state)
+    try:
+        LAUNCHER_FSDP.check(state)
+    except Unsupported as error:
+        fall_back("The FSDP2 model", error)  # Its root is not known yet.
+        return result
     record_active()  # The script may step its optimizer, or end, before the first forward pass.
     vars(state)["_lazy_init"] = partial(_before_forward, state, connect)
     return result
@@ -142,10 +148,11 @@ def _before_forward(state: Any, connect: Callable[..., None]) -> None:
     """Run FSDP2's lazy initialization, which makes the first module that is called the root of its model."""
     becomes_root = state._is_root is None
     type(state)._lazy_init(state)
-    if becomes_root:
+    model = state._modules[0]
+    if becomes_root and not is_left_plain(model):
         trains = torch.is_grad_enabled()
-        with torch.inference_mode(False), torch.no_grad():  # The first pass may be an evaluation.
-            connect(state._modules[0], trains=trains)
+        with torch.inference_mode(False), torch.no_grad(), plain_if_unsupported(model):  # It may be an evaluation.
+            connect(model, trains=trains)
 
 
 def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded", **_: object) -> None:

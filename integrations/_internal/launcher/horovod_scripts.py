@@ -13,8 +13,10 @@ from typing import Any
 from torch import Tensor
 
 from decent_opt._patching import patch
+from decent_opt._private_api import ALLREDUCE
 from decent_opt.config import DecentConfig
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import leave_children_alone
@@ -39,7 +41,10 @@ def patch_horovod(hvd: Any) -> None:
     @wraps(original_wrap)  # `broadcast_optimizer_state` recognizes Horovod's optimizers by this function's module.
     def wrap(*args: Any, **kwargs: Any) -> Any:
         optimizer = original_wrap(*args, **kwargs)
-        _take_over(hvd, optimizer)
+        try:
+            _take_over(hvd, optimizer)
+        except Unsupported as error:
+            fall_back(_describe(optimizer), error)
         return optimizer
 
     patch("horovod.torch", init=init, DistributedOptimizer=wrap)
@@ -59,7 +64,7 @@ def _take_over(hvd: Any, optimizer: Any) -> None:
     """Validate a new optimizer, and intercept its first gradient. This does not communicate.
 
     Raises:
-        ConfigError: If its result is not the mean or the sum of the gradients.
+        Unsupported: If its result is not the mean or the sum of the gradients.
     """
     from decent_opt.integrations._internal.horovod.compression import GradientCompression
     from decent_opt.integrations._internal.horovod.quantized import check_optimizer, compression_name, optimizers
@@ -71,8 +76,9 @@ def _take_over(hvd: Any, optimizer: Any) -> None:
     if isinstance(getattr(optimizer, "_compression", None), GradientCompression):
         return
     check_optimizer(optimizer, "decent-opt")
+    ALLREDUCE.check()
     if optimizer._compression not in (hvd.Compression.none, hvd.Compression.fp16):
-        raise ConfigError(
+        raise Unsupported(
             "compression must be hvd.Compression.none or hvd.Compression.fp16, because decent-opt replaces it, got "
             f"{compression_name(optimizer)}. Remove it."
         )

@@ -21,8 +21,9 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from decent_opt._patching import add_global_hook, is_in_integration, once, patch, patch_everywhere
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import merge
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
+from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.advice import engines, lines_to_add, why_unserved
 from decent_opt.integrations._internal.launcher.averaging import (
     average_before,
@@ -168,10 +169,12 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
     if model is None:
         _report_unserved(optimizer)
         return
+    if optimizer not in resumed_optimizers and uses_allreduce():
+        return
     has_own_hook = any(
         hook is gossip_hook and not isinstance(state, LauncherGossipState) for hook, state in model._comm_hooks
     )
-    if not has_own_hook and not has_allreduce(model) and (optimizer in resumed_optimizers or not uses_allreduce()):
+    if not has_own_hook and not has_allreduce(model):
         _check(model, optimizer)
         _in_first_step[optimizer] = model
 
@@ -189,13 +192,13 @@ def _report_unserved(optimizer: Optimizer) -> None:
     """Handle an optimizer that trains no DDP model.
 
     Raises:
-        ConfigError: If nothing else in this process uses decent-opt.
+        Unsupported: If nothing else in this process uses decent-opt, and `fall_back` does not allow that.
     """
     name = type(optimizer).__name__
     # DeepSpeed and torch's checkpoint loader step an optimizer before the integration has connected.
     if not (is_active() or is_in_integration() or trainer_accelerators):
-        raise ConfigError(why_unserved(optimizer))
-    if ddp_models and not any(hasattr(engine, "decent") for engine in engines()):
+        fall_back("This job", Unsupported(why_unserved(optimizer)))
+    elif ddp_models and not any(hasattr(engine, "decent") for engine in engines()):
         print_rank0(f"left alone: {name}, whose parameters belong to no model that the ranks share")
 
 

@@ -7,10 +7,12 @@ key-value store, because such a rank would not answer a collective.
 from __future__ import annotations
 
 import functools
+import json
 import os
 import sys
 import time
 from contextlib import suppress
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +20,11 @@ import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
 from decent_opt._patching import patch
-from decent_opt._private_api import PROCESS_GROUPS
+from decent_opt._private_api import PROCESS_GROUPS, TESTED
 from decent_opt.communication.distributed import time_limit
 from decent_opt.config.switches import Switch
-from decent_opt.errors import Disagreement
+from decent_opt.errors import Disagreement, Unsupported
+from decent_opt.integrations._internal.fallback import differing_versions, fall_back
 from decent_opt.integrations._internal.launcher.options import uses_allreduce
 from decent_opt.monitoring.activity import MARKER, report_as_first_rank
 
@@ -53,8 +56,12 @@ def join_ranks(is_new_group: bool) -> None:
     if dist.get_rank() == 0:
         report_as_first_rank()
     if dist.get_world_size() > 1 and dist.get_backend() not in ("fake", "mpi"):  # Those two have no real store.
-        PROCESS_GROUPS.check()
         leave_children_alone()
+        try:
+            PROCESS_GROUPS.check()
+        except Unsupported as error:
+            fall_back("This job", error)  # A rank whose torch is supported will miss this one, and raise.
+            return
         # Rank 0 may host the store, and a short program ends before the others have read it.
         with suppress(dist.DistNetworkError):
             check_all_ranks(distributed_c10d._get_default_store(), is_new_group)
@@ -73,7 +80,8 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
     own = "the quantized all-reduce" if uses_allreduce() else "a method with local steps"
     if flags := [switch.flag for switch in (Switch.COMPARE, Switch.REQUIRE) if switch.is_on]:
         own += f" with {' and '.join(flags)}"
-    store.set(keys[dist.get_rank()], own)
+    versions = {package: _version_of(package) for package in TESTED}
+    store.set(keys[dist.get_rank()], f"{own}\n{json.dumps(versions)}")
     if missing := _missing_ranks(store, keys, PATIENCE):
         # gloo connects all ranks in init_process_group. NCCL connects later, so the others may just be slow.
         if dist.get_backend() != "gloo" or not is_new_group:
@@ -81,12 +89,23 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
             missing = _missing_ranks(store, keys, time_limit() or dist.default_pg_timeout.total_seconds())
         if missing:
             raise Disagreement(f"All ranks must run under decent-opt, but ranks {missing} do not. {_ADVICE}")
-    for rank, other in enumerate(value.decode() for value in store.multi_get(keys)):
+    for rank, value in enumerate(store.multi_get(keys)):
+        other, _, their_versions = value.decode().partition("\n")
+        for package, theirs in json.loads(their_versions or "{}").items():
+            if theirs != (mine := versions.get(package)):
+                differing_versions[package] = f"{mine} on rank {dist.get_rank()} and {theirs} on rank {rank}"
         if other != own:
             raise Disagreement(
                 f"All ranks must use the same method and flags, got {own} on rank {dist.get_rank()} and {other} on "
                 f"rank {rank}. Pass the same config and flags on every host."
             )
+
+
+def _version_of(package: str) -> str:
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return "none"
 
 
 def _missing_ranks(store: dist.Store, keys: list[str], seconds: float) -> list[int]:

@@ -9,7 +9,11 @@ import functools
 from typing import Any
 
 from decent_opt._patching import after_import, patch
-from decent_opt.integrations._internal.launcher.accelerators import leave_to_trainer
+from decent_opt.errors import Unsupported
+from decent_opt.integrations._internal.fallback import fall_back
+from decent_opt.integrations._internal.hugging_face.layout import load_options
+from decent_opt.integrations._internal.launcher.accelerators import leave_accelerator_plain, leave_to_trainer
+from decent_opt.integrations._internal.launcher.unsupported import restore
 
 
 def patch_trainers() -> None:
@@ -21,12 +25,19 @@ def _patch_trainer(module: Any) -> None:
     original_create = module.Trainer.create_accelerator_and_postprocess
 
     def __new__(cls: type, *args: Any, **kwargs: Any) -> Any:
-        return object.__new__(_with_mixin(cls))
+        try:
+            return object.__new__(_with_mixin(cls))
+        except Unsupported as error:  # The mixin cannot be imported with this version of transformers.
+            given = next((item for item in (*args, *kwargs.values()) if hasattr(item, "deepspeed_plugin")), None)
+            fall_back(cls.__name__, error, load_options(None, getattr(given, "deepspeed_plugin", None)))
+            return object.__new__(cls)
 
     @functools.wraps(original_create)
     def create(self: Any, *args: Any, **kwargs: Any) -> None:
         original_create(self, *args, **kwargs)
         leave_to_trainer(self.accelerator)
+        if "decent" not in vars(self):
+            leave_accelerator_plain(self.accelerator)
 
     patch("transformers.trainer.Trainer", __new__=__new__, create_accelerator_and_postprocess=create)
 
@@ -37,6 +48,7 @@ def _with_mixin(trainer: type) -> type:
     # Import lazily: these modules import transformers, which may still be initializing when the patch is applied.
     from transformers import TrainerCallback
 
+    from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
     from decent_opt.integrations._internal.launcher.accelerate_prepare import announce
     from decent_opt.integrations.transformers import DecentTrainerMixin
 
@@ -50,17 +62,54 @@ def _with_mixin(trainer: type) -> type:
             self.instance = instance
 
         def on_train_begin(self, *_: Any, **__: Any) -> None:
+            if not isinstance(self.instance, DecentTrainerMixin):  # It has just become a plain Trainer.
+                return
             hooks = self.instance.decent
             running = hooks.rounds.config if hooks.apart else None
             announce(self.instance.accelerator, trainer.__name__, [], hooks.source, running)
+
+    def become_plain(instance: Any, error: Unsupported) -> None:
+        """Turn an instance into one of the script's own class, if `fall_back` allows that."""
+        config = instance.decent.config
+        fall_back(trainer.__name__, error, load_options(config, instance.accelerator.state.deepspeed_plugin))
+        instance.__class__ = trainer
+        instance.decent = TrainerHooks(instance, config)  # A running `train` still calls these, which do nothing.
+        handler = instance.callback_handler  # It may be iterating over its list.
+        handler.callbacks = [one for one in handler.callbacks if not isinstance(one, (BeginAndEnd, Announcement))]
+        leave_accelerator_plain(instance.accelerator)
+        restore(instance.model, instance.model_wrapped)
+
+    class BeginOrStayPlain(BeginAndEnd):
+        """Attach the method, unless the prepared model turns out not to be supported."""
+
+        def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
+            try:
+                super().on_train_begin(*args, **kwargs)
+            except Unsupported as error:
+                become_plain(self.trainer, error)
 
     class Unchanged(DecentTrainerMixin):
         decent_default_algorithm = "allreduce"
 
         def __init__(self, *args: Any, **kwargs: Any) -> None:
-            super().__init__(*args, **kwargs)
+            try:
+                super().__init__(*args, **kwargs)
+            except Unsupported as error:  # The mixin checks the settings after the Trainer's own constructor.
+                if "callback_handler" not in vars(self):
+                    raise
+                become_plain(self, error)
+            else:
+                callbacks = self.callback_handler.callbacks
+                callbacks[:] = [BeginOrStayPlain(self) if isinstance(one, BeginAndEnd) else one for one in callbacks]
+                self.add_callback(Announcement(self))
             leave_to_trainer(self.accelerator)  # A subclass may have created it in its own way.
-            self.add_callback(Announcement(self))
+
+        def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:
+            try:
+                return super().create_scheduler(*args, **kwargs)  # This attaches the method to a DeepSpeed engine.
+            except Unsupported as error:
+                become_plain(self, error)
+            return self.create_scheduler(*args, **kwargs)
 
     names = {"__module__": trainer.__module__, "__qualname__": trainer.__qualname__, "__doc__": trainer.__doc__}
     return type(trainer.__name__, (Unchanged, trainer), names)

@@ -371,7 +371,7 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("kind", "config", "sentence", "line"),
     [
-        ("alone", "", "that none of them wraps", "optimizer = decentralize(model, optimizer)"),
+        ("alone", "allreduce", "that none of them wraps", "optimizer = decentralize(model, optimizer)"),
         ("several", "onebit", "got a second one", "first, second = decentralize(model, [first, second])"),
         ("hook", "onebit", "must not have a communication hook", "got fp16_compress_hook. Remove"),
         ("meets", "", "DECENT_OPT_MEET must be unset with an unmodified loop", "Use decentralize() from"),

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from decent_opt.algorithms.sharded.group import shard_group
 from decent_opt.config import DecentConfig
+from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout
 from decent_opt.integrations._internal.deepspeed.checks import check_buffers
@@ -174,5 +175,7 @@ def _obstacles_for_gradients(engine: Any) -> list[str]:
 
 
 def _warn_if_uncompressed(what: str, obstacles: list[str]) -> None:
+    if obstacles and "gradients" in what:
+        raise_if_required(f"decent-opt does not compress those of an engine with {' and '.join(obstacles)}.")
     if obstacles and dist.get_rank() == 0:
         logger.warning("decent-opt does not compress the %s of an engine with %s.", what, " and ".join(obstacles))

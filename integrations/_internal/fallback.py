@@ -1,0 +1,60 @@
+"""Let a model train with its framework's own collectives if the launcher's default method does not support it.
+
+A check raises `Unsupported`, and the launcher's patch passes it to `fall_back`. Nothing is communicated. All ranks take
+the same decision, because it depends only on the script and on the versions of its packages, which the launcher has
+compared at start-up.
+"""
+
+from __future__ import annotations
+
+import re
+from weakref import WeakSet
+
+from torch import nn
+
+from decent_opt.config import Source
+from decent_opt.config.merge import merge
+from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_method
+from decent_opt.config.switches import Switch
+from decent_opt.errors import Disagreement, Unsupported
+from decent_opt.monitoring import announcements
+from decent_opt.monitoring.activity import is_first_rank, record_active
+
+differing_versions: dict[str, str] = {}
+"""For each package whose version is not the same on all ranks, two of the versions and their ranks."""
+
+_plain_models: WeakSet[nn.Module] = WeakSet()
+
+
+def fall_back(what: str, error: Unsupported, source: Source = None) -> None:
+    """Warn that something trains uncompressed, once for each reason.
+
+    Args:
+        what: The name of the model, optimizer or Trainer.
+        source: The user's options, if there are others than those of this process.
+
+    Raises:
+        Unsupported: `error` itself, under `--require` or if the options choose a method or a layout.
+        Disagreement: If other ranks have another version of the package that is at fault, and so may compress.
+    """
+    method = resolve_method(merge(source), EntryPoint.LAUNCHER)
+    if Switch.REQUIRE.is_on or method.reason != LAUNCHER_DEFAULT or not method.config.keeps_sharding:
+        raise error
+    if error.package in differing_versions:
+        raise Disagreement(
+            f"All ranks must have the same version of {error.package}, got {differing_versions[error.package]}. {error}"
+        ) from None
+    record_active()  # The warning takes the place of "never became active".
+    if is_first_rank():
+        reason = re.sub("^The ", "the ", str(error))
+        announcements.say_once(f"{what} trains uncompressed. For compression, {reason}", key=reason)
+
+
+def leave_plain(*models: object) -> None:
+    """Keep the launcher's other patches away from these models. Objects that are not modules are ignored."""
+    _plain_models.update(model for model in models if isinstance(model, nn.Module))
+
+
+def is_left_plain(model: object) -> bool:
+    """Return whether `leave_plain` was called for a model or a part of it."""
+    return bool(_plain_models) and isinstance(model, nn.Module) and any(m in _plain_models for m in model.modules())
