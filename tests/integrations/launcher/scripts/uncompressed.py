@@ -132,7 +132,9 @@ def trainer():
         arguments._n_gpu = 2
     model = Net()
     rows = [{"x": row} for row in torch.randn(16, 64, generator=torch.Generator().manual_seed(0))]
-    instance = Trainer(model=model, args=arguments, train_dataset=rows, optimizers=(sgd(model), None))
+    instance = Trainer(
+        model=model, args=arguments, train_dataset=rows, optimizer_cls_and_kwargs=(torch.optim.SGD, {"lr": 0.1})
+    )
     for _ in range(1 if "deepspeed" in settings else 2):
         instance.train()
     return model
