@@ -6,9 +6,7 @@ the calls that the program makes on its own groups from interleaving with our me
 
 from __future__ import annotations
 
-import logging
 import re
-import threading
 import time
 import uuid
 import weakref
@@ -30,18 +28,20 @@ from decent_opt.communication.groups import (
     end_group,
     new_group,
     note_drop,
+    patience,
     set_time_limit,
 )
 from decent_opt.communication.message_thread import MessageThread
+from decent_opt.communication.stalls import Wait, Watcher, follow, locate
 from decent_opt.communication.transport import Traffic, ring_all_reduce_bytes
-from decent_opt.communication.watchdog import RankStatus, StatusBoard, alarm
+from decent_opt.communication.watchdog import RankStatus, StatusBoard, alarm, set_alarm
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 
-logger = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 # torch 2.13 has renamed them.
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+_CONTROL = "control messages, as at start-up or in a checkpoint"
 _ALLOCATION_FAILURE = re.compile(r"^.*(out of memory|Failed to CUDA .*alloc|/dev/shm).*$", re.MULTILINE)
 
 
@@ -72,14 +72,16 @@ class DistributedTransport:
     Args:
         process_group: The ranks that take part, or None for all. The transport's ranks are relative to this group.
         timeout: Seconds after which waiting for a peer raises `PeerLost`. Construction waits at least `PATIENCE`.
-        warn_after: Seconds after which a wait logs a warning that names the peer.
+        warn_after: Seconds after which a wait logs its first warning. See `stalls.py`.
         members: The global ranks that take part, in order, if they are a subset of `process_group`.
         cpu_only: Whether it carries only objects and CPU tensors, which saves an NCCL communicator.
         channels: The most thread blocks that NCCL may use.
+        carries: What warnings call its messages outside of rounds.
 
     Attributes:
         progress: The worker's completed steps and rounds, which ranks can read after a failed wait for it.
         in_world: The global rank of each member.
+        advice: Replaces the remedy in warnings.
         through_host: Whether messages from an accelerator are staged in host memory instead of using its backend.
         message_thread: Exchanges messages while the main thread computes.
         session: A random id of this connection, equal on all of its ranks. Checkpoints store it as the run id.
@@ -89,6 +91,8 @@ class DistributedTransport:
     in_world: Sequence[int]
     session: str
     through_host = True
+    carries = "gradients"
+    advice: str | None = None
     _group: dist.ProcessGroup | None
     _board: StatusBoard | None
     _drop: weakref.finalize[..., Any] | None = None
@@ -102,6 +106,7 @@ class DistributedTransport:
         *,
         cpu_only: bool = False,
         channels: int = NCCL_CHANNELS,
+        carries: str = carries,
     ) -> None:
         PROCESS_GROUPS.check()
         if not dist.is_initialized():
@@ -110,11 +115,14 @@ class DistributedTransport:
             raise ConfigError(
                 "process_group must include this rank. Construct the optimizer only on the members of the group."
             )
-        self.timeout, self.warn_after, self._failed = timeout, warn_after, False
+        self.timeout = patience(timeout)
+        self.carries = carries
+        self._failed = False
         self.in_world = dist.get_process_group_ranks(process_group) if members is None else list(members)
         self.progress, self._board, self._group, self.message_thread = (0, 0), None, None, MessageThread()
         self.rank = self.in_world.index(dist.get_rank())
-        with self._warn_when_slow(lambda: "the other ranks"):
+        self._watcher = Watcher(dist.get_rank(), self.in_world, warn_after)
+        with self._waiting_for("start-up"):
             create = partial(new_group, process_group, timeout, self.in_world, cpu_only=cpu_only, channels=channels)
             self._group = self._guarded(create, None, -1)
         self.size = dist.get_world_size(self.group)
@@ -131,6 +139,15 @@ class DistributedTransport:
         if self._group is None:
             raise DecentError("This optimizer was closed and can no longer communicate. Construct a new one.")
         return self._group
+
+    @property
+    def warn_after(self) -> float:
+        """The seconds after which a wait logs its first warning."""
+        return self._watcher.warn_after
+
+    @warn_after.setter
+    def warn_after(self, seconds: float) -> None:
+        self._watcher.warn_after = seconds
 
     @property
     def is_on_gloo(self) -> bool:
@@ -167,7 +184,7 @@ class DistributedTransport:
             for peer, buffer in sends.items():
                 # A send to a dead peer fails here rather than in `wait`.
                 works.append((peer, self._guarded(partial(self._isend, buffer, peer), peer, round)))
-        return DistributedPending(self, works, dict(sends), dict(receives), round, away is None)
+        return DistributedPending(self, works, dict(sends), dict(receives), round, away is None, away)
 
     def _post_through_host(
         self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int
@@ -181,27 +198,32 @@ class DistributedTransport:
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
         for tensor in tensors:
-            self._collective(partial(dist.all_reduce, tensor, group=self.group))
+            self._collective(partial(dist.all_reduce, tensor, group=self.group), "an all-reduce")
+            self._watch_stream(tensor.device, "an all-reduce")
             tensor.div_(self.size)
         return sum(ring_all_reduce_bytes(t.nbytes, self.size) for t in tensors)
 
     def broadcast_(self, tensors: Sequence[Tensor], source: int = 0) -> None:
         for tensor in tensors:
-            self._collective(partial(dist.broadcast, tensor, group=self.group, group_src=source))
+            self._collective(partial(dist.broadcast, tensor, group=self.group, group_src=source), "a broadcast")
+            self._watch_stream(tensor.device, "a broadcast")
 
-    # These three serve NCCL, whose calls do not block the host, so there is no wait to warn about.
+    # These three serve NCCL, whose calls do not block the host, so only the stream is watched.
 
     def all_gather_(self, output: Tensor, own: Tensor) -> None:
         """Fill a flat tensor with every rank's part. `own` may be this rank's place in it."""
         self._guarded(partial(_all_gather, output, own, group=self.group), None, -1)
+        self._watch_stream(own.device, self.carries)
 
     def reduce_scatter_(self, own: Tensor, whole: Tensor) -> None:
         """Write the sum of this rank's part of a flat tensor to `own`, which may be that part."""
         self._guarded(partial(_reduce_scatter, own, whole, group=self.group), None, -1)
+        self._watch_stream(own.device, self.carries)
 
     def reduce_(self, tensor: Tensor, target: int) -> None:
         """Overwrite a tensor on the target rank with its sum."""
         self._guarded(partial(dist.reduce, tensor, group=self.group, group_dst=target), None, -1)
+        self._watch_stream(tensor.device, self.carries)
 
     def gather(self, item: object) -> list[object]:
         items: list[object] = [None] * self.size
@@ -210,6 +232,7 @@ class DistributedTransport:
 
     def close(self) -> None:
         self.message_thread.close()
+        self._watcher.close()
         if self._group is not None and dist.is_initialized():
             end_group(self._group, at_once=self._failed)
         # Drop the last reference so that the group's threads end now. If this were left to the garbage collector, a
@@ -224,8 +247,8 @@ class DistributedTransport:
     def _isend(self, buffer: Tensor, peer: int) -> dist.Work:
         return self.group.send([buffer], peer, 0)
 
-    def _collective(self, call: Callable[[], object]) -> None:
-        with self._warn_when_slow(lambda: "the other ranks"):
+    def _collective(self, call: Callable[[], object], awaited: str = _CONTROL) -> None:
+        with self._waiting_for(awaited):
             self._guarded(call, None, -1)
 
     def _guarded(self, call: Callable[[], _Result], peer: int | None, round: int) -> _Result:
@@ -247,6 +270,8 @@ class DistributedTransport:
             who = f"rank {self.in_world[peer]} did not answer" if peer is not None else "a collective failed"
             when = f" in round {round}" if round >= 0 else ""
             lost, in_round, more = self._first_cause(peer, round)
+            if lost is not None:
+                more += f"; check {locate([self.in_world[lost]])}"
             raise PeerLost(
                 f"rank {self.in_world[self.rank]}: {who}{when} (dead, stalled or out of step; the timeout is "
                 f"{self.timeout:g} s){more}: {first_line}",
@@ -283,26 +308,33 @@ class DistributedTransport:
         return peer, round, "" if peer is None or peer in known else f"; rank {self.in_world[peer]} is silent"
 
     @contextmanager
-    def _warn_when_slow(self, who: Callable[[], str], round: int = -1) -> Iterator[None]:
+    def _waiting_for(self, awaited: str) -> Iterator[Wait]:
+        """Explain the wait in this block if it takes long."""
         # Waiting on the work with a short timeout is not an option: gloo closes the connection when it expires.
-        waiting = threading.Lock()  # An event would take ten times as long to create.
-        waiting.acquire()
-
-        def tell() -> None:
-            if (board := self._board) is not None:
-                board.write(RankStatus(*self.progress))
-            if not waiting.acquire(timeout=max(0.0, self.warn_after - self.timeout / 2)):
-                when = f" in round {round}" if round >= 0 else ""
-                logger.warning(
-                    "rank %d has waited %g s for %s%s", self.in_world[self.rank], self.warn_after, who(), when
-                )
-
+        wait = Wait(self._watcher, awaited, self.in_world, self.timeout, self.advice)
         try:
-            # Write the status before the peers' waits time out, so that they can read it.
-            with alarm(min(self.warn_after, self.timeout / 2), tell):
-                yield
+            with alarm(min(self._watcher.delay, self.timeout / 2), partial(self._note_long_wait, wait)):
+                yield wait
+        except BaseException:
+            wait.has_failed = True
+            raise
         finally:
-            waiting.release()
+            wait.has_ended = True
+
+    def _note_long_wait(self, wait: Wait) -> None:
+        follow(wait)
+        # Write the status before the peers' waits time out, so that they can read it.
+        seconds = wait.began + min(self.warn_after, wait.timeout / 2) - time.monotonic()
+        set_alarm(wait, seconds, partial(_write_status, weakref.ref(self), wait))
+
+    def _watch_stream(self, device: torch.device, awaited: str, peers: Sequence[int] = ()) -> None:
+        if self.is_stream_ordered(device):
+            self._watcher.watch_stream(device, awaited, peers or self.in_world, self.timeout)
+
+
+def _write_status(reference: weakref.ref[DistributedTransport], wait: Wait) -> None:
+    if not wait.has_ended and (transport := reference()) is not None and (board := transport._board) is not None:
+        board.write(RankStatus(*transport.progress))
 
 
 class DistributedPending:
@@ -310,6 +342,7 @@ class DistributedPending:
 
     Attributes:
         fills: For each peer whose message is received in host memory, the accelerator buffer to copy it to.
+        device: The accelerator whose stream waits for the messages, if the host does not.
     """
 
     def __init__(
@@ -320,7 +353,9 @@ class DistributedPending:
         receives: dict[int, Tensor],
         round: int,
         limited: bool = False,
+        device: torch.device | None = None,
     ) -> None:
+        self.device = device
         self.limited = limited
         self.fills: dict[int, Tensor] = {}
         self.transport, self.works, self.sends, self.receives, self.round = (
@@ -339,13 +374,18 @@ class DistributedPending:
         )
         # Without a timeout here, gloo uses the one its group was created with. With NCCL, a timeout blocks the host.
         limit = [timedelta(seconds=self.transport.timeout)] if self.limited else []
-        peer = -1
-        with self.transport._warn_when_slow(lambda: f"rank {self.transport.in_world[peer]}", self.round):
+        in_world = self.transport.in_world
+        awaited = f"the messages of round {self.round}" if self.round >= 0 else self.transport.carries
+        with self.transport._waiting_for(awaited) as wait:
             for peer, work in self.works:
+                wait.peers = [in_world[peer]]
+                wait.renewed = time.monotonic()  # Each work has the whole timeout.
                 began = time.perf_counter()
                 self.transport._guarded(partial(work.wait, *limit), peer, self.round)
                 spent = time.perf_counter() - began
                 traffic.wait_seconds[peer] = traffic.wait_seconds.get(peer, 0.0) + spent
+        if self.works and self.device is not None:
+            self.transport._watch_stream(self.device, awaited, [in_world[p] for p in self.receives or self.sends])
         self.works = []
         for peer, buffer in self.fills.items():
             buffer.copy_(self.receives[peer])

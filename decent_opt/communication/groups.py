@@ -20,6 +20,7 @@ import gc
 import hashlib
 import json
 import logging
+import time
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -29,7 +30,9 @@ from typing import Any, cast
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as torch_groups
 
+from decent_opt.communication.hosts import host_name
 from decent_opt.communication.network_interface import note_peers, rendezvous_address, told_to_gloo
+from decent_opt.communication.stalls import note_hosts
 from decent_opt.communication.transport import Transport
 from decent_opt.errors import PeerLost
 
@@ -48,6 +51,7 @@ _NCCL_BACKENDS = ("nccl", "nccl2", "nccl-lazy", "nccl-legacy")
 broken: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
 # Groups whose owner was dropped. Weak references, so that the groups of a world that was destroyed are not kept.
 _dropped: list[weakref.ref[dist.ProcessGroup]] = []
+_MAX_POLL_SECONDS = 0.1
 _MANY = 4  # collect garbage when more than this many groups were added since the last collection
 
 
@@ -76,14 +80,17 @@ def new_group(
         PeerLost: If a member does not arrive in time.
     """
     members = dist.get_process_group_ranks(process_group) if members is None else list(members)
-    place, patience = members.index(dist.get_rank()), max(timeout, PATIENCE)
+    place = members.index(dist.get_rank())
     store = torch_groups._get_default_store()
     address = rendezvous_address()
-    name, notes = _meet(store, members, place, patience, {"address": address, "cpu_only": cpu_only})
+    own = {"address": address, "cpu_only": cpu_only, "host": host_name()}
+    name, notes = _meet(store, members, place, patience(timeout), own)
+    # Earlier versions send no host, and must connect to be told of the mismatch.
+    note_hosts({rank: note["host"] for rank, note in zip(members, notes, strict=True) if "host" in note})
     note_peers(note["address"] for note in notes if note["address"] != address)
     # Ranks with different options may arrive from different callers. They must still connect, to report the mismatch.
     backends = _backends(process_group, all(note["cpu_only"] for note in notes))
-    limit = timedelta(seconds=patience)
+    limit = timedelta(seconds=patience(timeout))
     arguments: dict[str, Any] = {"timeout": limit, "group_desc": GROUP_DESCRIPTION}
     if torch_groups.BackendConfig(backends).get_device_backend_map().get("cuda") in _NCCL_BACKENDS:
         arguments |= _nccl_arguments(process_group, limit, channels)
@@ -92,6 +99,11 @@ def new_group(
         group, _ = make(len(members), place, members, backends, store, name, **arguments)
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
     return group
+
+
+def patience(timeout: float) -> float:
+    """Return the timeout that applies while a group is being created."""
+    return max(timeout, PATIENCE)
 
 
 def set_time_limit(group: dist.ProcessGroup, seconds: float) -> None:
@@ -108,9 +120,7 @@ def end_group(group: dist.ProcessGroup, at_once: bool) -> None:
         (torch_groups._abort_process_group if at_once else dist.destroy_process_group)(group)
 
 
-def _meet(
-    store: dist.Store, members: Sequence[int], place: int, patience: float, note: object
-) -> tuple[str, list[Any]]:
+def _meet(store: dist.Store, members: Sequence[int], place: int, seconds: float, note: object) -> tuple[str, list[Any]]:
     """Wait for all members, and return a group name that they have not used before and each member's note."""
     digest = hashlib.sha256(repr(members).encode()).hexdigest()[:16]
     # The store counts arrivals. All n members leave together, so every n-th arrival starts a new rendezvous, whose
@@ -121,16 +131,20 @@ def _meet(
     here.set(f"rank {place}", json.dumps(note))
     if visit % len(members) == len(members) - 1:
         here.set("all", "")
-    try:
-        here.wait(["all"], timedelta(seconds=patience))
-    except RuntimeError as error:
-        missing = [place for place in range(len(members)) if not here.check([f"rank {place}"])]
-        raise PeerLost(
-            f"rank {place}: rank {', '.join(map(str, missing))} did not arrive within {patience:g} s to construct the "
-            "optimizer or make another collective call",
-            rank=missing[0] if len(missing) == 1 else None,
-            round=-1,
-        ) from error
+    # `wait` would lock the store's connection, which the warning about this wait needs.
+    began = time.monotonic()
+    while not here.check(["all"]):
+        waited = time.monotonic() - began
+        if waited > seconds and (missing := [p for p in range(len(members)) if not here.check([f"rank {p}"])]):
+            raise PeerLost(
+                f"rank {place}: rank {', '.join(map(str, missing))} did not arrive within {seconds:g} s to construct "
+                "the optimizer or make another collective call",
+                rank=missing[0] if len(missing) == 1 else None,
+                round=-1,
+            )
+        if waited > seconds:  # All have arrived, but the last one has not said so.
+            break
+        time.sleep(min(_MAX_POLL_SECONDS, waited / 10))
     return name, [json.loads(text) for text in here.multi_get([f"rank {place}" for place in range(len(members))])]
 
 

@@ -28,6 +28,7 @@ from torch import Tensor
 from decent_opt.communication.distributed import DistributedPending, DistributedTransport, session_in
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.network_interface import reachable_address, told_to_gloo
+from decent_opt.communication.stalls import Watcher
 from decent_opt.communication.transport import Transport, ring_all_reduce_bytes
 from decent_opt.communication.watchdog import StatusBoard
 from decent_opt.errors import PeerLost
@@ -163,10 +164,10 @@ class SurvivorsTransport(DistributedTransport):
         in_world: Sequence[int] | None = None,
     ) -> None:
         self.timeout = timeout
-        self.warn_after = warn_after
         self.rank = rank
         self.size = size
         self.in_world = range(size) if in_world is None else in_world
+        self._watcher = Watcher(self.in_world[rank], self.in_world, warn_after, store)
         self.progress = (0, 0)
         self._board = None
         self._group = None
@@ -187,13 +188,13 @@ class SurvivorsTransport(DistributedTransport):
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
         for tensor in tensors:
-            self._wait(partial(self.group.allreduce, [tensor]))
+            self._wait(partial(self.group.allreduce, [tensor]), "an all-reduce")
             tensor.div_(self.size)
         return sum(ring_all_reduce_bytes(t.nbytes, self.size) for t in tensors)
 
     def broadcast_(self, tensors: Sequence[Tensor], source: int = 0) -> None:
         for tensor in tensors:
-            self._wait(partial(self.group.broadcast, tensor, source))
+            self._wait(partial(self.group.broadcast, tensor, source), "a broadcast")
 
     def gather(self, item: object) -> list[object]:
         data = torch.frombuffer(bytearray(pickle.dumps(item)), dtype=torch.uint8)
@@ -206,12 +207,13 @@ class SurvivorsTransport(DistributedTransport):
     def close(self) -> None:
         """Release the group. It is not registered with torch, so dropping the last reference destroys it."""
         self.message_thread.close()
+        self._watcher.close()
         self._group = self._board = None
 
     def _all_gather(self, tensor: Tensor) -> list[Tensor]:
         rows = [torch.empty_like(tensor) for _ in range(self.size)]
-        self._wait(partial(self.group.allgather, rows, tensor))
+        self._wait(partial(self.group.allgather, rows, tensor), "control messages")
         return rows
 
-    def _wait(self, start: Callable[[], dist.Work]) -> None:
-        self._collective(lambda: start().wait())
+    def _wait(self, start: Callable[[], dist.Work], awaited: str) -> None:
+        self._collective(lambda: start().wait(), awaited)

@@ -30,11 +30,21 @@ _POLL_SECONDS = _STORE_TIMEOUT / 20  # interval between reads of the store
 def alarm(seconds: float, call: Callable[[], object]) -> Iterator[None]:
     """Run `call` in a separate thread if the `with` block has not finished after `seconds`."""
     block = object()
-    _watch.add(block, time.monotonic() + min(seconds, threading.TIMEOUT_MAX / 2), call)
+    set_alarm(block, seconds, call)
     try:
         yield
     finally:
-        _watch.remove(block)
+        cancel_alarm(block)
+
+
+def set_alarm(key: object, seconds: float, call: Callable[[], object]) -> None:
+    """Run `call` in a separate thread after `seconds`. This replaces an earlier alarm with the same key."""
+    _watch.add(key, time.monotonic() + min(seconds, threading.TIMEOUT_MAX / 2), call)
+
+
+def cancel_alarm(key: object) -> None:
+    """Cancel the alarm with this key, if it is still set."""
+    _watch.remove(key)
 
 
 @dataclass(frozen=True)

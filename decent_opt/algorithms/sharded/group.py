@@ -6,8 +6,8 @@ therefore crosses the network once per host. Counterparts have the same local ra
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from enum import IntEnum
 from functools import cached_property, partial
@@ -28,18 +28,14 @@ from decent_opt.communication.groups import HOST_CHANNELS
 from decent_opt.communication.hosts import consecutive_ranks, find_hosts, ranks_by_name
 from decent_opt.communication.survey import survey
 from decent_opt.communication.transport import global_rank, send_and_receive
-from decent_opt.communication.watchdog import alarm
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement, PeerLost
-
-logger = logging.getLogger(__name__)
 
 _ACCESS_RULE = (
     "Gradients must be accessed on all ranks or on none between micro-batches, because their sum is completed on "
     "access. Set micro_batches=1 to send them in every micro-batch instead."
 )
 _ORDER_RULE = "Run the same modules in the same order on all ranks."
-_WARN_SECONDS = 30.0
 _HEADER_VALUES = 5
 _ALIGNMENT = 16  # bytes
 
@@ -107,7 +103,7 @@ class ShardGroup:
     @cached_property
     def weights(self) -> Transport:
         """The all-gather's connection between hosts."""
-        return self._connect()
+        return self._connect(carries="weights")
 
     @cached_property
     def gradients(self) -> Transport:
@@ -117,7 +113,7 @@ class ShardGroup:
     @cached_property
     def host_weights(self) -> Host:
         """The all-gather's collectives inside this host."""
-        return Host(self._connect_host(channels=HOST_CHANNELS), self.hosts)
+        return Host(self._connect_host(channels=HOST_CHANNELS, carries="weights"), self.hosts)
 
     @cached_property
     def host_gradients(self) -> Host:
@@ -127,7 +123,7 @@ class ShardGroup:
     def host_messages(self, device: torch.device) -> Transport:
         """Return the connection for Muon's sends inside this host, whose ranks are local ones."""
         if device not in self._host_messages:
-            self._host_messages[device] = self._connect_host()
+            self._host_messages[device] = self._connect_host(carries="Muon's updates")
             _warm_up(self._host_messages[device], device)
         return self._host_messages[device]
 
@@ -197,17 +193,11 @@ class ShardGroup:
         Raises:
             Disagreement, PeerLost: If they are in an all-gather, or do not arrive.
         """
-        control = self.control
-        if isinstance(control, DistributedTransport):
-            # They may be waiting for this rank in the script's own collective. The error with the cause comes first.
-            control.wait_up_to(control.timeout / 2)
         try:
-            with alarm(_WARN_SECONDS, partial(logger.warning, _ACCESS_RULE)):
+            with _expecting_access(self.control):
                 self._begin(Operation.GRADIENT_ACCESS, 0, dict.fromkeys(self._neighbors, ()))
         except PeerLost as error:
             raise PeerLost(f"{_ACCESS_RULE} {error}", rank=error.rank, round=error.round) from error
-        if isinstance(control, DistributedTransport):
-            control.wait_up_to(control.timeout * 2)
 
     def check_collective_pause(self) -> None:
         """Verify that the other ranks pause or resume their collectives at this point too.
@@ -223,7 +213,7 @@ class ShardGroup:
         self._control_traffic = Traffic()
         return traffic
 
-    def _connect_host(self, **options: int) -> Transport:
+    def _connect_host(self, **options: object) -> Transport:
         """Connect only this host's ranks, which on a wider communicator would get as few channels as the network."""
         members = [global_rank(self.control, rank) for rank in self.local_ranks]
         return self._connect(members=members, cpu_only=not self.local_peers, **options)
@@ -271,6 +261,23 @@ def aligned(sizes: Sequence[int]) -> list[slice]:
     return [slice(start, start + size) for start, size in zip(starts, sizes, strict=False)]
 
 
+@contextmanager
+def _expecting_access(control: Transport) -> Iterator[None]:
+    """Make the waits in this block name the rule for accessing gradients, and fail after half the timeout."""
+    if not isinstance(control, DistributedTransport):
+        yield
+        return
+    carries = control.carries
+    control.carries = "the other ranks to access their gradients"
+    control.advice = _ACCESS_RULE
+    # They may be waiting for this rank in the script's own collective. The error with the cause comes first.
+    control.wait_up_to(control.timeout / 2)
+    yield
+    control.wait_up_to(control.timeout * 2)
+    control.carries = carries
+    control.advice = None
+
+
 def _warm_up(transport: Transport, device: torch.device) -> None:
     """Make NCCL connect, in a first call in which all ranks take part. Some may later have nothing to send."""
     if device.type != "cpu" and transport.size > 1:
@@ -297,7 +304,7 @@ def shard_group(process_group: dist.ProcessGroup | None, config: DecentConfig) -
 
 def _connect(process_group: dist.ProcessGroup | None, host_size: int | str | None, timeout: float) -> ShardGroup | None:
     connect = partial(DistributedTransport, process_group, timeout)
-    control = connect(cpu_only=True)
+    control = connect(cpu_only=True, carries="the checksums of weights")
     with agreement(control) as fingerprint:
         fingerprint["host_size"] = str(host_size or "auto")
     if isinstance(host_size, int):  # It counts the ranks of the world, of which this group may have only some.
