@@ -10,6 +10,7 @@ import atexit
 import os
 import sys
 import tempfile
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +28,7 @@ ENABLED = "PYTHON_DECENT_OPT_ENABLED"  # Set by `decent_opt.enable`.
 @dataclass
 class _Process:
     is_active: bool = False
+    misses_ranks: bool = False
     marker_creator: int | None = None  # A process ID, because forked children inherit this object.
 
 
@@ -57,9 +59,19 @@ def record_active() -> None:
 
 def mark_active() -> None:
     """Keep the launcher from reporting at its end that decent-opt never became active."""
+    _append("active")
+
+
+def record_missing_ranks(ranks: Sequence[int]) -> None:
+    """Record the ranks that have not started under decent-opt so far, which are to blame if the job fails now."""
+    _process.misses_ranks = bool(ranks)
+    _append(f"missing:{','.join(map(str, ranks))}")
+
+
+def _append(event: str) -> None:
     with suppress(KeyError, OSError):
         marker = os.open(os.environ[MARKER], os.O_WRONLY | os.O_APPEND)  # Never create it on another host.
-        os.write(marker, b"active\n")
+        os.write(marker, f"{event}\n".encode())
         os.close(marker)
 
 
@@ -86,7 +98,7 @@ def report_as_first_rank() -> None:
 
 
 def _report(program: str) -> None:
-    if not (is_active() or why_off()):
+    if not (is_active() or why_off() or _process.misses_ranks):
         print(
             f"decent-opt: never became active in {program}, which trained no model with the Trainer, Accelerate, "
             "DistributedDataParallel, FSDP, DeepSpeed or Horovod.",

@@ -26,7 +26,7 @@ from decent_opt.config.switches import Switch
 from decent_opt.errors import Disagreement, Unsupported
 from decent_opt.integrations._internal.fallback import differing_versions, fall_back
 from decent_opt.integrations._internal.launcher.options import uses_allreduce
-from decent_opt.monitoring.activity import MARKER, report_as_first_rank
+from decent_opt.monitoring.activity import MARKER, record_missing_ranks, report_as_first_rank
 
 BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
 PATIENCE = 30.0  # Seconds until missing ranks are reported.
@@ -83,10 +83,12 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
     versions = {package: _version_of(package) for package in TESTED}
     store.set(keys[dist.get_rank()], f"{own}\n{json.dumps(versions)}")
     if missing := _missing_ranks(store, keys, PATIENCE):
+        record_missing_ranks(missing)
         # gloo connects all ranks in init_process_group. NCCL connects later, so the others may just be slow.
         if dist.get_backend() != "gloo" or not is_new_group:
             print(f"decent-opt: still waiting for ranks {missing}. {_ADVICE}", file=sys.stderr, flush=True)
             missing = _missing_ranks(store, keys, time_limit() or dist.default_pg_timeout.total_seconds())
+            record_missing_ranks(missing)
         if missing:
             raise Disagreement(f"All ranks must run under decent-opt, but ranks {missing} do not. {_ADVICE}")
     for rank, value in enumerate(store.multi_get(keys)):

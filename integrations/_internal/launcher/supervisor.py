@@ -54,7 +54,7 @@ def main(marker: str, command: Sequence[str]) -> None:
 
 
 def report_if_inactive(marker: str, command: Sequence[str], code: int) -> None:
-    """Remove the marker file, and print a message if it shows that no process has used decent-opt.
+    """Remove the marker file, and print a message if it shows that ranks were missing or none has used decent-opt.
 
     Args:
         code: The command's exit code.
@@ -64,10 +64,21 @@ def report_if_inactive(marker: str, command: Sequence[str], code: int) -> None:
     except FileNotFoundError:
         return
     Path(marker).unlink()
+    missing = [event.removeprefix("missing:") for event in events if event.startswith("missing:")]
+    if missing and missing[-1]:
+        print(
+            f"decent-opt: the job failed because ranks [{missing[-1].replace(',', ', ')}] did not start under "
+            "decent-opt. Put `decent-opt run --` in front of the command on their hosts too. If it is there, read "
+            "their logs.",
+            file=sys.stderr,
+        )
+        return
     if "active" in events or ("rank" not in events and _may_be_remote(command)):
         return
     if code == 0:
         print(f"decent-opt: never became active on this host, so nothing was compressed. {ADVICE}", file=sys.stderr)
+    elif "rank" in events:
+        print("decent-opt: was loaded on this host, but the command failed before it became active.", file=sys.stderr)
     else:
         print("decent-opt: the command failed, and decent-opt never became active on this host.", file=sys.stderr)
 

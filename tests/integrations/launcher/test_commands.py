@@ -17,7 +17,8 @@ from typer.testing import CliRunner
 
 from decent_opt import Disagreement
 from decent_opt.cli import app
-from decent_opt.integrations._internal.launcher import process_group
+from decent_opt.integrations._internal.launcher import process_group, supervisor
+from decent_opt.monitoring import activity
 from decent_opt.run import read_arguments
 
 ROOT = Path(__file__).parents[3]
@@ -223,10 +224,18 @@ def check_as_rank_0_of_2(store: dist.Store, backend: str) -> None:
 
 
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
-def test_a_rank_without_the_launcher_is_named(backend: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_rank_without_the_launcher_is_named(
+    backend: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    marker = tmp_path / "marker"
+    marker.write_text("rank\n", "ascii")
+    monkeypatch.setenv(activity.MARKER, str(marker))
+    monkeypatch.setattr(activity, "_process", activity._Process())
     with pytest.raises(Disagreement, match=r"ranks \[1\] do not\. Put `decent-opt run --` in front"):
         check_as_rank_0_of_2(dist.HashStore(), backend)
     assert ("still waiting for ranks [1]" in capsys.readouterr().err) == (backend == "nccl")
+    supervisor.report_if_inactive(str(marker), ["torchrun"], 1)
+    assert capsys.readouterr().err.startswith("decent-opt: the job failed because ranks [1] did not start")
 
 
 def test_a_rank_with_another_method_is_named() -> None:

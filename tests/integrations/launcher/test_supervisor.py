@@ -75,6 +75,9 @@ def test_exits_with_signal_of_command(tmp_path: Path, number: signal.Signals) ->
     [
         (["true"], "", "decent-opt: never became active on this host"),
         (["false"], "", "decent-opt: the command failed, and decent-opt never became active"),
+        (["false"], "rank\n", "decent-opt: was loaded on this host, but the command failed"),
+        (["false"], "rank\nmissing:2,3\n", "decent-opt: the job failed because ranks [2, 3] did not start under"),
+        (["false"], "rank\nmissing:2,3\nmissing:\nactive\n", ""),  # They were only late.
         (["true"], "rank\nactive\nrank\n", ""),
         (["true", "/usr/bin/srun"], "rank\n", "decent-opt: never became active on this host"),
         (["true", "/usr/bin/srun"], "", ""),  # All ranks ran on other hosts.
