@@ -7,6 +7,7 @@ is never stepped. It only gives scripts `monitor`, `averaged()` and the other me
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from accelerate import Accelerator, DistributedType
 from accelerate.optimizer import AcceleratedOptimizer
@@ -48,14 +49,15 @@ def attach_allreduce(
     Raises:
         ConfigError, Disagreement: If the model is not wrapped, and as in `ddp.decentralize` and `fsdp.decentralize`.
     """
-    is_ddp = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
+    inner: Any = getattr(model, "_orig_mod", model)
+    is_ddp = isinstance(inner, DistributedDataParallel)
     if is_ddp:
-        check_reducer(getattr(model, "_orig_mod", model))
+        check_reducer(inner)
     if is_fsdp1(accelerator):
         allreduce = attach(FSDP1Adapter(model), config).allreduce
         wrappers = together(optimizers, model=model, allreduce=allreduce, config=config)
     elif keeps_sharding(accelerator) and has_own_parallelism(accelerator, model) and not is_ddp:
-        wrappers = _attach_to_own_mesh(getattr(model, "_orig_mod", model), optimizers, config)
+        wrappers = _attach_to_own_mesh(inner, optimizers, config)
     elif accelerator.distributed_type == DistributedType.FSDP:
         from decent_opt.integrations import fsdp  # Other runs must not depend on the private classes of FSDP2.
 

@@ -62,7 +62,7 @@ def _with_mixin(trainer: type) -> type:
             self.instance = instance
 
         def on_train_begin(self, *_: Any, **__: Any) -> None:
-            if not isinstance(self.instance, DecentTrainerMixin):  # It has just become a plain Trainer.
+            if type(self.instance) is trainer:  # It has just become a plain Trainer.
                 return
             hooks = self.instance.decent
             running = hooks.rounds.config if hooks.apart else None

@@ -84,7 +84,7 @@ def launch(folder: Path, *words: str, module: str = "decent_opt.cli") -> tuple[s
 
 
 def check_active(printed: str, told: str, bits: int) -> None:
-    assert told.count("decent-opt:") == 3, told
+    assert told.count("decent-opt:") == 2, told
     assert "; this method was chosen because" in told
     assert "steps in total: sent" in told
     assert BANNER.format(bits) in told
@@ -119,6 +119,17 @@ def test_torchrun_with_a_script_that_trains_nothing(tmp_path: Path) -> None:
     _, told = launch(tmp_path, *TORCHRUN, "idle.py")
     assert told.count("decent-opt:") == 1
     assert told.splitlines()[-1].startswith("decent-opt: never became active on this host")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("words", [["--config", "off", "--"], ["--", "env", "DECENT_OPT_DISABLE=1"]], ids=" ".join)
+def test_torchrun_turned_off(tmp_path: Path, words: list[str]) -> None:
+    code = "import torch.distributed as dist\n"
+    code += "assert 'decent_opt' not in dist.init_process_group.__code__.co_filename\n"
+    (tmp_path / "plain.py").write_text(code, "utf-8")
+    _, told = launch(tmp_path, *words, *TORCHRUN, "plain.py")
+    assert told.count("decent-opt:") == 1
+    assert "so the job runs unchanged" in told
 
 
 @pytest.mark.long

@@ -20,7 +20,7 @@ from decent_opt import _private_api, run
 from decent_opt._patching import revert_patches
 from decent_opt.integrations._internal import fallback
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
-from decent_opt.integrations._internal.launcher import ddp_scripts, process_group, trainers
+from decent_opt.integrations._internal.launcher import accelerators, ddp_scripts, process_group, trainers
 from decent_opt.monitoring import activity
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
@@ -68,6 +68,8 @@ def run_job(rank: int, folder: Path, job: str, command: str | None) -> tuple[lis
             sys.modules.pop("decent_opt.integrations.transformers", None)
             trainers._with_mixin.cache_clear()
         if command is None:
+            if "deepspeed" in job:  # On CPUs, each of Accelerate's ranks would otherwise train alone.
+                accelerators._connect_cpu_ranks(sys.modules["accelerate.state"])
             runpy.run_path(SCRIPT)
         else:
             sys.argv = ["run", *(word for word in words if "=" not in word), *sys.argv]
