@@ -48,7 +48,11 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ),
         ("torch.optim.Optimizer", "load_state_dict", "Resume with the method that saved the state."),
         ("torch.optim.optimizer", "register_optimizer_step_pre_hook", "A global hook finds each optimizer's model."),
-        ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook starts local steps."),
+        (
+            "torch.optim.optimizer",
+            "register_optimizer_step_post_hook",
+            "Hooks start local steps, and time steps.",
+        ),
         ("torch.distributed.fsdp", "fully_shard", "Attach the method, and form shard groups if it needs them."),
         (_FULLY_SHARD, "fully_shard", "Cover another import path."),
         ("torch.distributed._composable.fsdp", "fully_shard", "Cover another import path."),
@@ -206,6 +210,11 @@ def after_import(name: str, change: Callable[[Any], None]) -> None:
     changes.append(change)
     if name.partition(".")[0] != "decent_opt":  # Our own modules keep their old names.
         _undo.callback(changes.remove, change)
+
+
+def on_revert(callback: Callable[[], object]) -> None:
+    """Call a function in `revert_patches`, to forget state that belongs to the patches."""
+    _undo.callback(callback)
 
 
 def revert_patches() -> None:

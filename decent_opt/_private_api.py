@@ -166,6 +166,11 @@ DDP_PYTHON_REDUCER = PrivateApi(
     "recognizing DDP's Python reducer", {"torch.nn.parallel": ("DistributedDataParallel()._use_python_reducer",)}
 )
 
+COMPARISON = PrivateApi(
+    "--compare",
+    {"torch": ("_C._current_graph_task_id",), "torch.nn.parallel": ("DistributedDataParallel()._join_config",)},
+)
+
 GOSSIP_HOOK = PrivateApi("gossip_hook", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks",)})
 
 DDP_HOSTS = PrivateApi(
@@ -388,7 +393,11 @@ _STAGE3 = "DeepSpeedZeroOptimizer_Stage3"
 
 ZERO_ACROSS_HOSTS = PrivateApi(
     "ZeRO across hosts",
-    {"deepspeed.runtime.engine": _members("DeepSpeedEngine()", "_config _reduce_non_expert_gradients")},
+    {
+        "deepspeed.runtime.engine": _members(
+            "DeepSpeedEngine()", "_config _reduce_non_expert_gradients _take_model_step"
+        )
+    },
 )
 
 ZERO3_WEIGHTS = PrivateApi(

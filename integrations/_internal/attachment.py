@@ -12,14 +12,17 @@ gradients, and how held parts are added to them. `docs/architecture.md` shows ho
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from weakref import ref
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from decent_opt._patching import add_global_hook, once
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.communication.hosts import consecutive_ranks
@@ -31,6 +34,11 @@ from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
 
 _ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the attachment lives as long as the model
+
+observers: list[Callable[[Attachment], None]] = []
+"""The launcher's functions that see each new attachment before its adapter is installed, and may pause it."""
+
+_step_callbacks: list[Callable[[], None]] = []
 
 
 @dataclass(frozen=True)
@@ -71,6 +79,51 @@ class EngineAdapter(ABC):
         """Add all held parts to the engine's gradients. It is collective, and needed only by adapters that hold."""
         raise NotImplementedError
 
+    # The launcher's measurements need the remaining methods. Their defaults suit most engines.
+
+    def peer_groups(self) -> list[dist.ProcessGroup]:
+        """Return process groups that, one after the other, reach all ranks that train the model together."""
+        layout = self.layout()
+        return distinct_groups([*layout.shard_groups, *filter(None, [layout.replicas])])
+
+    def max_over_ranks(self, values: list[float]) -> list[float]:
+        """Return the elementwise maximum over the ranks that train the model together. Collective."""
+        tensor = torch.tensor(values, dtype=torch.float64, device=self.layout().device)
+        for group in self.peer_groups():
+            dist.all_reduce(tensor, dist.ReduceOp.MAX, group)
+        return tensor.tolist()
+
+    def follow_steps(self, callback: Callable[[], None], hooks: Replacements) -> None:
+        """Call a function after each optimizer step, between passes, until the hooks are undone."""
+        _observe_optimizers()  # Its hook stays, because torch cannot remove one while the hooks run.
+        _step_callbacks.append(callback)
+        hooks.on_undo(partial(_step_callbacks.remove, callback))
+
+    def why_steps_may_differ(self) -> str | None:
+        """Return a clause that says why ranks may take different numbers of optimizer steps, if they may."""
+        return None
+
+
+def distinct_groups(groups: Iterable[dist.ProcessGroup]) -> list[dist.ProcessGroup]:
+    """Return the first group for each set of several ranks."""
+    by_ranks: dict[tuple[int, ...], dist.ProcessGroup] = {}
+    for group in dict.fromkeys(groups):
+        if group.size() > 1:
+            by_ranks.setdefault(tuple(dist.get_process_group_ranks(group)), group)
+    return list(by_ranks.values())
+
+
+@once
+def _observe_optimizers() -> None:
+    add_global_hook(register_optimizer_step_post_hook, _after_step)
+
+
+def _after_step(*_: object) -> None:
+    # A compiled step must not leave its graph, and an optimizer may also step inside the backward pass.
+    if not torch.compiler.is_compiling() and torch._C._current_graph_task_id() == -1:
+        for callback in dict.fromkeys(_step_callbacks):
+            callback()
+
 
 def attach(
     adapter: EngineAdapter,
@@ -92,7 +145,10 @@ def attach(
             earlier.close()
     attachment = Attachment(adapter, layout, config, monitor, allreduce)
     try:
-        adapter.install(attachment)
+        for observer in observers:
+            observer(attachment)
+        if attachment.is_active:
+            attachment._install()
     except Unsupported:
         attachment.close()  # The launcher may let the model train without it.
         raise
@@ -113,6 +169,7 @@ class Attachment:
         allreduce: Averages gradients over the replicas, of which there may be only one.
         sharded: The all-gathers and reduce-scatters of the shard groups that span hosts.
         replacements: The adapter's changes to the engine's objects.
+        observer_hooks: The observers' changes, which pausing does not suspend.
         accumulation_advice: Advises `micro_batches`. An adapter that needs the option reports its exchanges to it.
     """
 
@@ -128,7 +185,11 @@ class Attachment:
         self.config = config
         self.ranks = layout.ranks
         self.device = layout.device
+        self.shard_groups = layout.shard_groups
+        self.replicas = layout.replicas
         self.replacements = Replacements()
+        self.observer_hooks = Replacements()
+        self.is_closed = False
         self.allreduce = allreduce or _connect_replicas(layout.replicas, config, monitor)
         self.monitor = self.allreduce.monitor
         self.monitor.report.info = adapter.info
@@ -139,13 +200,18 @@ class Attachment:
         # Weak, because a DDP wrapper that is part of a cycle would keep reducing gradients after the script drops it.
         self._modules = list(map(ref, layout.modules))
         self._owns_allreduce = allreduce is None
-        self._is_closed = False
+        self._is_installed = False
         self._is_in_backward = False
         self._backward_passes = 0  # since gradients were last complete
 
     def __reduce__(self) -> tuple[object, ...]:
         """Leave copies and pickles of the model without an attachment."""
         return type(None), ()
+
+    @property
+    def modules(self) -> list[nn.Module]:
+        """Those of the layout that still exist."""
+        return [module for module in (reference() for reference in self._modules) if module is not None]
 
     @property
     def has_collectives(self) -> bool:
@@ -213,42 +279,54 @@ class Attachment:
 
     # -- the lifecycle, between forward and backward passes ------------------------------------------------------
 
-    def pause(self) -> None:
+    def pause(self, check: bool = True) -> None:
         """Complete the gradients, and run the framework's own collectives from now on. Collective.
+
+        Args:
+            check: Whether to verify that all ranks pause now. Otherwise they communicate only if gradients are held.
 
         Raises:
             Disagreement, PeerLost: If other ranks do not pause at this point.
         """
         if self.is_active:
-            self._check_all_ranks("pause")
+            if check:
+                self._check_all_ranks("pause")
             self._suspend()
             self.monitor.report.pause()
 
-    def resume(self) -> None:
+    def resume(self, check: bool = True) -> None:
         """Compress again after `pause`. The cache stays valid, because it is compared with the weights. Collective."""
-        if not (self.is_active or self._is_closed):
-            self._check_all_ranks("resume")
+        if not (self.is_active or self.is_closed):
+            if check:
+                self._check_all_ranks("resume")
             self.replacements.resume()
             self.monitor.report.resume()
+            self._install()
 
     def close(self) -> None:
         """Restore the engine, release all memory, and print the run's summary.
 
         All ranks must close at the same point, but they communicate only if gradients are held.
         """
-        if self._is_closed:
+        if self.is_closed:
             return
-        self._is_closed = True
+        self.is_closed = True
         self._suspend()
         self.replacements.undo()
         self.sharded.clear()
-        for module in (reference() for reference in self._modules):
-            if module is not None:
-                vars(module).pop(_ATTRIBUTE, None)
+        self.observer_hooks.undo()
+        for module in self.modules:
+            vars(module).pop(_ATTRIBUTE, None)
         self.monitor.report.finish()
         announcements.withdraw(self.monitor.report)
         if self._owns_allreduce:
             self.allreduce.close()
+
+    def _install(self) -> None:
+        """Install the adapter at first need, so that a model that is paused from the start stays untouched."""
+        if not self._is_installed:
+            self._is_installed = True
+            self.adapter.install(self)
 
     def _suspend(self) -> None:
         self.complete_gradients()

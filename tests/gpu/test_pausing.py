@@ -1,16 +1,19 @@
-"""Every engine pauses and resumes on CUDA without a race, and trains as it does without decent-opt."""
+"""Every engine pauses, resumes and steps aside on CUDA without a race, and trains as it does without decent-opt."""
 
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch.distributed as dist
 
+from decent_opt.integrations._internal.launcher import fast_network
 from tests.gpu.frameworks import on_hosts
-from tests.integrations.engine_scripts import pauses_and_resumes
+from tests.integrations.engine_scripts import TRAINING, assert_close, launched, pauses_and_resumes, plain, play
 from tests.integrations.engines import DRIVERS, Zero
 
 pytestmark = pytest.mark.emulated
 QUICK = ("Ddp", "Fsdp2")
+PARAMETERS = [pytest.param(one, marks=() if repr(one) in QUICK else pytest.mark.long) for one in DRIVERS]
 
 
 def on_cuda(driver):
@@ -18,8 +21,23 @@ def on_cuda(driver):
     pauses_and_resumes(dist.get_rank(), driver.but(device="cuda", **streams))
 
 
-@pytest.mark.parametrize(
-    "driver", [pytest.param(one, marks=() if repr(one) in QUICK else pytest.mark.long) for one in DRIVERS], ids=repr
-)
+@pytest.mark.parametrize("driver", PARAMETERS, ids=repr)
 def test_pausing_and_resuming_changes_no_result(ranks, driver):
     on_hosts(ranks, partial(on_cuda, driver), (0, 0, 1, 1))
+
+
+def on_a_fast_network(driver):
+    driver = driver.but(device="cuda")
+    start, expected = plain(driver, TRAINING)
+    with (  # The emulated network is slow.
+        mock.patch.object(fast_network, "FAST_BITS_PER_GPU", 1.0),
+        mock.patch.dict(fast_network._answers, clear=True),
+        launched(driver) as (run, output),
+    ):
+        assert_close([*play(run, TRAINING), run.weights() - start], expected, tolerance=0)
+    assert (f"training with plain {driver.name}" in output.getvalue()) == (dist.get_rank() == 0)
+
+
+@pytest.mark.parametrize("driver", PARAMETERS[1:], ids=repr)  # The launcher does not know the toy engine.
+def test_the_default_measures_nccl_and_steps_aside(ranks, driver):
+    on_hosts(ranks, partial(on_a_fast_network, driver), (0, 0, 1, 1))

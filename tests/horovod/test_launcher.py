@@ -98,6 +98,28 @@ def test_the_report_compares_optimizer_steps_with_horovod(worlds: Worlds) -> Non
     assert half == pytest.approx(full * 2 / flat(net()).itemsize, rel=0.01)
 
 
+def with_compare(rank: int) -> tuple[float, str]:
+    def updates() -> Tensor:
+        model = net()
+        optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), groups=2)
+        for step in range(20):
+            optimizer.zero_grad()
+            backward(model, rank, step)
+            optimizer.step()
+        return flat(model) - flat(net())
+
+    plain = updates()
+    with fresh_reports(), mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"), under_launcher(lossless=True) as told:
+        return error_of(updates(), plain), told.getvalue()
+
+
+def test_compare_pauses_the_optimizer_and_changes_no_result(worlds: Worlds) -> None:
+    (error, told), _ = worlds[2].run(with_compare)
+    assert error < 1e-5
+    assert "steps 12 to 18 will use plain Horovod" in told
+    assert "times as fast" in told
+
+
 def compared(rank: int, options: dict[str, Any], arguments: dict[str, Any]) -> tuple[Tensor, float, str]:
     # Horovod's own groups need all gradients on all ranks.
     plain = update_of_script(rank, arguments | {"groups": None})

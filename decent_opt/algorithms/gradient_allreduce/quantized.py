@@ -17,7 +17,7 @@ both methods, and a run can change to the method of its checkpoint while it is a
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from itertools import pairwise
@@ -64,6 +64,7 @@ class QuantizedAllReduce:
 
     Attributes:
         state: The method and the records, which the model's sharded collectives share.
+        on_method_change: Called once, if a checkpoint changes the method.
         timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
             side stream of its own wraps the wait for that stream in `timer.span("exposed")`.
 
@@ -92,6 +93,7 @@ class QuantizedAllReduce:
         self.monitor = self.state.monitor
         self.meter = self.state.meter
         self.timer = self.meter.timer
+        self.on_method_change: Callable[[], None] | None = None
         self._background = Background(transport)
         self._scratch = Scratch()
         self._indices: dict[Hashable, int] = {}
@@ -158,6 +160,9 @@ class QuantizedAllReduce:
             self._configure(method.config)
         if self.method != before:
             self.monitor.report.announce_resumed(TITLES[method.name], self.method.partition(":")[2])
+            if (notify := self.on_method_change) is not None:
+                self.on_method_change = None
+                notify()
 
     def _configure(self, config: DecentConfig) -> None:
         self.state.bits = config.bits

@@ -22,6 +22,7 @@ class ExchangeState:
         lossless: Whether gradients are sent without quantization, so that `bits` does not apply.
         blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
         step: The number of calls of `end_step`. It only labels the records.
+        network: The workers that the records and the report describe.
         has_replicas: Whether an all-reduce averages the gradients over several ranks.
         is_sharded: Whether the model is sharded across hosts.
     """
@@ -35,7 +36,7 @@ class ExchangeState:
         self.step = 0
         self.has_replicas = False
         self.is_sharded = False
-        self._network = Network(workers=1, hosts=1)
+        self.network = Network(workers=1, hosts=1)
 
     @property
     def method(self) -> str:
@@ -45,8 +46,8 @@ class ExchangeState:
         return f"hadamard:bits={self.bits}" if self.blocks is None else f"blocks:tau={self.blocks.tau:g}"
 
     def connect(self, network: Network) -> None:
-        """Set the workers that the records and the report describe."""
-        self._network = network
+        """Set `network`, and tell the report."""
+        self.network = network
         self.monitor.report.connect(network)
         if network.has_processes:
             count_optimizer_steps(self.monitor.report)
@@ -55,7 +56,7 @@ class ExchangeState:
         """Note that the model is sharded across these hosts. They are its workers unless it has replicas too."""
         self.is_sharded = True
         self.monitor.report.is_sharded = True
-        if self._network.workers == 1:
+        if self.network.workers == 1:
             self.connect(network)
 
     def end_step(self) -> None:
@@ -64,7 +65,7 @@ class ExchangeState:
         costs = self.meter.end_step()
         if not (self.has_replicas or self.is_sharded):
             return
-        record = costs.record(self.step, self.method, self._network.workers)
+        record = costs.record(self.step, self.method, self.network.workers)
         self.monitor.emit(record)
         report = self.monitor.report
         if self.blocks is not None:
@@ -74,7 +75,7 @@ class ExchangeState:
         report.add_wait(costs.control_seconds)
         method = Method("allreduce", self.bits, is_lossless=self.lossless)
         report.end_exchange(replace(method, has_gradients=costs.has_gradients, has_weights=costs.has_weights))
-        if self.step == 1 and self._network.prints and costs.message_bytes >= costs.gradient_bytes > 0:
+        if self.step == 1 and self.network.prints and costs.message_bytes >= costs.gradient_bytes > 0:
             logger.warning(
                 "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
                 "quantized: %d bytes of gradients take %d bytes. Use %s.",

@@ -97,9 +97,8 @@ class DDPAdapter(EngineAdapter):
 
     info = DDP
 
-    def __init__(self, ddp: DistributedDataParallel, slot: _Slot, state: QuantizedState) -> None:
+    def __init__(self, ddp: DistributedDataParallel, state: QuantizedState) -> None:
         self._ddp: Any = ref(ddp)  # A wrapper in a cycle would keep reducing gradients after the script drops it.
-        self._slot = slot
         self._state = state
 
     def layout(self) -> Layout:
@@ -107,7 +106,10 @@ class DDPAdapter(EngineAdapter):
         return Layout([ddp], ddp.process_group.size(), ddp.device, replicas=ddp.process_group)
 
     def install(self, attachment: Attachment) -> None:
-        attachment.replacements.set(self._slot, state=self._state)
+        attachment.replacements.set(_register_slot(self._ddp(), self._state), state=self._state)
+
+    def why_steps_may_differ(self) -> str | None:
+        return "its ranks may have uneven inputs under join()" if self._ddp()._join_config.enable else None
 
 
 def check_reducer(ddp: DistributedDataParallel) -> None:
@@ -134,22 +136,27 @@ def install_hook(ddp: DistributedDataParallel, state: QuantizedState, config: De
         config: The options of the model's attachment. None if DDP's own all-reduce cannot take the hook's place,
             because it reaches only some of the ranks. The model then gets no attachment.
     """
+    if not is_installed(ddp) and (hook := hook_of(ddp)) is not None and not hook.is_mean_of(ddp):
+        _warn_of_plain(ddp, hook, state.monitor)
+        return False
+    if config is None:
+        _register_slot(ddp, state).state = state
+    else:
+        attach(DDPAdapter(ddp, state), config, allreduce=state.allreduce)
+    return True
+
+
+def _register_slot(ddp: DistributedDataParallel, state: QuantizedState) -> _Slot:
+    """Return the model's slot. A new one takes the place of the script's hook."""
     if not is_installed(ddp):
         if (hook := hook_of(ddp)) is not None:
-            if not hook.is_mean_of(ddp):
-                _warn_of_plain(ddp, hook, state.monitor)
-                return False
             remove_hook(ddp)
             report_replaced(ddp, hook, state.allreduce)
         slot = _Slot(_replaced.pop(ddp, Hook(default_hooks.allreduce_hook, ddp.process_group)))
         ddp.register_comm_hook(slot, _run_slot)
         _slots[ddp] = slot
     ddp._comm_hooks[-1] = (quantized_hook, state)
-    if config is None:
-        _slots[ddp].state = state
-    else:
-        attach(DDPAdapter(ddp, _slots[ddp], state), config, allreduce=state.allreduce)
-    return True
+    return _slots[ddp]
 
 
 def is_installed(ddp: DistributedDataParallel) -> bool:

@@ -24,7 +24,8 @@ from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.integrations._internal.attachment import Attachment, Layout, attach, attachment_of
+from decent_opt.integrations._internal.deepspeed.base_adapter import DeepSpeedAdapter
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters, local_part
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas, engine_info
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
@@ -148,7 +149,7 @@ class AllReduceEngine(IdenticalReplicas):
         torch._foreach_copy_(gradients, staged)
 
 
-class _Stage0Adapter(EngineAdapter):
+class _Stage0Adapter(DeepSpeedAdapter):
     """Replaces the all-reduce of an engine without ZeRO."""
 
     def __init__(self, engine: Any) -> None:

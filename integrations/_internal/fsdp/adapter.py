@@ -18,6 +18,7 @@ from functools import partial, wraps
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.fsdp._fully_shard import _fsdp_param_group
@@ -26,7 +27,7 @@ from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_ALLREDUCE, FSDP_COLLECTIVES
 from decent_opt.algorithms.sharded.collectives import Collectives
 from decent_opt.algorithms.sharded.layout_cache import LayoutCache
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout
+from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, distinct_groups
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp.collectives import (
     Arguments,
@@ -100,6 +101,13 @@ class FSDP2Adapter(EngineAdapter):
             replicas=None if self._replicas is None else self._replicas.process_group,
             reserved_bytes=_OFFLOADED_COPIES * sum(offloaded),
         )
+
+    def peer_groups(self) -> list[dist.ProcessGroup]:
+        """Include tensor-parallel peers, whose copies of a weight stay equal only if all of them compress or none."""
+        parameters: list[Any] = [parameter.sharded_param for parameter in fsdp_parameters(self._groups)]
+        meshes = dict.fromkeys(parameter.device_mesh for parameter in parameters)
+        groups = [mesh.get_group(dim) for mesh in meshes for dim in range(mesh.ndim) if mesh.size(dim) > 1]
+        return distinct_groups([*super().peer_groups(), *groups])
 
     def install(self, attachment: Attachment) -> None:
         self._attachment = attachment

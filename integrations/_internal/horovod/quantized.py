@@ -25,6 +25,7 @@ from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.horovod.reducer import TIMEOUT, Reducer
 from decent_opt.integrations._internal.horovod.transport import hvd
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.monitoring.estimate import Usage
 
@@ -73,7 +74,8 @@ def quantize_gradients(
         raise ConfigError(f"compression must be hvd.Compression.none with quantize_gradients, got {name}. Remove it.")
     monitor = Monitor(sinks)
     monitor.report.usage = Usage.HOROVOD
-    return attach(horovod, config, monitor)
+    monitor.report.info = engine_info.HOROVOD
+    return replace_exchange(horovod, config, monitor, Replacements())
 
 
 def check_optimizer(optimizer: Any, caller: str) -> None:
@@ -93,16 +95,16 @@ def compression_name(optimizer: Any) -> str:
     return str(getattr(optimizer._compression, "__name__", type(optimizer._compression).__name__))
 
 
-def attach(optimizer: Any, config: DecentConfig, monitor: Monitor) -> QuantizedCompression:
+def replace_exchange(
+    optimizer: Any, config: DecentConfig, monitor: Monitor, replacements: Replacements
+) -> QuantizedCompression:
     """Replace the gradient exchange of an optimizer that has passed `check_optimizer`."""
     parameters = {optimizer._parameter_names[p]: p for p in optimizer._requires_update}
-    monitor.report.info = engine_info.HOROVOD
     reducer = Reducer(parameters, optimizer.process_set, config, monitor)
     compression = QuantizedCompression(optimizer, reducer)
     optimizers.add(optimizer)
-    optimizer._compression = compression
-    optimizer._allreduce_grad_async = compression.start
-    optimizer._groups = None  # Horovod would all-reduce a group without calling the method above.
+    # Horovod would all-reduce a group without calling `_allreduce_grad_async`.
+    replacements.set(optimizer, _compression=compression, _allreduce_grad_async=compression.start, _groups=None)
     # Horovod forgets the step in progress when a state is loaded, as elastic training does after a failure.
     optimizer.register_load_state_dict_pre_hook(lambda *_: reducer.discard_step())
     return compression

@@ -22,7 +22,12 @@ _KEEPS = "_decent_keeps_sharding"  # An attribute of an accelerator.
 
 def load_options(source: Source, deepspeed_plugin: Any) -> DecentConfig:
     """Merge `source` with the block in DeepSpeed's config and with the sources of this process."""
-    return merge(with_block(source, {} if deepspeed_plugin is None else deepspeed_plugin.deepspeed_config))
+    return merge(with_plugin(source, deepspeed_plugin))
+
+
+def with_plugin(source: Source, deepspeed_plugin: Any) -> Source:
+    """Return `source` together with the block in DeepSpeed's config, if there is one."""
+    return with_block(source, {} if deepspeed_plugin is None else deepspeed_plugin.deepspeed_config)
 
 
 def is_fsdp1(accelerator: Accelerator) -> bool:

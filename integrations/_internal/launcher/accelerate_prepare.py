@@ -33,11 +33,13 @@ from decent_opt.integrations._internal.hugging_face.layout import (
     is_sharded,
     keeps_sharding,
     load_options,
+    with_plugin,
 )
 from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.hugging_face.sharding import launcher_keeps_sharding
 from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging, script
+from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
 from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import (
     print_rank0,
@@ -84,7 +86,8 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
     with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))) as prepared:
         ready = {id(item): accelerator.prepare(item) for item in unpaired}
         try:
-            ready |= _attach(accelerator, pairs, rest, config)
+            with may_step_aside(with_plugin(None, accelerator.state.deepspeed_plugin)):
+                ready |= _attach(accelerator, pairs, rest, config)
         except Unsupported as error:  # It may come before or after Accelerate has prepared the objects.
             fall_back(type(pairs[0][0]).__name__, error, load_options(None, accelerator.state.deepspeed_plugin))
             restore(*(model for model, _ in pairs), *(prepared.get(id(model)) for model, _ in pairs))

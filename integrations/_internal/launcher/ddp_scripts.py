@@ -23,9 +23,10 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.attachment import attachment_of
+from decent_opt.integrations._internal.attachment import Attachment, attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import (
+    DDPAdapter,
     Hook,
     accept_later_hook,
     check_reducer,
@@ -36,6 +37,7 @@ from decent_opt.integrations._internal.ddp.script_hooks import (
 )
 from decent_opt.integrations._internal.fallback import fall_back, is_left_plain
 from decent_opt.integrations._internal.launcher.averaging import script
+from decent_opt.integrations._internal.launcher.fast_network import may_step_aside, should_step_aside
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     print_rank0,
@@ -137,9 +139,18 @@ def takes_local_steps(optimizer: Optimizer) -> bool:
 
 
 def _connect(model: DistributedDataParallel) -> None:
+    """Connect a new model's ranks, unless their network is fast. Collective."""
     config = launcher_options()
-    _pending[model] = QuantizedState.around(QuantizedAllReduce.from_config(config, model.process_group), config)
-    watch_ddp(model.module, _pending[model].monitor.report)
+    state = QuantizedState.around(QuantizedAllReduce.from_config(config, model.process_group), config)
+    adapter = DDPAdapter(model, state)
+    # Decided now, because one rank may run the first forward pass alone.
+    with may_step_aside():
+        is_fast = should_step_aside(Attachment(adapter, adapter.layout(), config, None, state.allreduce))
+    if is_fast:
+        state.close()
+    else:
+        _pending[model] = state
+        watch_ddp(model.module, state.monitor.report)
 
 
 def _intercept(model: DistributedDataParallel, hook: Hook) -> bool:

@@ -38,6 +38,7 @@ from decent_opt.integrations._internal.deepspeed.init import has_global_shard_gr
 from decent_opt.integrations._internal.fallback import fall_back, is_left_plain, leave_plain
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.callers import calling_integration
+from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
@@ -116,7 +117,8 @@ def _has_shard_groups(given: dict[str, Any]) -> bool:
 
 def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announces: bool) -> None:
     """Replace the collectives of an ordinary engine. The Trainer and Accelerate announce their engines themselves."""
-    integration.attach(engine, config)
+    with may_step_aside(block):
+        integration.attach(engine, config)
     engine.decent.requested = merge(block)
     if announces and engine.basic_optimizer is not None and (attachment := attachment_of(engine)) is not None:
         stage = int(engine.zero_optimization_stage())
@@ -126,7 +128,8 @@ def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announc
 
 def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
     """Give the engine its method. With local steps, replicas are averaged where the script expects them to be equal."""
-    integration.attach(engine, config)
+    with may_step_aside(block):
+        integration.attach(engine, config)
     name = type(engine.module).__name__
     stage = int(engine.zero_optimization_stage())
     replicas = dist.get_world_size() // (engine.dp_world_size if stage else 1)

@@ -27,6 +27,7 @@ from decent_opt.integrations._internal.distributed import group_size, mesh_of_sh
 from decent_opt.integrations._internal.fallback import fall_back, is_left_plain
 from decent_opt.integrations._internal.hugging_face.sharding import is_preparing_by_host
 from decent_opt.integrations._internal.launcher.callers import calling_integration
+from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     tell_if_state_is_unsaved,
@@ -151,7 +152,8 @@ def _before_forward(state: Any, connect: Callable[..., None]) -> None:
     model = state._modules[0]
     if becomes_root and not is_left_plain(model):
         trains = torch.is_grad_enabled()
-        with torch.inference_mode(False), torch.no_grad(), plain_if_unsupported(model):  # It may be an evaluation.
+        # The first pass may be an evaluation.
+        with torch.inference_mode(False), torch.no_grad(), plain_if_unsupported(model), may_step_aside():
             connect(model, trains=trains)
 
 

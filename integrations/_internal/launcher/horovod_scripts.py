@@ -16,10 +16,12 @@ from decent_opt._patching import patch
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.integrations._internal.attachment import attach
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import leave_children_alone
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.activity import MARKER, record_active, report_as_first_rank
 from decent_opt.monitoring.announcements import launcher_usage
@@ -83,12 +85,13 @@ def _take_over(hvd: Any, optimizer: Any) -> None:
             f"{compression_name(optimizer)}. Remove it."
         )
     optimizers.add(optimizer)
-    optimizer._groups = None  # Horovod would all-reduce a group without calling the method below.
-    optimizer._allreduce_grad_async = partial(_start_first_gradient, hvd, optimizer)
+    interception = Replacements()
+    start = partial(_start_first_gradient, hvd, optimizer, interception)
+    interception.set(optimizer, _allreduce_grad_async=start, _groups=None)  # A group would bypass that method.
 
 
-def _start_first_gradient(hvd: Any, optimizer: Any, parameter: Tensor) -> Any:
-    from decent_opt.integrations._internal.horovod.quantized import attach
+def _start_first_gradient(hvd: Any, optimizer: Any, interception: Replacements, parameter: Tensor) -> Any:
+    from decent_opt.integrations._internal.horovod.adapter import HorovodAdapter
 
     config = _options()
     monitor = Monitor()
@@ -103,8 +106,9 @@ def _start_first_gradient(hvd: Any, optimizer: Any, parameter: Tensor) -> Any:
         if config.algorithm == "blocks":
             tell_state_is_unsaved()
     monitor.report.usage = launcher_usage()
-    monitor.report.is_tunable = False  # The 1-bit sync needs changes to the script.
-    return attach(optimizer, config, monitor).start(parameter)
+    interception.undo()
+    attach(HorovodAdapter(optimizer), config, monitor)
+    return optimizer._allreduce_grad_async(parameter)
 
 
 def _options() -> DecentConfig:

@@ -11,8 +11,9 @@ from typing import Any
 from decent_opt._patching import after_import, patch
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
-from decent_opt.integrations._internal.hugging_face.layout import load_options
+from decent_opt.integrations._internal.hugging_face.layout import load_options, with_plugin
 from decent_opt.integrations._internal.launcher.accelerators import leave_accelerator_plain, leave_to_trainer
+from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
 from decent_opt.integrations._internal.launcher.unsupported import restore
 
 
@@ -110,6 +111,10 @@ def _with_mixin(trainer: type) -> type:
             except Unsupported as error:
                 become_plain(self, error)
             return self.create_scheduler(*args, **kwargs)
+
+        def train(self, *args: Any, **kwargs: Any) -> Any:
+            with may_step_aside(with_plugin(self.decent.config, self.accelerator.state.deepspeed_plugin)):
+                return super().train(*args, **kwargs)
 
     names = {"__module__": trainer.__module__, "__qualname__": trainer.__qualname__, "__doc__": trainer.__doc__}
     return type(trainer.__name__, (Unchanged, trainer), names)

@@ -18,9 +18,8 @@ import torch.distributed as dist
 from decent_opt.algorithms.sharded.group import shard_group
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
-from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout
-from decent_opt.integrations._internal.deepspeed.checks import check_buffers
+from decent_opt.integrations._internal.attachment import Attachment, Layout
+from decent_opt.integrations._internal.deepspeed.base_adapter import DeepSpeedAdapter
 from decent_opt.integrations._internal.deepspeed.extension import engine_info
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
@@ -34,7 +33,7 @@ logger = logging.getLogger(__name__)
 _MOMENT_BYTES = 8  # per parameter, which an offloaded Adam allocates in its first step
 
 
-class ZeROAdapter(EngineAdapter):
+class ZeROAdapter(DeepSpeedAdapter):
     """Replaces the data-parallel collectives of one engine. Construction is collective."""
 
     def __init__(self, engine: Any, config: DecentConfig) -> None:
@@ -62,7 +61,6 @@ class ZeROAdapter(EngineAdapter):
     def install(self, attachment: Attachment) -> None:
         self._attachment = attachment
         engine = self._engine
-        _check_options(engine, attachment.config)
         if not self._is_needed:
             return
         # DeepCompile puts its own collectives into the graph, which our module hooks would only break up.
@@ -129,16 +127,6 @@ def _data_parallel_group(engine: Any) -> Any:
     ranks = dist.get_process_group_ranks(own)
     groups = dict.fromkeys(getattr(parameter, "ds_process_group", own) for parameter in engine.module.parameters())
     return next((group for group in groups if group is not None and dist.get_process_group_ranks(group) == ranks), own)
-
-
-def _check_options(engine: Any, config: DecentConfig) -> None:
-    check_buffers(config)
-    steps = engine.gradient_accumulation_steps()
-    if engine.basic_optimizer is not None and config.micro_batches not in (None, 1, steps):
-        raise ConfigError(
-            f"micro_batches must be unset, 1 or DeepSpeed's gradient_accumulation_steps ({steps}), got "
-            f"{config.micro_batches}."
-        )
 
 
 def _offloaded_bytes(engine: Any) -> int:

@@ -1,0 +1,246 @@
+"""The launcher measures its own gain in every engine: with `--compare`, and at start-up on a fast network."""
+
+import os
+import re
+from contextlib import contextmanager
+from types import SimpleNamespace
+from unittest import mock
+
+import accelerate
+import pytest
+import torch
+import torch.distributed as dist
+import transformers
+
+from decent_opt.communication import bandwidth_test
+from decent_opt.config.method import resolve_method
+from decent_opt.integrations._internal.attachment import attachment_of
+from decent_opt.integrations._internal.launcher import comparison, fast_network
+from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.testing import RankPool
+from tests.integrations import engine_scripts as scripts
+from tests.integrations.engine_scripts import TRAINING, launched, plain, play, sent_messages
+from tests.integrations.engines import DRIVERS, Ddp, Fsdp2, Toy, Zero, flat, launcher, with_sgd
+from tests.integrations.hugging_face.environment import launched as accelerate_environment
+from tests.integrations.hugging_face.small_trainer import Texts, gpt2
+
+pytest.importorskip("deepspeed", reason="deepspeed is not installed")
+
+ENGINES = [driver for driver in DRIVERS if not isinstance(driver, Toy)]
+# Steps 1 to 3 warm up, 4 and 5 are timed, 7 to 10 are plain, and 8 and 9 are timed.
+SCHEDULE = {"STRICT_STEPS": 1, "UNTIMED_STEPS": 3, "TIMED_STEPS": 2}
+STEPS = 11
+
+
+@pytest.fixture(scope="module")
+def own_ranks():
+    """Reverting the launcher's patches would also remove those on which other tests rely."""
+    with RankPool(timeout=100, patience=5) as pool:
+        yield pool
+
+
+@contextmanager
+def comparing(driver):
+    """Yield a lossless run with `--compare`, what it prints, and its clock, which only the test advances."""
+    clock = SimpleNamespace(now=0.0)
+    time = SimpleNamespace(perf_counter=lambda: clock.now)
+    with (
+        mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"),
+        mock.patch.multiple(comparison, time=time, **SCHEDULE),
+        launched(driver, lossless=True) as (run, output),
+    ):
+        yield run, output, clock
+
+
+def compared(rank, driver, plain_seconds):
+    start, expected = plain(driver, "l " * STEPS)
+    seen = []
+    is_compressed = []
+    with comparing(driver) as (run, output, clock):
+        for step in range(STEPS):
+            with sent_messages() as sizes:
+                play(run, "l", step)
+                clock.now += (1.0 if attachment_of(run.model).is_active else plain_seconds) + rank  # Rank 0 is last.
+                was_active = attachment_of(run.model).is_active
+                seen += play(run, " ")
+            is_compressed.append(was_active and bool(sizes))
+            clock.now += 100  # saving
+            with torch.no_grad():
+                run.loss(0)
+            clock.now += 100  # evaluation
+        scripts.assert_close([*seen, run.weights() - start], expected)
+    return is_compressed, output.getvalue()
+
+
+@pytest.mark.parametrize("driver", ENGINES, ids=repr)
+def test_compare_times_both_kinds_of_steps_and_changes_no_result(own_ranks, driver):
+    (is_compressed, printed), *others = own_ranks.run(compared, 4, (driver, 3.0))
+    assert is_compressed == [True] * 6 + [False] * 4 + [True]
+    assert re.findall("--compare: (.*)", printed) == [
+        f"steps 7 to 10 will use plain {driver.name}, and may be slow",
+        "with decent-opt, 1 s per step (median of 2, from 1 to 1)",
+        f"with plain {driver.name}, 3 s per step (median of 2, from 3 to 3)",
+        "decent-opt is 3.00 times as fast; continuing with decent-opt",
+    ]
+    assert all(other == is_compressed and "--compare" not in text for other, text in others)
+
+
+def test_compare_stays_plain_if_that_is_as_fast(own_ranks):
+    (is_compressed, printed), *_ = own_ranks.run(compared, 4, (Fsdp2(), 1.0))
+    assert is_compressed == [True] * 6 + [False] * 5
+    assert "1.00 times as fast, which is within the spread; continuing with plain FSDP2" in printed
+
+
+def too_short(rank):
+    with comparing(Ddp()) as (run, output, _):
+        play(run, "l l ")
+        comparison._comparisons[0].report_if_unfinished()
+    with comparing(Ddp()) as (run, joined, _), run.model.join():
+        play(run, "l ")
+    return output.getvalue(), joined.getvalue()
+
+
+def test_compare_says_why_it_has_no_result(own_ranks):
+    (short, joined), *_ = own_ranks.run(too_short, 4)
+    assert "--compare needs 10 optimizer steps whose gradients decent-opt exchanges, got 2." in short
+    assert "--compare cannot measure this run, because its ranks may have uneven inputs" in joined
+
+
+@contextmanager
+def network(bits_per_gpu):
+    """Pretend that gloo is NCCL, and that this rank's all-gathers have this speed."""
+    time_all_gather = bandwidth_test._time_all_gather
+
+    def timed(*args):
+        time_all_gather(*args)
+        return 1.0, 1 / bits_per_gpu
+
+    with (
+        mock.patch.object(fast_network, "_uses_nccl", return_value=True),
+        mock.patch.object(bandwidth_test, "_time_all_gather", timed),
+        mock.patch.dict(fast_network._answers, clear=True),
+    ):
+        yield
+
+
+def on_a_fast_network(rank, driver):
+    start, expected = plain(driver, TRAINING * 2)
+    with network(90e9), launched(driver) as (run, output), sent_messages() as sizes:
+        scripts.assert_close([*play(run, TRAINING * 2), run.weights() - start], expected, tolerance=0)
+    assert not sizes
+    return output.getvalue()
+
+
+@pytest.mark.parametrize("driver", ENGINES, ids=repr)
+def test_on_a_fast_network_the_default_is_the_plain_engine(own_ranks, driver):
+    printed, *others = own_ranks.run(on_a_fast_network, 3 if isinstance(driver, Ddp) else 4, (one_per_host(driver),))
+    (line,) = re.findall("decent-opt: (.*)", printed)
+    assert line.startswith(f"training with plain {driver.name}, because NCCL's all-gather reached 90 Gbit/s per GPU")
+    assert not any("decent-opt" in text for text in others)
+
+
+def one_per_host(driver):
+    """DDP gets three ranks, for which its own division rounds differently from that of a hook."""
+    return driver.but(host_size=1) if isinstance(driver, Ddp) else driver
+
+
+def is_compressed_with(rank, driver, speeds, options):
+    with network(speeds[rank]), launched(driver, **options) as (run, output), sent_messages() as sizes:
+        play(run, "l ")
+    return bool(sizes), re.findall(r"reached (\S+) Gbit/s", output.getvalue())
+
+
+@pytest.mark.parametrize(
+    ("speeds", "options", "expected"),
+    [
+        ([90e9, 90e9, 90e9, 40e9], {}, (True, ["40"])),
+        ([90e9] * 4, {"algorithm": "allreduce"}, (True, [])),
+        ([90e9] * 4, {"bits": 4}, (True, [])),
+        ([90e9] * 4, {"micro_batches": 2}, (False, ["90"])),
+    ],
+    ids=["one slow rank", "a method", "an option of a method", "an option of the job"],
+)
+def test_all_ranks_agree_and_a_named_method_always_compresses(own_ranks, speeds, options, expected):
+    first, *others = own_ranks.run(is_compressed_with, 4, (Fsdp2(), speeds, options))
+    assert first == expected
+    assert {is_compressed for is_compressed, _ in others} == {expected[0]}
+
+
+def trainer_script(folder):
+    model = gpt2(width=32)
+    given = {"max_steps": STEPS, "use_cpu": True, "report_to": [], "disable_tqdm": True, "optim": "sgd"}
+    given |= {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 4, "learning_rate": 0.1}
+    arguments = transformers.TrainingArguments(str(folder), **given)
+    transformers.Trainer(model=model, args=arguments, train_dataset=Texts(64), eval_dataset=Texts(6)).train()
+    return flat(model.parameters())
+
+
+def accelerate_script(folder):
+    model, optimizer = accelerate.Accelerator(cpu=True).prepare(*with_sgd(gpt2(width=32)))
+    for step in range(STEPS):
+        texts = Texts(2, seed=10 * step + dist.get_rank()).texts
+        model(texts, labels=texts).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return flat(model.parameters())
+
+
+def through_hugging_face(rank, script, folder):
+    with accelerate_environment():
+        expected = script(folder / "plain")
+    with accelerate_environment(), network(90e9), launcher(host_size=1) as aside, sent_messages() as sizes:
+        assert torch.equal(script(folder / "fast"), expected)
+    assert not sizes
+    with (
+        accelerate_environment(),
+        mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"),
+        mock.patch.multiple(comparison, **SCHEDULE),
+        launcher(host_size=1, lossless=True) as compared,
+    ):
+        torch.testing.assert_close(script(folder / "compared"), expected)
+    return aside.getvalue(), compared.getvalue()
+
+
+@pytest.mark.parametrize("script", [trainer_script, accelerate_script])
+def test_the_trainer_and_accelerate_step_aside_and_compare(own_ranks, script, tmp_path):
+    (aside, compared), *_ = own_ranks.run(through_hugging_face, 3, (script, tmp_path))
+    (line,) = re.findall("decent-opt: (.*)", aside)
+    assert line.startswith("training with plain DDP")
+    assert "times as fast" in compared
+
+
+def resumed_with_two_bits(rank):
+    with network(90e9), launched(Zero(stage=3)) as (run, _), sent_messages() as sizes:
+        run.model.decent.configure(resolve_method(launcher_options()))
+        assert not attachment_of(run.model).is_active
+        run.model.decent.configure(resolve_method(launcher_options({"bits": 2})))
+        play(run, "l ")
+    assert sizes
+
+
+def test_a_checkpoint_that_names_a_method_ends_stepping_aside(own_ranks):
+    own_ranks.run(resumed_with_two_bits, 4)
+
+
+def measured(rank, bits_per_host):
+    """Return the estimate and the sizes of its rounds, on a simulated clock with a latency and one long delay."""
+    clock = SimpleNamespace(now=0.0)
+    sizes = []
+
+    def all_gather(output, shard, group):
+        sizes.append(output.nbytes)
+        clock.now += 1e-4 + 8 * (output.nbytes - shard.nbytes) / bits_per_host + (len(sizes) == 3)
+
+    with (
+        mock.patch.object(bandwidth_test, "time", SimpleNamespace(perf_counter=lambda: clock.now)),
+        mock.patch.object(dist, "all_gather_single", all_gather, create=True),
+    ):
+        link = bandwidth_test.Link(dist.group.WORLD, ranks_per_host=2)
+        return bandwidth_test.measure_bits_per_gpu([link], torch.device("cpu"), list), sum(sizes)
+
+
+@pytest.mark.parametrize(("bits_per_host", "max_bytes"), [(1e8, 2**22), (200e9, 2**31)])
+def test_the_measurement_finds_each_gpus_share_and_is_short_on_a_slow_network(own_ranks, bits_per_host, max_bytes):
+    (bits, nbytes), *_ = own_ranks.run(measured, 4, (bits_per_host,))
+    assert bits == pytest.approx(bits_per_host / 2, rel=0.02)
+    assert nbytes <= max_bytes
