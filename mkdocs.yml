@@ -56,6 +56,7 @@ nav:
       - FSDP2 and DeepSpeed: docs/sharding.md
       - Horovod: docs/horovod.md
   - Guides:
+      - Does it help?: docs/compare.md
       - Choosing a method: docs/choose.md
       - docs/multi-node.md
       - docs/checkpoint.md

@@ -79,6 +79,10 @@ class EngineAdapter(ABC):
         """Add all held parts to the engine's gradients. It is collective, and needed only by adapters that hold."""
         raise NotImplementedError
 
+    def flush(self) -> None:
+        """Send all that is held before a pause, including the parts of sums that the engine hides from the script."""
+        self.complete_gradients()
+
     # The launcher's measurements need the remaining methods. Their defaults suit most engines.
 
     def peer_groups(self) -> list[dist.ProcessGroup]:
@@ -329,7 +333,8 @@ class Attachment:
             self.adapter.install(self)
 
     def _suspend(self) -> None:
-        self.complete_gradients()
+        if self.sharded.is_holding:
+            self.adapter.flush()
         self.abort_pass()
         self.sharded.forget_checks()
         self.replacements.suspend()

@@ -11,7 +11,7 @@ Gradients are held only on request, because that makes `.grad` collective: under
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial, wraps
@@ -165,7 +165,7 @@ class FSDP2Adapter(EngineAdapter):
         factor = arguments["gradient_divide_factor"]
         earlier = [self._incomplete[p].arguments for p in parameters if p in self._incomplete]
         if any(call["gradient_divide_factor"] != factor for call in earlier):
-            self.complete_gradients()  # FSDP2 may divide after the collective, and so the held part by the new factor.
+            self.flush()  # FSDP2 may divide after the collective, and would apply the new factor to the held part.
         self._forget(self._incomplete.keys() & parameters)
 
         is_hidden = _is_hidden(arguments)
@@ -189,11 +189,18 @@ class FSDP2Adapter(EngineAdapter):
     # -- held gradients ------------------------------------------------------------------------------------------
 
     def complete_gradients(self) -> None:
+        self._complete([p for p, record in self._incomplete.items() if not _is_hidden(record.arguments)])
+
+    def flush(self) -> None:
+        self._complete(list(self._incomplete))
+
+    def _complete(self, parameters: list[FSDPParam]) -> None:
         device = self._attachment.device
         calls: dict[int, dict[FSDPParam, _Incomplete]] = {}
-        for parameter, record in self._incomplete.items():
+        for parameter in parameters:
+            record = self._incomplete[parameter]
             calls.setdefault(id(record.arguments), {})[parameter] = record
-        self._forget(list(self._incomplete))
+        self._forget(parameters)
         self._is_completing = True
         for records in calls.values():
             zeros = [torch.zeros(shape, dtype=dtype, device=device) for _, shape, dtype in records.values()]
@@ -214,7 +221,7 @@ class FSDP2Adapter(EngineAdapter):
         self._last_micro_batch.add(is_last)
         return self._attachment.should_hold(is_last)
 
-    def _forget(self, parameters: Sequence[FSDPParam] | set[FSDPParam]) -> None:
+    def _forget(self, parameters: Iterable[FSDPParam]) -> None:
         for parameter in parameters:
             self._incomplete.pop(parameter, None)
             self._watch.remove(parameter.sharded_param)
