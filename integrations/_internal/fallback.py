@@ -8,15 +8,18 @@ compared at start-up.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from weakref import WeakSet
 
 from torch import nn
 
 from decent_opt.config import Source
-from decent_opt.config.merge import merge
+from decent_opt.config.layers import as_layers, process_layers
+from decent_opt.config.merge import merge, options_of
 from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_method
+from decent_opt.config.method_rules import GENERAL_OPTIONS, SHARDING_OPTIONS
 from decent_opt.config.switches import Switch
-from decent_opt.errors import Disagreement, Unsupported
+from decent_opt.errors import ConfigError, Disagreement, Unsupported
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank, record_active
 
@@ -24,6 +27,19 @@ differing_versions: dict[str, str] = {}
 """For each package whose version is not the same on all ranks, two of the versions and their ranks."""
 
 _plain_models: WeakSet[nn.Module] = WeakSet()
+
+
+def is_default_method(source: Source = None) -> bool:
+    """Return whether neither `source` nor the options of this process name a method, an option of one, or a layout."""
+    method = resolve_method(merge(source), EntryPoint.LAUNCHER)
+    if method.reason == LAUNCHER_DEFAULT or not method.config.keeps_sharding:
+        return method.config.keeps_sharding
+    # Options such as `micro_batches` imply the all-reduce, but describe the job and do not ask for compression.
+    names: set[str] = set()
+    for layer in (*as_layers(source).items, *process_layers()):
+        with suppress(ConfigError):  # `merge` has said that it ignores this source.
+            names.update(options_of(layer))
+    return names <= GENERAL_OPTIONS | SHARDING_OPTIONS
 
 
 def fall_back(what: str, error: Unsupported, source: Source = None) -> None:
@@ -37,8 +53,7 @@ def fall_back(what: str, error: Unsupported, source: Source = None) -> None:
         Unsupported: `error` itself, under `--require` or if the options choose a method or a layout.
         Disagreement: If other ranks have another version of the package that is at fault, and so may compress.
     """
-    method = resolve_method(merge(source), EntryPoint.LAUNCHER)
-    if Switch.REQUIRE.is_on or method.reason != LAUNCHER_DEFAULT or not method.config.keeps_sharding:
+    if Switch.REQUIRE.is_on or not is_default_method(source):
         raise error
     if error.package in differing_versions:
         raise Disagreement(

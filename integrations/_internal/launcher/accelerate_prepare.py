@@ -89,7 +89,7 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
             with may_step_aside(with_plugin(None, accelerator.state.deepspeed_plugin)):
                 ready |= _attach(accelerator, pairs, rest, config)
         except Unsupported as error:  # It may come before or after Accelerate has prepared the objects.
-            fall_back(type(pairs[0][0]).__name__, error, load_options(None, accelerator.state.deepspeed_plugin))
+            fall_back(type(pairs[0][0]).__name__, error, with_plugin(None, accelerator.state.deepspeed_plugin))
             restore(*(model for model, _ in pairs), *(prepared.get(id(model)) for model, _ in pairs))
             if remaining := [item for item in objects if id(item) not in prepared]:
                 accelerator.prepare(*remaining)

@@ -15,7 +15,7 @@ from decent_opt._patching import after_import, in_integration, is_in_integration
 from decent_opt._private_api import ACCELERATE, ACCELERATE_CPU
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back, leave_plain
-from decent_opt.integrations._internal.hugging_face.layout import load_options
+from decent_opt.integrations._internal.hugging_face.layout import with_plugin
 from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
 from decent_opt.monitoring.bypass import trains
 from decent_opt.optim import Decentralized
@@ -77,7 +77,7 @@ def _patch_accelerator(module: Any) -> None:
         try:
             pairs = _checked_pairs(self, objects)
         except Unsupported as error:
-            fall_back("The Accelerator", error, load_options(None, self.state.deepspeed_plugin))
+            fall_back("The Accelerator", error, with_plugin(None, self.state.deepspeed_plugin))
             leave_accelerator_plain(self)
             return prepare(self, *objects, device_placement=device_placement)
         if not pairs:

@@ -19,8 +19,8 @@ from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, Link, mea
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.switches import Switch
 from decent_opt.integrations._internal.attachment import Attachment
+from decent_opt.integrations._internal.fallback import is_default_method
 from decent_opt.integrations._internal.launcher.messages import print_rank0
-from decent_opt.integrations._internal.launcher.options import is_default_method
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.metrics_file import write_event
 

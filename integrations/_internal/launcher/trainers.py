@@ -11,7 +11,7 @@ from typing import Any
 from decent_opt._patching import after_import, patch
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
-from decent_opt.integrations._internal.hugging_face.layout import load_options, with_plugin
+from decent_opt.integrations._internal.hugging_face.layout import with_plugin
 from decent_opt.integrations._internal.launcher.accelerators import leave_accelerator_plain, leave_to_trainer
 from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
 from decent_opt.integrations._internal.launcher.unsupported import restore
@@ -30,7 +30,7 @@ def _patch_trainer(module: Any) -> None:
             return object.__new__(_with_mixin(cls))
         except Unsupported as error:  # The mixin cannot be imported with this version of transformers.
             given = next((item for item in (*args, *kwargs.values()) if hasattr(item, "deepspeed_plugin")), None)
-            fall_back(cls.__name__, error, load_options(None, getattr(given, "deepspeed_plugin", None)))
+            fall_back(cls.__name__, error, with_plugin(None, getattr(given, "deepspeed_plugin", None)))
             return object.__new__(cls)
 
     @functools.wraps(original_create)
@@ -72,7 +72,7 @@ def _with_mixin(trainer: type) -> type:
     def become_plain(instance: Any, error: Unsupported) -> None:
         """Turn an instance into one of the script's own class, if `fall_back` allows that."""
         config = instance.decent.config
-        fall_back(trainer.__name__, error, load_options(config, instance.accelerator.state.deepspeed_plugin))
+        fall_back(trainer.__name__, error, with_plugin(config, instance.accelerator.state.deepspeed_plugin))
         instance.__class__ = trainer
         instance.decent = TrainerHooks(instance, config)  # A running `train` still calls these, which do nothing.
         handler = instance.callback_handler  # It may be iterating over its list.
