@@ -1,4 +1,4 @@
-"""Measure the network between and inside hosts and the cost of compression, and recommend a method.
+"""Run the planner with the network that `decent-opt doctor` measures, and with the measured cost of compression.
 
     torchrun --nproc-per-node 4 -m decent_opt.probe --parameters 250M --step 0.5
 
@@ -10,38 +10,33 @@ from __future__ import annotations
 
 import math
 import os
-import threading
 import time
-from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import Annotated, cast
+from typing import Annotated
 
 import torch
-import torch.distributed as dist
 import typer
 
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
 from decent_opt.buckets.compressed import Mixable
+from decent_opt.cli.doctor_network import complain, joined, measure_link, slowest
 from decent_opt.cli.plan import Optimizer
 from decent_opt.cli.plan_output import show
 from decent_opt.cli.quantities import PARAMETERS, STEP, STEPS
 from decent_opt.cli.tables import rounded
 from decent_opt.cli.topology_report import in_bytes
-from decent_opt.communication import Transport, connect, host_groups
+from decent_opt.communication import Transport, connect
+from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.compression import make_compressor
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.errors import ConfigError
-from decent_opt.theory.collectives import Group
 from decent_opt.theory.plan import plan
 from decent_opt.theory.time import Job, Link, Processor
 from decent_opt.topology import make_topology
 
 ALL_IN_ALL = 60.0  # seconds until the process exits, even if it is blocked
 ONE_WAIT = 20.0  # seconds that a rank waits for another
-SMALLEST, LARGEST = 2**14, 2**26  # message sizes in bytes
-LONG_ENOUGH = 1.0  # seconds that an exchange must take for a reliable bandwidth
-SHORT_MESSAGES = 20
 MATRIX = (2048, 2048)  # the shape of the tensor on which the codec is timed
 COPIES = 10  # timed together, because launch overhead would dominate a single copy on a GPU
 
@@ -67,52 +62,9 @@ def measure(transport: Transport, device: torch.device, ranks: int = 1) -> Measu
     Args:
         ranks: The number of consecutive ranks per host. They all send at once, to their counterparts on other hosts.
     """
-    everyone = Group(transport.size // ranks, ranks)
-    host, place = divmod(transport.rank, ranks)
-    peers = make_topology(DEFAULT_EXCHANGE["topology"], everyone.hosts).peers(host, 0)
-    senders, receivers = ([peer * ranks + place for peer in side] for side in (peers.receive, peers.send))
-
-    def exchange(nbytes: int) -> Callable[[], None]:
-        """Return a function that exchanges messages with all neighbors at once, as a round does."""
-        outgoing = torch.zeros(nbytes, dtype=torch.uint8)  # rounds send from host memory
-        incoming = {peer: torch.zeros_like(outgoing) for peer in senders}
-
-        def run() -> None:
-            transport.post(dict.fromkeys(receivers, outgoing), incoming, 0).wait()
-
-        return run
-
-    def slowest(seconds: float) -> float:
-        return max(cast(list[float], transport.gather(seconds)))
-
-    def timed(run: Callable[[], object], times: int = 1) -> float:
-        """Return the seconds per call in the faster of two trials, since the first may have to connect."""
-        tries = []
-        for _ in range(2):
-            transport.gather(None)  # a barrier
-            began = time.perf_counter()
-            for _ in range(times):
-                run()
-            _finish(device)
-            tries.append(slowest(time.perf_counter() - began) / times)
-        return min(tries)
-
-    # A rank sends a message only after receiving its neighbors' previous ones, so each exchange takes one latency.
-    latency = timed(exchange(8), SHORT_MESSAGES)
-    nbytes = SMALLEST
-    while (seconds := timed(exchange(nbytes))) < LONG_ENOUGH and nbytes < LARGEST:
-        nbytes *= 4
-    rate = ranks * len(receivers) * nbytes / seconds
-
-    numbers = torch.zeros(nbytes // 4, device=device)
-    all_reduce_rate = everyone.ring_share * nbytes / timed(lambda: dist.all_reduce(numbers))
-    inside = math.inf
-    if ranks > 1:
-        own = host_groups(ranks).intra_node
-        inside = Group(1, ranks).ring_share * nbytes / timed(lambda: dist.all_reduce(numbers, group=own))
-
-    codec, copy = map(slowest, _measure_codec(transport, device))
-    return Measurement(Link(rate, latency, all_reduce_rate, inside, trees=device.type != "cpu"), codec, copy)
+    link = measure_link(transport, device, ranks)
+    codec, copy = (slowest(transport, seconds) for seconds in _measure_codec(transport, device))
+    return Measurement(link, codec, copy)
 
 
 def _measure_codec(transport: Transport, device: torch.device) -> tuple[float, float]:
@@ -151,53 +103,13 @@ def _let_arrive(transport: Transport, gossip: CompressedGossip, device: torch.de
     if device.type != "cpu" and thread is not None:
         gossip.receive_in_thread()
         thread(int).result()
-        _finish(device)
-
-
-def _finish(device: torch.device) -> None:
-    """Wait until the device has finished all queued work."""
-    if device.type == "cuda":
-        torch.cuda.synchronize(device)
-
-
-def _joined() -> torch.device:
-    """Initialize the process group under torchrun, with NCCL if every rank has a GPU and with gloo otherwise.
-
-    Raises:
-        ConfigError: If there is only one rank, or torchrun did not start it.
-    """
-    size = os.environ.get("WORLD_SIZE", "1")
-    by_torchrun = {"RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys()
-    if size == "1" or not by_torchrun:
-        raise ConfigError(
-            f"the probe must be started by torchrun with at least 2 workers, got {size}; "
-            "run `torchrun --nproc-per-node N -m decent_opt.probe`"
-        )
-    place, on_this_machine = int(os.environ["LOCAL_RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])
-    limit = timedelta(seconds=ONE_WAIT)
-    if dist.is_nccl_available() and torch.cuda.device_count() >= on_this_machine:
-        torch.cuda.set_device(place)
-        dist.init_process_group("nccl", timeout=limit)
-        return torch.device("cuda", place)
-    dist.init_process_group("gloo", timeout=limit)
-    return torch.device("cpu")
+        synchronize(device)
 
 
 def ranks_of_a_host() -> int:
     """Return torchrun's number of ranks per host, or 1 (each rank is a host) for a single machine or unequal hosts."""
     size, here = (int(os.environ.get(name, "1")) for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE"))
     return here if here < size and size % here == 0 else 1
-
-
-def _give_up() -> None:
-    # Some NCCL waits ignore timeouts, so exit the process instead.
-    _complain(f"the measurement timed out after {ALL_IN_ALL:g} s; a worker may be missing, or the link very slow")
-    os._exit(1)
-
-
-def _complain(sentence: str) -> None:
-    """Print an error to stderr in the format of the other commands."""
-    typer.echo(f"decent-opt: {sentence}", err=True)
 
 
 def main(
@@ -212,25 +124,15 @@ def main(
     Example: torchrun --nproc-per-node 4 -m decent_opt.probe --parameters 250M --step 0.5
     """
     first, first_here = (os.environ.get(name, "0") == "0" for name in ("RANK", "LOCAL_RANK"))
-    deadline = threading.Timer(ALL_IN_ALL, _give_up)
-    deadline.daemon = True
-    deadline.start()
     try:
         numbers, seconds, length = PARAMETERS.read(parameters), STEP.read(step), int(STEPS.read(steps))
-        device = _joined()
-        torch.set_num_threads(1)  # `thread_time` would miss the work of other threads
-        transport = connect(timeout=ONE_WAIT)
-        found = measure(transport, device, ranks_of_a_host())
-        transport.close()
-        dist.destroy_process_group()
+        with joined(ONE_WAIT, ALL_IN_ALL) as device, closing(connect(timeout=ONE_WAIT)) as transport:
+            torch.set_num_threads(1)  # `thread_time` would miss the work of other threads
+            found = measure(transport, device, ranks_of_a_host())
     except ConfigError as error:  # all ranks of a machine get the same error, so only one prints it
         if first_here:
-            _complain(str(error))
+            complain(str(error))
         raise typer.Exit(2) from None
-    except RuntimeError as error:  # raised by torch.distributed and the transport when a peer is missing
-        _complain(f"not all workers responded: {str(error).strip().partition(chr(10))[0]}")
-        os._exit(1)  # on a normal exit, NCCL would wait for the other ranks again
-    deadline.cancel()
     if first:
         size, ranks = int(os.environ["WORLD_SIZE"]), ranks_of_a_host()
         single_host = size == int(os.environ["LOCAL_WORLD_SIZE"])

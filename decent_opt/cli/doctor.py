@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import platform
 import socket
+from collections import Counter
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
@@ -17,14 +18,19 @@ import torch
 import torch.distributed as dist
 
 from decent_opt._version import __version__
+from decent_opt.algorithms.sharded.memory import available_host_bytes
+from decent_opt.cli.tables import rounded
 from decent_opt.communication import connect
 from decent_opt.communication.network_interface import (
     NCCL_VARIABLE,
     VARIABLE,
+    gloo_interface,
+    interface_speeds,
     interface_towards,
     nccl_interfaces,
     own_address,
 )
+from decent_opt.communication.rdma import rdma_obstacles, rdma_ports
 from decent_opt.native import build
 from decent_opt.testing import run_ranks
 
@@ -44,6 +50,9 @@ FRAMEWORKS = {
     "accelerate": "accelerate",
     "transformers": "transformers",
 }
+CACHE_SHARE = 0.5  # of the available host memory, which is the default of `cache_gb`
+_CACHE_BYTES = 4  # per parameter and host, for the weights and the held gradients in bf16
+_OPTIONAL = ("triton", "transformers", "accelerate", "deepspeed", "horovod")
 
 
 @dataclass(frozen=True)
@@ -88,6 +97,50 @@ def packages() -> list[Finding]:
     return findings
 
 
+def versions() -> dict[str, str]:
+    """Return the versions of the installed software that all hosts should share."""
+    found = {"decent-opt": __version__, "Python": platform.python_version(), "torch": str(torch.__version__)}
+    if torch.version.hip:
+        found["ROCm"] = torch.version.hip
+    elif torch.version.cuda:
+        found["CUDA"] = torch.version.cuda
+    if torch.cuda.is_available() and dist.is_nccl_available():
+        found["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
+    return found | {name: release for name in _OPTIONAL if (release := installed_version(name))}
+
+
+def host_facts() -> dict[str, str]:
+    """Describe the hardware of this host, as a rank of a job sees it."""
+    return {
+        "GPUs": ", ".join(f"{count} x {name}" for name, count in Counter(_gpus()).items()) or "none",
+        "interface": _interface_in_job(),
+        "RDMA": rdma().value,
+        "host memory": host_memory().value,
+    }
+
+
+def host_memory() -> Finding:
+    """Report the host memory that the cache of a sharded model may take by default."""
+    available = available_host_bytes()
+    budget = CACHE_SHARE * available
+    return Finding(
+        "host memory",
+        f"{rounded(available / 1e9)} GB available; the cache may take {rounded(budget / 1e9)} GB, enough to shard "
+        f"{rounded(budget / _CACHE_BYTES / 1e9)}B parameters",
+    )
+
+
+def rdma() -> Finding:
+    """List the RDMA adapters. Having none is not an error."""
+    return Finding("RDMA", ", ".join(map(str, rdma_ports())) or "no adapter")
+
+
+def rdma_warning() -> str:
+    """Return a warning if this host has an RDMA adapter that NCCL would not use, and otherwise ""."""
+    obstacles = "".join(f"\n  * {text}" for text in rdma_obstacles())
+    return obstacles and f"NCCL would not use the RDMA adapter, which would beat any compression.{obstacles}"
+
+
 def compiled_code() -> Finding:
     """Report whether the C kernels are available. Without them, training on a CPU works but is slower."""
     try:
@@ -99,13 +152,8 @@ def compiled_code() -> Finding:
 
 def devices() -> list[Finding]:
     """List the CUDA devices. Having none is not an error."""
-    if not torch.cuda.is_available():
-        return [Finding("cuda", "no device, training runs on the CPU")]
-    findings = []
-    for index in range(torch.cuda.device_count()):
-        properties = torch.cuda.get_device_properties(index)
-        findings.append(Finding(f"cuda:{index}", f"{properties.name}, {properties.total_memory / 2**30:.0f} GiB"))
-    return findings
+    findings = [Finding(f"cuda:{index}", gpu) for index, gpu in enumerate(_gpus())]
+    return findings or [Finding("cuda", "no device, training runs on the CPU")]
 
 
 def backends() -> list[Finding]:
@@ -188,6 +236,25 @@ def average_of_ranks(rank: int) -> float:
     finally:
         transport.close()
     return number.item()
+
+
+def _gpus() -> list[str]:
+    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    found = map(torch.cuda.get_device_properties, range(count))
+    return [f"{properties.name}, {properties.total_memory / 2**30:.0f} GiB" for properties in found]
+
+
+def _interface_in_job() -> str:
+    """Name the interfaces of gloo and of NCCL's sockets, and a faster one if there is any."""
+    speeds = interface_speeds()
+    name = gloo_interface() or "unknown"
+    text = f"{name} ({speeds[name] / 1000:g} Gbit/s) for gloo" if name in speeds else f"{name} for gloo"
+    if "nccl" in dist.get_backend():
+        text += f", {' or '.join(nccl_interfaces()) or 'its own choice'} for NCCL's sockets"
+    if name in speeds and speeds[fastest := max(speeds, key=speeds.__getitem__)] > speeds[name]:
+        text += f"; if {fastest} ({speeds[fastest] / 1000:g} Gbit/s) reaches the other hosts, set {NCCL_VARIABLE}"
+        text += f" and {VARIABLE} to it"
+    return text
 
 
 def _ships(integration: str) -> bool:

@@ -23,16 +23,14 @@ from typing import cast
 import torch
 import torch.distributed as dist
 
-from decent_opt._version import __version__
 from decent_opt.cli import doctor_checks
-from decent_opt.cli.doctor import installed_version
+from decent_opt.cli.doctor import versions
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.errors import DecentError
 from decent_opt.native import gpu
 from decent_opt.testing import RankFailed
 
-_PACKAGES = ("triton", "transformers", "accelerate", "deepspeed", "horovod")
 _PATIENCE = 300.0  # seconds that a rank waits for the others' results, which may first run into their own timeouts
 _STATUS = {True: "ok", False: "FAILED", None: "skip"}
 _PRIVATE = {
@@ -86,21 +84,11 @@ def _print(transport: Transport, text: str) -> None:
 
 
 def _header(devices: Sequence[str], hosts: int) -> str:
-    runtime = f"ROCm {torch.version.hip}" if torch.version.hip else f"CUDA {torch.version.cuda}"
-    versions = [
-        f"decent-opt {__version__}",
-        f"Python {platform.python_version()}",
-        f"torch {torch.__version__}",
-        runtime,
-    ]
-    if dist.is_nccl_available():
-        versions.append(f"NCCL {'.'.join(map(str, torch.cuda.nccl.version()))}")
-    versions += [f"{name} {version}" for name in _PACKAGES if (version := installed_version(name))]
     workers = "2 virtual workers in one process"
     if dist.is_initialized():
         workers = f"{len(devices)} ranks on {hosts} host{'s' * (hosts > 1)}, over {dist.get_backend()}"
     lines = [
-        f"versions: {', '.join(versions)}",
+        f"versions: {', '.join(f'{name} {release}' for name, release in versions().items())}",
         f"system:   {platform.system()} {platform.machine()}",
         *(f"device:   {count} x {name}" for name, count in Counter(devices).items()),
         f"workers:  {workers}\n",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Annotated
 
 import typer
@@ -10,6 +11,7 @@ from decent_opt._patching import PATCHES
 from decent_opt._version import __version__
 from decent_opt.cli import checkpoint, config, plan, recipes, reproduce, run, status, topology
 from decent_opt.cli.tables import plain_console, table
+from decent_opt.errors import ConfigError
 
 app = typer.Typer(
     name="decent-opt",
@@ -66,7 +68,11 @@ def doctor(
         bool, typer.Option("--patches", help="Also list what decent-opt can patch in other packages, and why.")
     ] = False,
 ) -> None:
-    """Check the installed packages, integrations and backends, and test averaging between two workers.
+    """Check this host or, under torchrun, all hosts and the network between them.
+
+    Before the first job, launch it like your training script: torchrun ... -m decent_opt.cli doctor.
+    It then reports RDMA, versions, interfaces, host memory and the measured bandwidth, and ends with a verdict.
+    To run the planner on that network, launch -m decent_opt.probe in the same way.
 
     Exits with status 1 if a requirement is missing or a check fails.
     """
@@ -79,16 +85,28 @@ def doctor(
             raise typer.BadParameter("--gloo cannot be combined with --gpu. Run one after the other.")
         raise typer.Exit(0 if doctor_gpu.run() else 1)
 
+    # A shell in a job may have WORLD_SIZE without being a rank.
+    if "LOCAL_RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") not in ("", "1"):
+        from decent_opt.cli import doctor_cluster
+
+        try:
+            raise typer.Exit(0 if doctor_cluster.run() else 1)
+        except ConfigError as error:
+            typer.echo(f"decent-opt: {error}", err=True)
+            raise typer.Exit(2) from None
+
     from decent_opt.cli import doctor as report  # imports torch, which `--version` and `--help` do not need
 
+    if warning := report.rdma_warning():
+        typer.echo(f"{warning}\n")
     checks = [report.live_check("loopback")]
     if gloo:
         checks.append(report.live_check("gloo"))
     sections = {
         "packages": report.packages(),
-        "devices": [*report.devices(), report.compiled_code()],
+        "devices": [*report.devices(), report.compiled_code(), report.host_memory()],
         "backends": report.backends(),
-        "network": report.messages(),
+        "network": [*report.messages(), report.rdma()],
         "live checks": checks,
     }
     console = plain_console()
@@ -113,6 +131,7 @@ def doctor(
         typer.echo(f"decent-opt: {problem}", err=True)
     if problems:
         raise typer.Exit(1)
+    typer.echo("To check all hosts and their network, run `torchrun ... -m decent_opt.cli doctor` on each.")
     typer.echo("All checks passed.")
 
 
@@ -141,7 +160,6 @@ def compressors(
     Speeds are measured on one thread, relative to copying the vector: 0.5 means twice as long as a copy.
     """
     from decent_opt.cli import compressors as found
-    from decent_opt.errors import ConfigError
 
     try:
         plain_console().print(found.table(specs, elements))

@@ -103,17 +103,35 @@ def missing_interface(other: str) -> str | None:
 def nccl_interfaces() -> list[str]:
     """Return the interfaces that NCCL_SOCKET_IFNAME selects: by prefix, exactly after "=", or all others after "^"."""
     value = os.environ.get(NCCL_VARIABLE)
-    if not value:
-        return []
+    return [name for name in _running_interfaces() if nccl_selects(value, name)] if value else []
+
+
+def nccl_selects(value: str, name: str, port: str | None = None) -> bool:
+    """Return whether a list in NCCL's syntax selects an interface, or a port of an adapter."""
     excludes = value.startswith("^")
     value = value.removeprefix("^")
     is_exact = value.startswith("=")
-    entries = tuple(entry.partition(":")[0] for entry in value.removeprefix("=").split(",") if entry)  # without ports
-    return [
-        name
-        for name in _running_interfaces()
-        if (name in entries if is_exact else name.startswith(entries)) != excludes
-    ]
+    entries = [entry.split(":") for entry in value.removeprefix("=").split(",") if entry]
+    names = tuple(first for first, *ports in entries if port is None or ports[:1] in ([], [port]))
+    return (name in names if is_exact else name.startswith(names)) != excludes
+
+
+def gloo_interface() -> str | None:
+    """Return the interface that our gloo groups use in this job, if it is known."""
+    with told_to_gloo():
+        if VARIABLE in os.environ:
+            return os.environ[VARIABLE]
+    address = own_address()
+    return "lo" if address.is_loopback else interface_towards(str(address))
+
+
+def interface_speeds(folder: Path = Path("/sys/class/net")) -> dict[str, int]:
+    """Return the nominal Mbit/s of each connected interface that reports it."""
+    speeds = {}
+    for name in _running_interfaces():
+        with suppress(OSError, ValueError):
+            speeds[name] = int((folder / name / "speed").read_text("ascii"))
+    return {name: speed for name, speed in speeds.items() if speed > 0}
 
 
 def counted_interfaces() -> list[str]:

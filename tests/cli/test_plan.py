@@ -448,7 +448,7 @@ def test_the_probe_ends_when_another_machine_dies() -> None:
 def test_probe_prints_usage() -> None:
     done = probe()
     assert done.returncode == 2
-    assert "decent-opt: the probe must be started by torchrun with at least 2 workers, got 1" in done.stderr
+    assert "decent-opt: this command must be started by torchrun with at least 2 workers, got 1" in done.stderr
 
 
 @pytest.mark.long

@@ -1,0 +1,120 @@
+"""`decent-opt doctor` on several hosts: the report, and the verdict."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import subprocess
+import sys
+from contextlib import redirect_stdout
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+
+from benchmarks.cluster import Cluster, wait_for, why_not
+from decent_opt.algorithms.sharded import memory
+from decent_opt.cli import doctor, doctor_cluster, doctor_network
+from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
+from decent_opt.testing import RankPool
+
+ROOT = Path(__file__).parents[2]
+
+
+def report_of(rank: int, nodes: str, versions: dict[str, str]) -> tuple[bool, str]:
+    """Run the check with each rank on its node. Node 1 has other versions and an unused adapter."""
+    is_odd = nodes[rank] == "1"
+    with (
+        mock.patch.dict(os.environ, GROUP_RANK=nodes[rank]),
+        mock.patch.object(doctor, "versions", return_value=doctor.versions() | (versions if is_odd else {})),
+        mock.patch.object(doctor, "rdma_obstacles", return_value=["Plug it in."] * is_odd),
+        mock.patch.object(doctor_network, "LARGEST", 2**16),
+        redirect_stdout(io.StringIO()) as output,
+    ):
+        return doctor_cluster.report(torch.device("cpu")), output.getvalue()
+
+
+@pytest.mark.parametrize("nodes", ["0011", "001"])
+def test_rdma_comes_first_and_the_verdict_last(ranks: RankPool, nodes: str) -> None:
+    (passed, output), *others = ranks.run(report_of, len(nodes), (nodes, {"torch": "2.9.1"}))
+    assert passed and set(others) == {(True, "")}
+    assert re.match(r"On \S+ \(node 1\): NCCL would not use the RDMA adapter.*\n  \* Plug it in\.", output)
+    assert re.search(r"\ntorch +\S+ \(node 0\): \S+\n +\S+ \(node 1\): 2\.9\.1\n", output)
+    for row in ("interface .* for gloo", "host memory .* the cache may take", "all-gather .*bit/s per host"):
+        assert re.search(f"^{row}", output, re.MULTILINE)
+    assert ("\nlatency" in output) == (nodes == "0011")
+    assert re.fullmatch(r"Verdict: .*--compare.* The hosts differ in torch; .*", output.splitlines()[-1])
+
+
+def test_different_versions_of_this_package_fail(ranks: RankPool) -> None:
+    (passed, output), other = ranks.run(report_of, 2, ("01", {"decent-opt": "0.0.1"}))
+    assert not passed and other == (False, "")
+    assert output.endswith("cannot train together. Install the same version of decent-opt on all hosts.\n")
+
+
+@pytest.mark.parametrize(
+    ("bits", "has_nccl", "has_unused_rdma", "expected"),
+    [
+        (None, True, False, "all ranks are on one host"),
+        (1e9, True, False, "the network is slow (1 Gbit/s per GPU)"),
+        (1e9, True, True, "fix RDMA first"),
+        (1e8, False, True, "the network is slow (100 Mbit/s per rank)"),
+        (0.99 * FAST_BITS_PER_GPU, True, False, "Measure it with `decent-opt run --compare"),
+        (FAST_BITS_PER_GPU, True, False, "trains uncompressed unless you name a method"),
+        (FAST_BITS_PER_GPU, False, False, "Measure it with"),  # The launcher steps aside only with NCCL.
+    ],
+)
+def test_verdict(bits: float | None, has_nccl: bool, has_unused_rdma: bool, expected: str) -> None:
+    assert expected in doctor_cluster.verdict(bits, has_nccl, has_unused_rdma, [])
+
+
+def test_the_reported_budget_is_that_of_the_cache() -> None:
+    assert doctor.CACHE_SHARE == memory._SHARE
+
+
+def test_a_faster_interface_is_pointed_out() -> None:
+    with (
+        mock.patch.multiple(doctor, interface_speeds=lambda: {"eno1": 1000, "ens5": 25000}),
+        mock.patch.multiple(doctor, gloo_interface=lambda: "eno1"),
+        mock.patch.object(doctor.dist, "get_backend", return_value="gloo"),
+    ):
+        assert doctor.host_facts()["interface"].startswith("eno1 (1 Gbit/s) for gloo; if ens5 (25 Gbit/s) reaches")
+
+
+def test_a_wrong_interface_is_named_before_connecting(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "nosuch0")
+    assert not doctor_cluster.run()
+    assert "got 'nosuch0'" in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_under_torchrun_on_one_host() -> None:
+    words = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "lo"}
+    done = subprocess.run(
+        [*words, "-m", "decent_opt.cli", "doctor"], env=environment, capture_output=True, text=True, timeout=280
+    )
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines()[-1].startswith("Verdict: all ranks are on one host")
+
+
+@pytest.mark.long
+def test_the_bandwidth_is_that_of_the_link(tmp_path: Path) -> None:
+    if (reason := why_not()) is not None:
+        pytest.skip(reason)
+    command = ["sh", "-c", f"exec {sys.executable} -m decent_opt.cli doctor > {tmp_path}/$RANK"]
+    with Cluster(2, rate=5 * 10**7, name=f"do{os.getpid()}d") as cluster:
+        size = {"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "2", "PYTHONPATH": str(ROOT)}
+        started = [
+            cluster.start(
+                rank // 2, command, **size, RANK=str(rank), LOCAL_RANK=str(rank % 2), GROUP_RANK=str(rank // 2)
+            )
+            for rank in range(4)
+        ]
+        assert wait_for(started, 250) == [0] * 4
+    said = (tmp_path / "0").read_text("utf-8")
+    rates = re.findall(r"([0-9.]+) Mbit/s per host", said)
+    assert len(rates) == 2 and all(25 < float(rate) < 55 for rate in rates), said
+    assert "Verdict: the network is slow" in said
