@@ -9,6 +9,7 @@ from statistics import median
 
 _SAMPLES = 4  # exchanges that an estimate of the bandwidth needs
 _RESOLVED = 2  # an exchange must take this many times the latency to reveal the bandwidth
+_SMALL_BYTES = 10**6  # per exchange. Much of a smaller one can pass in the burst that a rate limiter allows.
 _SLOWEST_LOOPBACK = 1e-8  # seconds per byte. Inside one host, longer waits are for a CPU core, not for bandwidth.
 
 
@@ -101,6 +102,11 @@ class BandwidthEstimate:
     def is_settled(self) -> bool:
         """Whether an exchange has followed the first estimate, so that the other ranks could publish theirs."""
         return len(self._samples) > _SAMPLES
+
+    @property
+    def has_small_exchanges(self) -> bool:
+        """Whether the estimate may exceed what the link sustains."""
+        return self._exchange_bytes < _SMALL_BYTES
 
     @property
     def knows_peers(self) -> bool:

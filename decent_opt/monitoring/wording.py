@@ -61,6 +61,8 @@ def describe_times(measurement: Measurement, summary: Summary, baseline: str, *,
         clauses.append(f"bandwidth {bound}{format_rate(summary.bits_per_second)} per {_sender(measurement.network)}")
     if summary.host_bits_per_second is not None:
         clauses[-1] += f" ({format_rate(summary.host_bits_per_second)} per host)"
+    if summary.is_bandwidth_resolved and measurement.bandwidth.has_small_exchanges:
+        clauses[-1] += " for small messages, which may be more than the link sustains"
     if summary.wait_share is None:
         return clauses
     awaited = "decent-opt's messages" if measurement.seems_mostly_foreign else "the network"

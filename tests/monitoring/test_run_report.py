@@ -27,7 +27,7 @@ from decent_opt.config.method import LAUNCHER_DEFAULT
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.monitoring import announcements, bypass, report
+from decent_opt.monitoring import RoundRecord, announcements, bypass, report
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.advice import advice
 from decent_opt.monitoring.engine_info import DDP, HSDP, UNKNOWN, EngineInfo
@@ -357,6 +357,15 @@ def test_the_summary_has_the_step_time_and_the_bandwidth(changes: dict[str, Any]
     run = Simulated(network=replace(NETWORK, **changes))
     run.train(50, compute=1.2, wait=0.1)
     assert times in lines(capsys)[1]
+
+
+def test_the_bandwidth_of_small_messages_is_qualified(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated()
+    for _ in range(50):
+        run.now += 0.1
+        run.monitor.emit(RoundRecord("gradient", 0, -1, {1: 10**5}, {}, 8 * 10**5, 0.0, {1: 0.01}))
+        run.report.end_step(lambda: ALLREDUCE)
+    assert "80 Mbit/s per rank for small messages, which may be more than the link sustains;" in lines(capsys)[1]
 
 
 def test_only_a_method_that_has_run_is_announced(capsys: pytest.CaptureFixture[str]) -> None:
