@@ -60,6 +60,7 @@ class Method:
         is_lossless: Whether the user has ruled out quantization, so that `bits` does not apply.
         has_gradients: Whether the exchange had any dense gradient. If not, nothing was quantized.
         has_weights: Whether it had all-gathers of weights.
+        can_pause: Whether the framework's own collectives can take over in mid-run, as `--compare` needs.
     """
 
     algorithm: str
@@ -69,6 +70,7 @@ class Method:
     is_lossless: bool = False
     has_gradients: bool = True
     has_weights: bool = False
+    can_pause: bool = True
 
 
 @dataclass

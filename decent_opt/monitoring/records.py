@@ -13,8 +13,6 @@ from decent_opt.monitoring.job_sinks import export_record
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.round_record import RoundRecord
 
-__all__ = ["Monitor", "RoundRecord", "Totals"]
-
 
 @dataclass
 class Totals:

@@ -23,7 +23,7 @@ from decent_opt.config.method_rules import SHARDING_OPTIONS
 from decent_opt.monitoring import announcements, metrics_file
 from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice
 from decent_opt.monitoring.bandwidth import Network
-from decent_opt.monitoring.engine_info import UNKNOWN, EngineInfo
+from decent_opt.monitoring.engine_info import HOROVOD, UNKNOWN, EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage, assumptions_for, baseline
 from decent_opt.monitoring.measurement import Measurement
 from decent_opt.monitoring.summary import Summary, summarize
@@ -91,6 +91,7 @@ class RunReport:
         self.sharding_options: Sequence[str] = ()
         self._measurement = Measurement(clock, Network(workers=1, hosts=1))
         self._method: Method | None = None
+        self._keeps_layout = True
         self._earlier: RunReport | None = None  # the leader of a run that was under way when this one was connected
         self._leader: RunReport | None = None  # the report that includes this one's costs and prints instead of it
         self._steps_alone = 0  # since the leader's last step
@@ -119,9 +120,10 @@ class RunReport:
     # -- describing the run --------------------------------------------------------------------------------------
 
     def configure(self, config: DecentConfig) -> None:
-        """Set `enabled` and `sharding_options` from the run's options."""
+        """Take `enabled`, `sharding_options` and what else the report needs from the run's options."""
         self.enabled = config.report
         self.sharding_options = sorted(config.active_options() & SHARDING_OPTIONS)
+        self._keeps_layout = config.shard_group_size is None
 
     def connect(self, network: Network) -> None:
         """Set the workers, at the start and whenever they or the method change. The next step prints them."""
@@ -369,7 +371,8 @@ class RunReport:
         if reason == LAUNCHER_DEFAULT and self.usage is Usage.ENABLE:
             reason = "it is the default of `decent_opt.enable()`"
         is_tunable = self.is_tunable and self.info.supports_local_steps and not self.is_sharded
-        self._method = replace(method, reason=reason, is_tunable=method.is_tunable and is_tunable)
+        can_pause = self._keeps_layout and self.info != HOROVOD
+        self._method = replace(method, reason=reason, is_tunable=method.is_tunable and is_tunable, can_pause=can_pause)
         if method.has_gradients:
             self._announce(self._method)
         elif self._network.prints:

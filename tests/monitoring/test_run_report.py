@@ -30,7 +30,7 @@ from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.monitoring import RoundRecord, announcements, bypass, report
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.advice import advice
-from decent_opt.monitoring.engine_info import DDP, HSDP, UNKNOWN, EngineInfo
+from decent_opt.monitoring.engine_info import DDP, HOROVOD, HSDP, UNKNOWN, EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage
 from decent_opt.monitoring.report import RunReport
 from decent_opt.testing import RankPool, run_ranks
@@ -323,6 +323,16 @@ def test_an_engine_that_overlaps_its_transfers_is_advised(capsys: pytest.Capture
     assert run.report.metrics()["decent/estimated_speedup"] == pytest.approx(0.9 / 1.02)
     told = lines(capsys)[-1]
     assert told.startswith("advice: plain DDP is probably at least as fast") and "--compare" in told
+
+
+@pytest.mark.parametrize(("info", "options"), [(HOROVOD, {}), (HSDP, {"shard_group_size": "host"})])
+def test_compare_is_advised_only_where_it_works(info: EngineInfo, options: dict[str, Any], capsys) -> None:
+    run = Simulated()
+    run.report.info = info
+    run.report.usage = Usage.LAUNCHER
+    run.report.configure(DecentConfig(algorithm="allreduce", **options))
+    run.train(50, compute=1.0, wait=0.05)
+    assert lines(capsys)[-1].endswith("time a few steps without decent-opt to be sure")
 
 
 def test_a_run_that_compares_gets_no_guess_about_the_plain_engine(capsys, monkeypatch: pytest.MonkeyPatch) -> None:
