@@ -120,6 +120,27 @@ def test_compare_pauses_the_optimizer_and_changes_no_result(worlds: Worlds) -> N
     assert "times as fast" in told
 
 
+def two_optimizers_with_compare(rank: int) -> str:
+    model = net()
+    named = list(model.named_parameters())
+    with fresh_reports(), mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"), under_launcher() as told:
+        optimizers = [
+            hvd.DistributedOptimizer(torch.optim.SGD(dict(part).values(), 0.01), part, hvd.Compression.fp16)
+            for part in (named[:2], named[2:])
+        ]
+        for step in range(10):
+            model.zero_grad()
+            backward(model, rank, step)
+            for optimizer in optimizers:
+                optimizer.step()
+    return told.getvalue()
+
+
+def test_compare_does_not_switch_an_optimizer_whose_gradients_are_in_flight(worlds: Worlds) -> None:
+    told, _ = worlds[2].run(two_optimizers_with_compare)
+    assert "--compare cannot measure this run, because it has several Horovod optimizers" in told
+
+
 def compared(rank: int, options: dict[str, Any], arguments: dict[str, Any]) -> tuple[Tensor, float, str]:
     # Horovod's own groups need all gradients on all ranks.
     plain = update_of_script(rank, arguments | {"groups": None})

@@ -11,6 +11,9 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 from decent_opt.communication import bandwidth_test
 from decent_opt.config.method import resolve_method
@@ -106,6 +109,32 @@ def test_compare_says_why_it_has_no_result(own_ranks):
     assert "--compare cannot measure this run, because its ranks may have uneven inputs" in joined
 
 
+class PartlyAcrossHosts(Fsdp2):
+    """On two hosts with three ranks each, only ranks 2 and 3 form a shard group that spans both."""
+
+    host_size = 3
+
+    def build(self, model):
+        mesh = DeviceMesh("cpu", torch.arange(6).view(3, 2).T, mesh_dim_names=("data", "tensor"))
+        layer = parallelize_module(nn.Linear(48, 6), mesh["tensor"], ColwiseParallel())
+        return with_sgd(torch.distributed.fsdp.fully_shard(layer, mesh=mesh["data"]))
+
+    def loss(self, batch, optional=True):
+        return self.model(torch.ones(2, 48)).square().mean()
+
+
+def partly_across_hosts(rank):
+    with comparing(PartlyAcrossHosts()) as (run, output, _):
+        play(run, "l " * STEPS)
+        assert attachment_of(run.model).is_active
+    return output.getvalue()
+
+
+def test_compare_declines_if_only_some_ranks_have_collectives_to_compress(own_ranks):
+    printed, *_ = own_ranks.run(partly_across_hosts, 6)
+    assert "--compare cannot measure this run, because only some of its ranks" in printed
+
+
 @contextmanager
 def network(bits_per_gpu):
     """Pretend that gloo is NCCL, and that this rank's all-gathers have this speed."""
@@ -164,6 +193,20 @@ def test_all_ranks_agree_and_a_named_method_always_compresses(own_ranks, speeds,
     first, *others = own_ranks.run(is_compressed_with, 4, (Fsdp2(), speeds, options))
     assert first == expected
     assert {is_compressed for is_compressed, _ in others} == {expected[0]}
+
+
+def after_a_model_inside_the_host(rank):
+    with network(90e9), launcher(host_size=4) as output:
+        Fsdp2().start().loss(0)
+        with sent_messages() as sizes:
+            play(Ddp().start(), "l ")
+    assert not sizes
+    return output.getvalue()
+
+
+def test_a_model_with_nothing_to_measure_does_not_decide_for_the_next(own_ranks):
+    printed, *_ = own_ranks.run(after_a_model_inside_the_host, 4)
+    assert "training with plain DDP" in printed
 
 
 def trainer_script(folder):

@@ -52,8 +52,11 @@ class Comparison:
         self._is_done = False
 
     def add(self, attachment: Attachment) -> None:
-        """Include a new model."""
+        """Include a new model. Collective."""
         if self._is_done:
+            return
+        if (obstacle := self._why_unsafe_to_pause(attachment)) is not None:
+            self._give_up(obstacle)
             return
         self._attachments.append(ref(attachment))
         self._device = attachment.device
@@ -61,7 +64,7 @@ class Comparison:
         attachment.adapter.follow_steps(self._end_step, hooks)
         for module in attachment.modules:
             hooks.on_undo(module.register_forward_pre_hook(_before_forward, prepend=True).remove)
-        if self._is_plain and attachment.modules:  # Horovod attaches in the middle of a backward pass.
+        if self._is_plain:
             attachment.pause(check=False)
             self._paused.append(ref(attachment))
 
@@ -72,6 +75,21 @@ class Comparison:
                 f"--compare needs {self._plain_steps.stop} optimizer steps whose gradients decent-opt exchanges, "
                 f"got {self._step}."
             )
+
+    def _why_unsafe_to_pause(self, attachment: Attachment) -> str | None:
+        if not attachment.modules:  # One optimizer's gradients are still in flight when the other has stepped.
+            return "it has several Horovod optimizers" if self._attachments else None
+        if attachment.allreduce.size == attachment.ranks:  # as in DDP, which one rank may attach before the others
+            return None
+        # A shard group inside one host counts no steps, so its tensor-parallel or pipeline peers would wait for it.
+        is_compressed = attachment.has_collectives
+        if all(attachment.adapter.max_over_ranks([is_compressed, not is_compressed])):
+            return "only some of its ranks have data-parallel peers on other hosts"
+        return None
+
+    def _give_up(self, obstacle: str) -> None:
+        print_rank0(f"--compare cannot measure this run, because {obstacle}.")
+        self._finish(resume=True)
 
     # -- the schedule --------------------------------------------------------------------------------------------
 
@@ -103,8 +121,7 @@ class Comparison:
         self._ended = self._now()
         self._seconds[self._step] = self._ended - self._began
         if (obstacle := trained.adapter.why_steps_may_differ()) is not None:
-            print_rank0(f"--compare cannot measure this run, because {obstacle}.")
-            self._finish(resume=True)
+            self._give_up(obstacle)
         elif is_new and self._step == 1:
             self._start(trained)
         elif is_new and self._step == self._compressed_steps.stop:

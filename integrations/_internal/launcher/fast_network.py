@@ -58,9 +58,10 @@ def should_step_aside(attachment: Attachment) -> bool:
     key = tuple(tuple(dist.get_process_group_ranks(group)) for group in attachment.adapter.peer_groups())
     if key not in answers:
         bits = measure_bits_per_gpu(_links(attachment), attachment.device, attachment.adapter.max_over_ranks)
-        answers[key] = bits is not None and bits >= FAST_BITS_PER_GPU
-        if bits is not None:
-            _report(bits, answers[key], attachment)
+        if bits is None:  # This model has nothing to compress, but another one of the same ranks may.
+            return False
+        answers[key] = bits >= FAST_BITS_PER_GPU
+        _report(bits, answers[key], attachment)
     return answers[key]
 
 
