@@ -54,6 +54,7 @@ nav:
       - Trainer, TRL and Accelerate: docs/trainer.md
       - Third-party programs: docs/programs.md
       - FSDP2 and DeepSpeed: docs/sharding.md
+      - docs/megatron.md
       - Horovod: docs/horovod.md
   - Guides:
       - Does it help?: docs/compare.md

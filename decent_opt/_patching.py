@@ -22,6 +22,7 @@ _FSDP1_RUNTIME = "torch.distributed.fsdp._runtime_utils"
 _FLAT_PARAM = "torch.distributed.fsdp._flat_param"
 _ZERO3 = "deepspeed.runtime.zero.partition_parameters"
 _TRANSFORMERS_ZERO = "transformers.integrations.deepspeed"
+_MEGATRON = "megatron.core.distributed"
 _HOROVOD_OPS = "horovod.torch.mpi_ops"
 _FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
 
@@ -61,6 +62,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         (_FSDP1, "_root_pre_forward", "Attach the method at the first forward pass."),
         ("sys", "excepthook", "Add advice to out-of-memory errors, once the script has called fully_shard."),
         ("deepspeed", "initialize", "Attach the method, and form shard groups if it needs them."),
+        (f"{_MEGATRON}.distributed_data_parallel.DistributedDataParallel", "__init__", "Attach the method."),
         ("horovod.torch", "init", "Report at exit if no optimizer was wrapped."),
         ("horovod.torch", "DistributedOptimizer", "Attach the method."),
         ("horovod.torch.optimizer", "DistributedOptimizer", "Cover another import path."),
@@ -133,6 +135,11 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("deepspeed.runtime.utils", "all_gather_into_tensor_dp_groups", "Send the step's weights as differences."),
         ("deepspeed.comm", "get_rank", "List tied weights in every host's copy of a checkpoint."),
         ("deepspeed.comm", "all_gather_into_tensor", "Combine the blocking all-gathers of ZeRO-3 parameters."),
+        (
+            f"{_MEGATRON}.param_and_grad_buffer",
+            "dist_all_gather_func dist_reduce_scatter_func _coalescing_manager torch",
+            "Substitute the collectives of one bucket group.",
+        ),
         ("accelerate.accelerator", "fsdp2_prepare_model", "Take the weights from each host's first rank."),
         ("accelerate.utils.fsdp_utils", "fsdp2_load_full_state_dict", "Broadcast the weights only within hosts."),
         ("accelerate.accelerator", _FSDP_FILES, "Save and load FSDP2 checkpoints without a shared file system."),

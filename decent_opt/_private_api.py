@@ -22,6 +22,7 @@ TESTED = {
     "accelerate": ("1.10.1", "1.16.0"),
     "deepspeed": ("0.18.4", "0.19.8", "0.20.3", "0.20.4"),
     "horovod": ("0.28.1",),
+    "megatron": ("0.16.1", "0.21.0"),
 }
 
 
@@ -82,7 +83,7 @@ def _exists(module: str, path: str, instances: Sequence[object]) -> bool:
 
 
 def _raise_missing(package: str, need: str) -> NoReturn:
-    installed = import_module(package).__version__
+    installed = import_module("megatron.core" if package == "megatron" else package).__version__
     raise Unsupported(
         f"decent-opt needs {need}, which {package} {installed} does not have; install a version that it was "
         f"tested with ({', '.join(TESTED[package])}) or upgrade decent-opt.",
@@ -390,6 +391,19 @@ DEEPSPEED = PrivateApi(
 )
 
 _STAGE3 = "DeepSpeedZeroOptimizer_Stage3"
+
+MEGATRON = PrivateApi(
+    "Megatron's DistributedDataParallel",
+    {
+        "megatron.core.distributed.param_and_grad_buffer": (
+            "_coalescing_manager",
+            "dist_all_gather_func",
+            "dist_reduce_scatter_func",
+            *_members("_ParamAndGradBucketGroup", "start_grad_sync start_param_sync"),
+            "_ParamAndGradBucketGroup().buckets",
+        ),
+    },
+)
 
 ZERO_ACROSS_HOSTS = PrivateApi(
     "ZeRO across hosts",

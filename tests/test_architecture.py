@@ -40,7 +40,7 @@ INTEGRATION_LAYERS: list[set[str]] = [
     {"distributed", "divergence", "fallback", "memory_advice", "replacements"},
     {"attachment", "forward_passes"},
     {"ddp", "block_files"},
-    {"fsdp", "fsdp1", "deepspeed", "horovod"},
+    {"fsdp", "fsdp1", "deepspeed", "horovod", "megatron"},
     {"hugging_face", "dispatch"},
     {"launcher"},
 ]

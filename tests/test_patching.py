@@ -105,7 +105,7 @@ def test_in_new_process(scenario: str) -> None:
 
 def snapshot() -> dict[object, dict[str, object]]:
     """Return the attributes of the frameworks' modules and of their classes."""
-    packages = (*FRAMEWORKS, "horovod")
+    packages = (*FRAMEWORKS, "horovod", "megatron")
     modules = [module for name, module in sys.modules.items() if module and name.partition(".")[0] in packages]
     classes = [value for module in modules for value in vars(module).values() if issubclass(type(value), type)]
     return {owner: dict(vars(owner)) for owner in (*modules, *classes)}
@@ -150,6 +150,7 @@ def apply_all() -> None:
 def apply_and_revert() -> None:
     for module in (
         "deepspeed",
+        "megatron.core.distributed",
         "torch.distributed._composable.fsdp",
         "torch.distributed._composable.replicate_with_fsdp",
     ):

@@ -194,7 +194,7 @@ class Attachment:
         self.replacements = Replacements()
         self.observer_hooks = Replacements()
         self.is_closed = False
-        self.allreduce = allreduce or _connect_replicas(layout.replicas, config, monitor)
+        self.allreduce = allreduce or connect_replicas(layout.replicas, config, monitor)
         self.monitor = self.allreduce.monitor
         self.monitor.report.info = adapter.info
         self.sharded = ShardedCollectives(config, self.allreduce.state, layout.reserved_bytes)
@@ -345,9 +345,10 @@ class Attachment:
         self.allreduce.check_same({"the next action of decent-opt": action})
 
 
-def _connect_replicas(
-    replicas: dist.ProcessGroup | None, config: DecentConfig, monitor: Monitor | None
+def connect_replicas(
+    replicas: dist.ProcessGroup | None, config: DecentConfig, monitor: Monitor | None = None
 ) -> QuantizedAllReduce:
+    """Return the all-reduce over a group that may have only some ranks of each host. Collective over its ranks."""
     if replicas is None:
         return QuantizedAllReduce.of_one_replica(config, monitor)
     return QuantizedAllReduce.from_config(config, replicas, monitor, _ranks_per_host(replicas, config))

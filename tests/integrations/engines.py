@@ -6,10 +6,11 @@ To put an engine under `test_engine_contract.py`, subclass `Driver` and add an i
 import io
 import json
 import os
+import warnings
 from abc import ABC, abstractmethod
 from contextlib import contextmanager, nullcontext, redirect_stderr
 from copy import copy
-from functools import cache
+from functools import cache, partial
 from typing import ClassVar
 from unittest import mock
 
@@ -294,6 +295,71 @@ class Zero(Driver):
         return [parameter for parameter in self.model.module.parameters() if parameter.requires_grad]
 
 
+class Megatron(Driver):
+    """Megatron-Core's DDP. Its own distributed optimizer needs Adam, so SGD steps this rank's part of its buffers."""
+
+    name = "Megatron"
+    settings: ClassVar = {"use_distributed_optimizer": True}
+
+    def build(self, model):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about Apex and Transformer Engine
+            from megatron.core.distributed import DistributedDataParallel, DistributedDataParallelConfig
+            from megatron.core.process_groups_config import ProcessGroupCollection
+            from megatron.core.transformer import TransformerConfig
+
+        mesh = mesh_of(dist.group.WORLD, (dist.get_world_size(), 1), self.device)
+        groups = dict.fromkeys(["dp", "expt_dp"], mesh.get_group(0))
+        groups |= dict.fromkeys(["tp", "pp", "ep"], mesh.get_group(1))
+        config = TransformerConfig(num_layers=1, num_attention_heads=1)
+        settings = DistributedDataParallelConfig(**self.settings)
+        with nullcontext() if self.device == "cuda" else mock.patch("torch.cuda.current_device", return_value="cpu"):
+            ddp = DistributedDataParallel(config, settings, model, pg_collection=ProcessGroupCollection(**groups))
+        self._parts = {parameter: parameter.main_grad for parameter in ddp.params_with_grad}
+        if settings.use_distributed_optimizer:
+            own = partial(own_part, rank=dist.get_rank(), ranks=dist.get_world_size())
+            self._parts = {own(bucket.param_data): own(bucket.grad_data) for bucket in ddp.buffers[0].buckets}
+        return ddp, torch.optim.SGD(list(self._parts), LR)
+
+    def attach(self, config):
+        from decent_opt.integrations._internal.megatron.adapter import MegatronAdapter
+
+        attach(MegatronAdapter(self.model, config), config)
+
+    def backward(self, batch, is_last, optional=True):
+        super().backward(batch, is_last, optional)
+        if is_last:
+            self.model.finish_grad_sync()
+
+    def gradients(self):
+        return flat(self._parts.values())
+
+    def discard(self):
+        self.model.zero_grad_buffer()
+
+    def step(self):
+        for weights, gradients in self._parts.items():
+            weights.grad = gradients
+        super().step()
+        if self.settings["use_distributed_optimizer"] and not self.settings.get("overlap_param_gather"):
+            self.model.start_param_sync()
+        self.discard()
+        return flat([])
+
+    def weights(self):
+        if self.settings.get("overlap_param_gather"):
+            self.model.start_param_sync(force_sync=True)
+        return flat(self.model.parameters())
+
+    def destroy(self):
+        del self._parts
+        super().destroy()
+
+
+def own_part(buffer, rank, ranks):
+    return buffer.view(ranks, -1)[rank]
+
+
 class Toy(Driver):
     name = "Toy"
 
@@ -334,4 +400,6 @@ DRIVERS = [
     Hsdp(host_size=1),  # Its shard groups span hosts too.
     Fsdp1(),
     *(Zero(stage=stage) for stage in range(4)),
+    Megatron(),
+    Megatron(settings={"use_distributed_optimizer": False}),
 ]

@@ -1,10 +1,10 @@
 """The adapter of `toy_engine.py`, and an example for the adapters of real engines."""
 
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
 import torch.distributed as dist
 
-from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
+from decent_opt.algorithms.sharded.layout import BufferLayout, FlatPart
 from decent_opt.integrations._internal.attachment import EngineAdapter, Layout
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.monitoring.engine_info import EngineInfo
@@ -65,13 +65,7 @@ class ToyAdapter(EngineAdapter):
 
 
 def _gradient_layout(bucket):
-    """Tell the codec each parameter's shape, and how many of its elements each rank owns."""
-    width = len(bucket.shard)
-    rows = list(pairwise(range(0, len(bucket.whole) + 1, width)))
-    spans = pairwise(accumulate((parameter.numel() for parameter in bucket.parameters), initial=0))
-    gradients = []
-    for parameter, (start, stop) in zip(bucket.parameters, spans, strict=True):
-        sizes = tuple(max(0, min(stop, last) - max(start, first)) for first, last in rows)
-        gradients.append(Gradient(parameter, tuple(parameter.shape), sizes, parameter.dtype))
-    offsets = BufferLayout.packed(gradients, bucket.whole.dtype).offsets
-    return BufferLayout(gradients, bucket.whole.dtype, [width] * len(rows), offsets)  # The last row ends in padding.
+    """Tell the codec each parameter's shape and place."""
+    offsets = accumulate((parameter.numel() for parameter in bucket.parameters), initial=0)
+    parts = [FlatPart(p, offset, tuple(p.shape)) for p, offset in zip(bucket.parameters, offsets, strict=False)]
+    return BufferLayout.flat(parts, dist.get_world_size(), len(bucket.shard), bucket.whole.dtype)

@@ -5,14 +5,16 @@ An adapter builds the layout of a buffer once, and passes the same object in eve
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from decent_opt.algorithms.sharded.host import Bounds
+from decent_opt.compression.tiles import Matrix, matrices_of_slice
 
 
 class Gradient(NamedTuple):
@@ -28,6 +30,27 @@ class Gradient(NamedTuple):
     shape: tuple[int, ...]
     sizes: tuple[int, ...]
     accumulation_dtype: torch.dtype
+
+
+class FlatPart(NamedTuple):
+    """One parameter's place in a flat buffer, which the framework cuts into equal shards at any element."""
+
+    key: Hashable
+    offset: int
+    shape: tuple[int, ...]
+
+    def clamp(self, element: int) -> int:
+        """Return how many of its elements precede an element of the buffer."""
+        return min(max(element - self.offset, 0), math.prod(self.shape))
+
+
+def matrices_of_parts(parts: Iterable[FlatPart], first: int, numel: int) -> list[Matrix]:
+    """Locate the parameters in the shard of a flat buffer that begins at element `first`."""
+    matrices = []
+    for part in parts:
+        start = part.clamp(first)
+        matrices += matrices_of_slice(part.shape, start, part.clamp(first + numel), part.offset + start - first)
+    return matrices
 
 
 class BufferLayout:
@@ -65,6 +88,16 @@ class BufferLayout:
         """Return the layout in which each shard is padded to the largest one of its gradient."""
         *offsets, width = accumulate((max(gradient.sizes) for gradient in gradients), initial=0)
         return cls(gradients, dtype, [width] * len(gradients[0].sizes), lambda owner: offsets)
+
+    @classmethod
+    def flat(cls, parts: Sequence[FlatPart], ranks: int, width: int, dtype: torch.dtype) -> BufferLayout:
+        """Return the layout of a flat buffer, of which each rank owns `width` consecutive elements."""
+        gradients = []
+        for part in parts:
+            cuts = (part.clamp(rank * width) for rank in range(ranks + 1))
+            sizes = tuple(stop - start for start, stop in pairwise(cuts))
+            gradients.append(Gradient(part.key, part.shape, sizes, dtype))
+        return cls(gradients, dtype, [width] * ranks, lambda owner: [max(0, p.offset - owner * width) for p in parts])
 
     def row(self, buffer: Tensor, owner: int) -> Tensor:
         """Return an owner's row of a buffer."""

@@ -12,13 +12,12 @@ from torch.optim import Optimizer
 
 from decent_opt.monitoring.bypass import trains
 
-# By package and class name, so that no framework is imported. Megatron-LM has a DistributedDataParallel of its own.
+# By package and class name, so that no framework is imported.
 _WRAPPERS = {
     ("torch", "DistributedDataParallel"): "DistributedDataParallel",
     ("torch", "FullyShardedDataParallel"): "FSDP1",
     ("torch", "FSDPModule"): "FSDP2",
     ("deepspeed", "DeepSpeedEngine"): "DeepSpeed",
-    ("megatron", "DistributedDataParallel"): "Megatron's DistributedDataParallel",
     ("megatron", "FullyShardedDataParallel"): "Megatron's FSDP",
 }
 _DDP = "optimizer = decentralize(model, optimizer)"
@@ -31,7 +30,10 @@ def why_unserved(optimizer: Optimizer) -> str:
     """Explain why an optimizer trains although no method is attached to any model of this process."""
     name = type(optimizer).__name__
     wrapped = _wrapped_models()
-    rule = "The model must be trained by the Trainer, Accelerate, torch's DDP or FSDP, DeepSpeed or Horovod"
+    rule = (
+        "The model must be trained by the Trainer, Accelerate, torch's DDP or FSDP, DeepSpeed, Megatron's DDP or "
+        "Horovod"
+    )
     # Megatron's optimizers step master weights, which belong to no model.
     if megatron := next((kind for _, kind in wrapped if kind.startswith("Megatron")), None):
         return f"{rule}, got {name} with {megatron}, which reduces gradients in buffers of its own."

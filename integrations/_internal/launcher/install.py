@@ -18,6 +18,7 @@ from decent_opt.integrations._internal.launcher import (
     fsdp1_scripts,
     fsdp_scripts,
     horovod_scripts,
+    megatron_scripts,
 )
 from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
 from decent_opt.integrations._internal.launcher.comparison import compare_if_asked
@@ -37,6 +38,7 @@ ENGINES: dict[str, Callable[[Any], None]] = {
     fsdp_scripts.REPLICATE_MODULE: fsdp_scripts.patch_replicate,  # FSDP2Adapter
     fsdp1_scripts.MODULE: fsdp1_scripts.patch_fsdp1,  # FSDP1Adapter
     "deepspeed": deepspeed_scripts.patch_deepspeed,  # ZeROAdapter
+    megatron_scripts.MODULE: megatron_scripts.patch_megatron,  # MegatronAdapter
     "horovod.torch": horovod_scripts.patch_horovod,  # Horovod wraps optimizers, and has a transport of its own.
 }
 

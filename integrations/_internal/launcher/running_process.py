@@ -37,6 +37,7 @@ _WRAPPERS = {
     ("torch.nn.parallel", "DistributedDataParallel"): "a DistributedDataParallel model",
     ("torch.distributed.fsdp", "FSDPModule"): "an FSDP2 model",
     ("torch.distributed.fsdp", "FullyShardedDataParallel"): "an FSDP1 model",
+    ("megatron.core.distributed", "DistributedDataParallel"): "a Megatron model",
     ("deepspeed", "DeepSpeedEngine"): "a DeepSpeed engine",
     ("deepspeed.runtime.zero", "Init"): "a ZeRO-3 model",
 }

@@ -157,7 +157,7 @@ def test_own_calls_still_apply_with_a_warning(own_ranks: RankPool, tmp_path: Pat
 
 SETTINGS = {
     "by_hand": "that none of them wraps",
-    "by_hand megatron": "SGD with Megatron's DistributedDataParallel",
+    "by_hand megatron": "SGD with Megatron's FSDP",
     "ddp python_reducer": 'optimize_ddp must not be "python_reducer"',
     "accelerate python_reducer": 'optimize_ddp must not be "python_reducer"',
     "accelerate zero_redundancy": "ZeroRedundancyOptimizer",

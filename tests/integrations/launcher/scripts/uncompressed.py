@@ -49,8 +49,8 @@ def train(model, optimizer=None, before_step=lambda: None):
 
 def by_hand():
     model = Net()
-    if "megatron" in settings:  # A stand-in with the name of Megatron-Core's wrapper.
-        model = type("DistributedDataParallel", (Net,), {"__module__": "megatron.core.distributed"})()
+    if "megatron" in settings:  # A stand-in with the name of Megatron-FSDP's wrapper.
+        model = type("FullyShardedDataParallel", (Net,), {"__module__": "megatron.core.distributed"})()
     wrapper = DistributedDataParallel(model) if "bypassed" in settings else None
     train(model, before_step=lambda: [dist.all_reduce(p.grad) for p in model.parameters()])
     return wrapper or model

@@ -1,0 +1,1 @@
+"""Megatron-Core's DistributedDataParallel, with and without its distributed optimizer."""

@@ -1,0 +1,256 @@
+"""The adapter of Megatron-Core's DistributedDataParallel.
+
+While a bucket group starts its collectives, its module sees stand-ins for them and for `_coalescing_manager`. Scaling,
+checks for NaN, overlap and the optimizer thus remain Megatron's own code, and so do the collectives of tensor, pipeline
+and expert parallelism.
+
+Megatron reduces gradients once per step, so nothing is held. Every rank has all weights of its model part, so their
+differences are decoded against the live buffer, as with ZeRO-1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from megatron.core.distributed import param_and_grad_buffer
+from torch import Tensor
+
+from decent_opt._patching import replaced
+from decent_opt._private_api import MEGATRON
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.sharded.collectives import Collectives
+from decent_opt.algorithms.sharded.group import shard_group
+from decent_opt.communication.side_stream import SideWork
+from decent_opt.config import DecentConfig
+from decent_opt.errors import Unsupported
+from decent_opt.integrations._internal.attachment import (
+    Attachment,
+    EngineAdapter,
+    Layout,
+    connect_replicas,
+    distinct_groups,
+)
+from decent_opt.integrations._internal.distributed import DistributedProxy
+from decent_opt.integrations._internal.megatron.buckets import Bucket
+from decent_opt.integrations._internal.replacements import Replacements
+from decent_opt.monitoring.engine_info import EngineInfo
+
+
+class _Handle:
+    """Stands in for the handle of coalesced collectives."""
+
+    def __init__(self) -> None:
+        self.works: list[Any] = []
+
+    def wait(self) -> None:
+        while self.works:
+            if (work := self.works.pop(0)) is not None:
+                work.wait()
+
+
+class _TorchProxy:
+    """Stands in for `torch` in a module that spells out `torch.distributed.all_reduce`."""
+
+    def __init__(self, distributed: DistributedProxy) -> None:
+        self.distributed = distributed
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(torch, name)
+
+
+class MegatronAdapter(EngineAdapter):
+    """Replaces the data-parallel collectives of one model chunk. Construction is collective.
+
+    Raises:
+        Unsupported: If the model has a setting that needs Megatron's own collectives.
+    """
+
+    info = EngineInfo(
+        "Megatron",
+        supports_local_steps=False,
+        replicas_may_help=False,
+        replicas_setting="Megatron's num_distributed_optimizer_instances",
+    )
+
+    def __init__(self, model: Any, config: DecentConfig) -> None:
+        self._model = model
+        self._bucket_groups = [*model.bucket_groups, *model.expert_parallel_bucket_groups]
+        buffers = [*model.buffers, *model.expert_parallel_buffers]
+        MEGATRON.check(*self._bucket_groups)
+        _check_settings(model, buffers)
+        self._buckets = {bucket: Bucket(buffer, bucket) for buffer in buffers for bucket in buffer.buckets}
+        self._shard_groups = distinct_groups(filter(None, map(_shard_group_of, self._bucket_groups)))
+        replicas = distinct_groups(filter(None, map(_replicas_of, self._bucket_groups)))
+        self._replicas = [group for group in replicas if shard_group(group, config) is not None]
+        _check_tensor_parallel_peers(model, config)
+        self._allreduces: dict[tuple[int, ...], QuantizedAllReduce] = {}
+
+    def layout(self) -> Layout:
+        return Layout(
+            modules=[self._model],
+            ranks=self._model.dp_cp_group.size(),
+            device=next((bucket.gradients.device for bucket in self._buckets.values()), torch.device("cpu")),
+            shard_groups=self._shard_groups,
+            replicas=next(iter(self._replicas), None),
+        )
+
+    def peer_groups(self) -> list[dist.ProcessGroup]:
+        """Include tensor-parallel peers, whose copies of a weight stay equal only if all of them compress or none."""
+        return distinct_groups([self._model.dp_cp_group, self._model.tp_group])
+
+    def follow_steps(self, callback: Callable[[], None], hooks: Replacements) -> None:
+        super().follow_steps(callback, hooks)
+        if not self._model.ddp_config.overlap_param_gather:  # The step then ends with the all-gather.
+            hooks.after(self._model, "start_param_sync", callback)
+
+    def install(self, attachment: Attachment) -> None:
+        self._attachment = attachment
+        if not attachment.has_collectives:
+            return
+        replacements = attachment.replacements
+        for index, group in enumerate(self._replicas):  # Experts have replicas of their own.
+            allreduce = connect_replicas(group, attachment.config) if index else attachment.allreduce
+            self._allreduces[_ranks_of(group)] = allreduce
+            if index:
+                replacements.on_undo(allreduce.close)
+        for bucket_group in self._bucket_groups:
+            buckets = [self._buckets[bucket] for bucket in bucket_group.buckets]
+            replacements.wrap(bucket_group, "start_grad_sync", partial(self._start, buckets))
+            replacements.wrap(bucket_group, "start_param_sync", partial(self._start, buckets))
+        replacements.wrap(self._model, "finish_grad_sync", self._finish)
+
+    # -- Megatron's methods --------------------------------------------------------------------------------------
+
+    def _start(self, buckets: list[Bucket], start: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run `start_grad_sync` or `start_param_sync`."""
+        module = param_and_grad_buffer
+        handle = _Handle()
+
+        @contextmanager
+        def coalescing(group: dist.ProcessGroup, async_ops: bool = False) -> Iterator[_Handle]:
+            yield handle
+            if not async_ops:
+                handle.wait()
+
+        def stand_in(ours: Callable[..., Any], plain: Callable[..., Any]) -> Callable[..., _Handle]:
+            plain = getattr(plain, "plain", plain)  # A bucket group may start its predecessor.
+
+            def call(output: Tensor, *args: Any, **kwargs: Any) -> _Handle:
+                bucket = next(bucket for bucket in buckets if bucket.has(output))
+                handle.works.append(ours(bucket, partial(plain, output, *args, **kwargs), output, **kwargs))
+                return handle
+
+            vars(call)["plain"] = plain
+            return call
+
+        with replaced(
+            module,
+            _coalescing_manager=coalescing,
+            dist_all_gather_func=stand_in(self._all_gather, module.dist_all_gather_func),
+            dist_reduce_scatter_func=stand_in(self._reduce_scatter, module.dist_reduce_scatter_func),
+            torch=_TorchProxy(DistributedProxy(all_reduce=stand_in(self._all_reduce, dist.all_reduce))),
+        ):
+            start(*args, **kwargs)
+
+    def _finish(self, finish: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run `finish_grad_sync`, and record the traffic since the last one, which includes the previous weights."""
+        attachment = self._attachment
+        with nullcontext() if attachment.sharded.active else attachment.allreduce.timer.span("exposed"):
+            finish(*args, **kwargs)
+        attachment.end_step()
+        for allreduce in self._allreduces.values():
+            if allreduce is not attachment.allreduce:
+                allreduce.end_step()
+
+    # -- the collectives, which return what must be awaited ------------------------------------------------------
+
+    def _all_gather(self, bucket: Bucket, plain: Callable[[], Any], weights: Tensor, group: Any, **_: Any) -> Any:
+        if (collectives := self._attachment.sharded.over(group)) is None:
+            return plain()
+        # It waits for the host, so another stream would overlap nothing.
+        collectives.weights.refresh_(weights.detach(), [(bucket, len(weights) // collectives.group.size)])
+        return SideWork("Megatron's weights", weights.device, lambda: None)  # Megatron may wait on another stream.
+
+    def _reduce_scatter(
+        self, bucket: Bucket, plain: Callable[[], Any], shard: Tensor, op: Any, group: Any, **_: Any
+    ) -> Any:
+        if (collectives := self._attachment.sharded.over(group)) is None:
+            return plain()
+        size = collectives.group.size
+        scale = 1 / size if op == dist.ReduceOp.AVG else 1.0
+
+        def reduce() -> None:
+            collectives.gradients.reduce_(bucket.layout(size), bucket.gradients, shard, scale, hold=False)
+            _remember_weights(collectives, bucket)
+
+        return SideWork("Megatron's gradients", shard.device, reduce)
+
+    def _all_reduce(
+        self, bucket: Bucket, plain: Callable[[], Any], gradients: Tensor, op: Any, group: Any, **options: Any
+    ) -> Any:
+        if (allreduce := self._allreduces.get(_ranks_of(group))) is None:
+            return plain()
+
+        def reduce() -> None:
+            allreduce.average_flat_(gradients, bucket.matrices_in(gradients))
+            if op == dist.ReduceOp.SUM:
+                gradients.mul_(allreduce.size)
+
+        return SideWork("Megatron's gradients", gradients.device, reduce)
+
+
+def _remember_weights(collectives: Collectives, bucket: Bucket) -> None:
+    """Keep this rank's shard from before the optimizer's step, as the base of its difference."""
+    assert bucket.weights is not None
+    own = bucket.weights.detach().view(collectives.group.size, -1)[collectives.group.rank]
+    collectives.weights.remember(own, [(bucket, len(own))])
+
+
+def _shard_group_of(bucket_group: Any) -> dist.ProcessGroup | None:
+    """Return the group of a bucket group's reduce-scatter, or None if it all-reduces."""
+    if hasattr(bucket_group, "data_parallel_group"):
+        return None
+    return getattr(bucket_group, "intra_distributed_optimizer_instance_group", None)
+
+
+def _replicas_of(bucket_group: Any) -> dist.ProcessGroup | None:
+    """Return the group of a bucket group's all-reduce, which with shards is between instances of the optimizer."""
+    between_instances = getattr(bucket_group, "inter_distributed_optimizer_instance_group", None)
+    return getattr(bucket_group, "data_parallel_group", between_instances)
+
+
+def _ranks_of(group: dist.ProcessGroup) -> tuple[int, ...]:
+    return tuple(dist.get_process_group_ranks(group))
+
+
+def _check_settings(model: Any, buffers: list[Any]) -> None:
+    # Such buffers hold packed bytes, or share their memory with the gradients and are zeroed after each all-gather.
+    for name in ("fp8_param_gather", "fp4_param_gather", "reuse_grad_buf_for_mxfp8_param_ag"):
+        if getattr(model.ddp_config, name, False):
+            raise Unsupported(f"{name} must be False, got True.")
+    if any(buffer.param_dtype == torch.uint8 for buffer in buffers):
+        raise Unsupported("Megatron's weights must have 16 or 32 bits, got fp8 or fp4 weights.")
+    graphs = (getattr(model.config, name, None) for name in ("cuda_graph_impl", "cuda_graph_scope"))
+    if any("full_iteration" in str(setting) for setting in graphs):
+        raise Unsupported("CUDA graphs must not capture collectives, got the scope full_iteration.")
+
+
+def _check_tensor_parallel_peers(model: Any, config: DecentConfig) -> None:
+    """Require that the copies of a weight on tensor-parallel ranks are quantized alike, so that they stay equal."""
+    if model.tp_group.size() == 1:
+        return
+    group = shard_group(model.dp_cp_group, config)
+    own = None if group is None else group.hosts
+    everyone = [own] * model.tp_group.size()
+    dist.all_gather_object(everyone, own, group=model.tp_group)
+    if any(other != own for other in everyone):
+        raise Unsupported(
+            "The data-parallel ranks of all tensor-parallel peers must be spread alike over the hosts, got "
+            f"{' and '.join(dict.fromkeys(map(str, everyone)))}. Use a tensor-parallel size that divides the ranks of "
+            "a host."
+        )
