@@ -38,7 +38,7 @@ _ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the a
 observers: list[Callable[[Attachment], None]] = []
 """The launcher's functions that see each new attachment before its adapter is installed, and may pause it."""
 
-_step_callbacks: list[Callable[[], None]] = []
+_step_callbacks: list[Callable[[object], None]] = []
 
 
 @dataclass(frozen=True)
@@ -97,8 +97,8 @@ class EngineAdapter(ABC):
             dist.all_reduce(tensor, dist.ReduceOp.MAX, group)
         return tensor.tolist()
 
-    def follow_steps(self, callback: Callable[[], None], hooks: Replacements) -> None:
-        """Call a function after each optimizer step, between passes, until the hooks are undone."""
+    def follow_steps(self, callback: Callable[[object], None], hooks: Replacements) -> None:
+        """Pass each optimizer or engine that has stepped to a function, between passes, until the hooks are undone."""
         _observe_optimizers()  # Its hook stays, because torch cannot remove one while the hooks run.
         _step_callbacks.append(callback)
         hooks.on_undo(partial(_step_callbacks.remove, callback))
@@ -122,11 +122,11 @@ def _observe_optimizers() -> None:
     add_global_hook(register_optimizer_step_post_hook, _after_step)
 
 
-def _after_step(*_: object) -> None:
+def _after_step(optimizer: object, *_: object) -> None:
     # A compiled step must not leave its graph, and an optimizer may also step inside the backward pass.
     if not torch.compiler.is_compiling() and torch._C._current_graph_task_id() == -1:
         for callback in dict.fromkeys(_step_callbacks):
-            callback()
+            callback(optimizer)
 
 
 def attach(

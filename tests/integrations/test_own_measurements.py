@@ -94,6 +94,24 @@ def test_compare_stays_plain_if_that_is_as_fast(own_ranks):
     assert "1.00 times as fast, which is within the spread; continuing with plain FSDP2" in printed
 
 
+def alternating(rank):
+    """Train two models in turn, as a GAN does. Their steps differ in length, and both take twice as long if plain."""
+    with comparing(Ddp()) as (first, output, clock), mock.patch.object(comparison, "TIMED_STEPS", 3):
+        runs = {1.0: first, 9.0: Ddp().start()}
+        for step in range(14):
+            for seconds, run in runs.items():
+                play(run, "l", step)
+                clock.now += seconds if attachment_of(run.model).is_active else 2 * seconds
+                play(run, " ")
+    return output.getvalue()
+
+
+def test_a_step_includes_all_optimizers_that_take_turns(own_ranks):
+    printed, *_ = own_ranks.run(alternating, 4)
+    assert "decent-opt is 2.00 times as fast" in printed
+    assert "with decent-opt, 10 s per step" in printed
+
+
 def too_short(rank):
     with comparing(Ddp()) as (run, output, _):
         play(run, "l l ")

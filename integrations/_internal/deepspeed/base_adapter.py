@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -19,5 +20,5 @@ class DeepSpeedAdapter(EngineAdapter):
     def peer_groups(self) -> list[dist.ProcessGroup]:
         return distinct_groups(filter(None, [dist.group.WORLD]))
 
-    def follow_steps(self, callback: Callable[[], None], hooks: Replacements) -> None:
-        hooks.after(self._engine, "_take_model_step", callback)
+    def follow_steps(self, callback: Callable[[object], None], hooks: Replacements) -> None:
+        hooks.after(self._engine, "_take_model_step", partial(callback, self._engine))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -39,8 +40,9 @@ class HorovodAdapter(EngineAdapter):
         everyone = hvd.allgather(own, name="decent_opt.maximum", process_set=self._optimizer.process_set)
         return list(everyone.amax(dim=0).tolist())
 
-    def follow_steps(self, callback: Callable[[], None], hooks: Replacements) -> None:
-        hooks.after(self._optimizer, "step", callback)  # torch's hooks run twice, because Horovod extends `step`.
+    def follow_steps(self, callback: Callable[[object], None], hooks: Replacements) -> None:
+        # torch's hooks run twice, because Horovod extends `step`.
+        hooks.after(self._optimizer, "step", partial(callback, self._optimizer))
 
     def why_steps_may_differ(self) -> str | None:
         return "workers may join an elastic run at any step" if os.environ.get("HOROVOD_ELASTIC") == "1" else None

@@ -7,7 +7,8 @@
     5. print both times, and resume unless the plain steps were at least as fast
 
 A step lasts from its first forward pass with gradients until its last optimizer has stepped, which leaves out
-evaluation and saving. Its time is that of the fastest rank: the others have also waited for that rank's other work.
+evaluation and saving. Optimizers that take turns, as in a GAN, share a step. Its time is that of the fastest rank: the
+others have also waited for that rank's other work.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from __future__ import annotations
 import atexit
 import time
 from statistics import median
-from weakref import ref
+from weakref import WeakSet, ref
 
 import torch
 from torch import nn
@@ -46,6 +47,7 @@ class Comparison:
         self._began = time.perf_counter()
         self._ended = self._began
         self._has_forward: bool | None = None  # since the latest step; None if the engine has never reported one
+        self._optimizers: WeakSet[object] = WeakSet()  # those that have stepped in this step
         self._seconds: dict[int, float] = {}  # by step
         self._paused: list[ref[Attachment]] = []
         self._is_plain = False
@@ -108,18 +110,20 @@ class Comparison:
             self._has_forward = True
             self._began = self._now()
 
-    def _end_step(self) -> None:
-        """Follow the step of one optimizer. Without a forward pass since the last, it belongs to the same step."""
+    def _end_step(self, optimizer: object) -> None:
+        """Follow the step of one optimizer. A new step begins when one steps again after a forward pass."""
         if self._is_done or (trained := self._trained_model()) is None:
             return
-        is_new = self._has_forward is not False
-        if self._has_forward is None:
-            self._began = self._ended
-        else:
-            self._has_forward = False
-        self._step += is_new
+        is_new = self._has_forward is not False and (self._step == 0 or optimizer in self._optimizers)
+        if is_new:
+            self._step += 1
+            self._optimizers.clear()
+        self._optimizers.add(optimizer)
+        began = self._began if self._has_forward else self._ended
         self._ended = self._now()
-        self._seconds[self._step] = self._ended - self._began
+        self._seconds[self._step] = self._seconds.get(self._step, 0.0) + self._ended - began
+        if self._has_forward:
+            self._has_forward = False
         if (obstacle := trained.adapter.why_steps_may_differ()) is not None:
             self._give_up(obstacle)
         elif is_new and self._step == 1:
