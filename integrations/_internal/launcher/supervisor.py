@@ -3,13 +3,14 @@
     python -S supervisor.py MARKER COMMAND...
 
 The launcher replaces itself with this program, which uses only the standard library. That frees torch's memory for the
-duration of the job, and leaves a single thread, which can ask who sent each signal.
+duration of the job, and leaves a single thread, which can wait for signals.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import socket
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -25,7 +26,6 @@ _REMOTE_LAUNCHERS = frozenset(
 )
 _REMEDY = "If a job script sets PYTHONPATH, make it keep the old value, or call decent_opt.enable()."
 _PATIENCE_SECONDS = 120.0  # for the first rank to start
-_SI_KERNEL = 0x80  # The code of a signal that the terminal has sent, on Linux.
 
 
 def main(marker: str, command: Sequence[str]) -> None:
@@ -105,27 +105,52 @@ def _run(marker: str, command: Sequence[str]) -> int:
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     ignored_by_python = (signal.SIGPIPE, signal.SIGXFSZ)
     child = os.posix_spawnp(command[0], list(command), os.environ, setsigmask=mask, setsigdef=ignored_by_python)
+    witness = _Witness()
     if not _may_be_remote(command):
         signal.setitimer(signal.ITIMER_REAL, _PATIENCE_SECONDS)
     while True:
-        number, is_from_terminal = _next_signal(awaited)
+        number = signal.sigwait(awaited)
         if number == signal.SIGCHLD:
             ended, status = os.waitpid(child, os.WNOHANG)
             if ended:
+                witness.close()
                 return os.waitstatus_to_exitcode(status)
         elif number == signal.SIGALRM:
             _report_if_not_loaded(marker)
-        # The terminal sends Ctrl-C to the command as well, and srun aborts the job if it gets a second one.
-        elif not (number in keyboard and is_from_terminal):
+        # The command gets the group's signals itself. At a second Ctrl-C, torchrun and srun kill their ranks.
+        elif not (number in keyboard and witness.has_received(number)):
             os.kill(child, number)
 
 
-def _next_signal(awaited: set[signal.Signals]) -> tuple[int, bool]:
-    """Wait for a signal, and return its number and whether the terminal has sent it."""
-    if not hasattr(signal, "sigwaitinfo"):  # macOS
-        return signal.sigwait(awaited), os.isatty(0)
-    info = signal.sigwaitinfo(awaited)
-    return info.si_signo, info.si_code == _SI_KERNEL
+class _Witness:
+    """An idle child with blocked signals. It gets those that are sent to the process group, but not just to us."""
+
+    def __init__(self) -> None:
+        self._socket, other = socket.socketpair()
+        self._pid = os.fork()
+        if self._pid == 0:
+            self._socket.close()
+            with suppress(OSError):
+                while asked := other.recv(1):  # It also ends if its parent is killed.
+                    is_pending = asked[0] in signal.sigpending()
+                    if is_pending:
+                        signal.sigwait([asked[0]])
+                    other.send(bytes([is_pending]))
+            os._exit(0)
+        other.close()
+
+    def has_received(self, number: int) -> bool:
+        """Return whether this signal has reached the child since the last call."""
+        try:
+            self._socket.send(bytes([number]))
+            return self._socket.recv(1) == b"\1"
+        except OSError:
+            return False
+
+    def close(self) -> None:
+        """End the child."""
+        self._socket.close()
+        os.waitpid(self._pid, 0)
 
 
 def _forget_in_deepspeed_env() -> None:

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,19 @@ def test_a_signal_reaches_the_command_once(tmp_path: Path, number: signal.Signal
     with start(tmp_path, sys.executable, "-S", "-c", COUNT_SIGNALS, str(int(number))) as process:
         assert process.stdout is not None and process.stdout.readline() == "ready\n"
         process.send_signal(number)
+        assert process.wait() == 40
+
+
+def test_an_interrupt_of_the_process_group_reaches_the_command_once(tmp_path: Path) -> None:
+    command = [sys.executable, "-S", "-c", COUNT_SIGNALS, str(int(signal.SIGINT))]
+    with start(tmp_path, *command, start_new_session=True) as process:
+        assert process.stdout is not None and process.stdout.readline() == "ready\n"
+        # While the parent is stopped, the command takes the first signal, so that a second would not merge with it.
+        time.sleep(0.2)
+        process.send_signal(signal.SIGSTOP)
+        os.killpg(process.pid, signal.SIGINT)
+        time.sleep(0.05)
+        process.send_signal(signal.SIGCONT)
         assert process.wait() == 40
 
 
