@@ -10,6 +10,7 @@ after each transfer, and a thread queries it if no further transfer follows. Nei
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import os
 import threading
@@ -34,6 +35,7 @@ _SILENT_BEATS = 2  # A wait this short costs no thread and no message.
 _WINDOW = 2  # A rank is waiting if it has signed within this many beats.
 _TOLERANCE = 1.5  # times the length of a wait that has ended by itself
 _MAX_HOSTS = 3  # named in one warning
+_RELAXED_CAPTURE_MODE = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 _HELP = 'See "Hangs" in docs/troubleshooting.md.'
 _IF_MISSING = "Unless it is busy loading, evaluating or saving, read that host's log and run `py-spy dump` there."
 _IF_ALL_WAIT = "The network is slow or down, or the ranks are in different collectives."
@@ -195,6 +197,9 @@ def _involved(watcher: Watcher) -> set[int]:
 
 
 def _query(event: torch.cuda.Event, device: torch.device) -> bool:
+    # In the default mode, a query from any thread would invalidate a CUDA graph that the script is capturing.
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED_CAPTURE_MODE)))
     try:
         with torch.cuda.device(device):  # A new thread would otherwise create a context on device 0.
             return event.query()

@@ -375,7 +375,7 @@ def test_horovodrun(tmp_path: Path, loses_path: bool) -> None:
     command += ["horovodrun", "-np", "2", "--gloo", "-H", "localhost:2"]
     command += ["env", f"PYTHONPATH={Path(__file__).parents[2]}"] if loses_path else []
     told = run(["sh", "-c", '"$@" 2>&1', "sh", *command, "python", "train.py"], tmp_path)
-    assert told.count("<stderr>:decent-opt:") == 3, told
+    assert told.count("<stderr>:decent-opt:") == 2, told
     assert "never became active" not in told
     assert "SGD with Horovod: 2 ranks average their gradients with the 3-bit all-reduce" in told
     assert "2 workers on 1 host" in told

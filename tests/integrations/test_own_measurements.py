@@ -72,6 +72,9 @@ def compared(rank, driver, plain_seconds):
                 run.loss(0)
             clock.now += 100  # evaluation
         scripts.assert_close([*seen, run.weights() - start], expected)
+        later = driver.start()
+        later.loss(0)
+        assert attachment_of(later.model).is_active == is_compressed[-1]
     return is_compressed, output.getvalue()
 
 
@@ -232,7 +235,9 @@ def trainer_script(folder):
     given = {"max_steps": STEPS, "use_cpu": True, "report_to": [], "disable_tqdm": True, "optim": "sgd"}
     given |= {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 4, "learning_rate": 0.1}
     arguments = transformers.TrainingArguments(str(folder), **given)
-    transformers.Trainer(model=model, args=arguments, train_dataset=Texts(64), eval_dataset=Texts(6)).train()
+    trainer = transformers.Trainer(model=model, args=arguments, train_dataset=Texts(64), eval_dataset=Texts(6))
+    trainer.train()
+    trainer.train()
     return flat(model.parameters())
 
 

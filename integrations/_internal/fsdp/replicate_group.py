@@ -52,6 +52,12 @@ class QuantizedReplicateGroup:
         self.process_group = process_group
         self.check: DivergenceCheck | None = None
         self._has_averaged = False
+        # Changed in place, because a group's parameters share this object and FSDP2 compares it with others.
+        self._infos: list[Any] = list({id(group.mesh_info): group.mesh_info for group in groups}.values())
+        for info in self._infos:
+            if type(info) is FSDPMeshInfo:  # The replicas need an all-reduce even while ours is paused.
+                info.__class__ = HSDPMeshInfo
+                vars(info)["replicate_process_group"] = process_group
 
     @property
     def is_hybrid(self) -> bool:
@@ -61,12 +67,7 @@ class QuantizedReplicateGroup:
     def install(self, attachment: Attachment) -> None:
         """Make FSDP2 all-reduce the gradients through this object."""
         self._allreduce = attachment.allreduce
-        # Changed in place, because a group's parameters share this object and FSDP2 compares it with others.
-        infos: dict[int, Any] = {id(group.mesh_info): group.mesh_info for group in self.groups}
-        for info in infos.values():
-            if type(info) is FSDPMeshInfo:  # The replicas need an all-reduce even while ours is paused.
-                info.__class__ = HSDPMeshInfo
-                vars(info)["replicate_process_group"] = self.process_group
+        for info in self._infos:
             attachment.replacements.set(info, replicate_process_group=self)
 
     def size(self) -> int:

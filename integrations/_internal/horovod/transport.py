@@ -153,14 +153,20 @@ class HorovodTransport:
             PeerLost: If the operation failed, or not all ranks joined it before the timeout.
         """
         start_time = time.perf_counter()
-        warned = False
+        next_warning = self.warn_after
         while not hvd.poll(handle):
             waited = time.perf_counter() - start_time
             if waited > self.timeout:
                 raise self._lost(f"not all ranks took part within {self.timeout:g} s", round)
-            if waited > self.warn_after and not warned:
-                warned = True
-                logger.warning("rank %d has waited %g s for the other ranks", self.rank, self.warn_after)
+            if waited > next_warning:
+                logger.warning(
+                    "decent-opt: rank %d has waited %g s for the other ranks. The wait fails after %g s. Horovod's own "
+                    "stall warning names the missing ranks; read their hosts' logs.",
+                    self.rank,
+                    next_warning,
+                    self.timeout,
+                )
+                next_warning *= 2
             time.sleep(_POLL_INTERVAL)
         try:
             return hvd.synchronize(handle)

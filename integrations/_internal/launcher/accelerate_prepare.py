@@ -20,7 +20,7 @@ from decent_opt._patching import replaced
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import Unsupported
 from decent_opt.integrations import accelerate
-from decent_opt.integrations._internal.attachment import attachment_of
+from decent_opt.integrations._internal.attachment import Attachment, attachment_of
 from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
@@ -139,6 +139,9 @@ def announce(
     monitor: Monitor | None = None,
 ) -> None:
     """Report what a Trainer or a script trains with this accelerator, and how. This is a collective call."""
+    attachments = _attachments_of(accelerator)
+    if attachments and not any(attachment.is_active for attachment in attachments):
+        return  # The user has been told why it trains with the framework's own collectives.
     plugin = accelerator.state.deepspeed_plugin
     config = load_options(source, plugin)
     framework = "ZeRO" if plugin is not None else f"FSDP{2 if accelerator.is_fsdp2 else 1}"
@@ -156,13 +159,16 @@ def announce(
 
 def _is_left_plain(accelerator: Any) -> bool:
     """Return whether the script's layout has no data-parallel traffic to compress."""
+    if attachments := _attachments_of(accelerator):
+        return not any(attachment.has_collectives for attachment in attachments)
+    return has_own_parallelism(accelerator) and all(ddp_around(model) is None for model in accelerator._models)
+
+
+def _attachments_of(accelerator: Any) -> list[Attachment]:
     wrapped = getattr(accelerator, "deepspeed_engine_wrapped", None)
     models = accelerator._models if wrapped is None else [wrapped.engine]
-    if any(ddp_around(model) is not None for model in models):
-        return False
-    if attachments := list(filter(None, map(attachment_of, models))):
-        return not any(attachment.has_collectives for attachment in attachments)
-    return has_own_parallelism(accelerator)
+    wrappers = filter(None, map(ddp_around, models))
+    return list(filter(None, map(attachment_of, (*wrappers, *models))))
 
 
 def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:

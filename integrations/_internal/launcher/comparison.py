@@ -56,6 +56,8 @@ class Comparison:
     def add(self, attachment: Attachment) -> None:
         """Include a new model. Collective."""
         if self._is_done:
+            if self._is_plain and attachment.modules:  # The verdict holds for later trials too.
+                attachment.pause(check=False)
             return
         if (obstacle := self._why_unsafe_to_pause(attachment)) is not None:
             self._give_up(obstacle)
@@ -162,6 +164,7 @@ class Comparison:
 
     def _finish(self, resume: bool) -> None:
         self._is_done = True
+        self._is_plain = not resume
         for attachment in _alive(self._paused):
             if resume:
                 attachment.resume(check=False)

@@ -103,10 +103,10 @@ class MegatronAdapter(EngineAdapter):
         """Include tensor-parallel peers, whose copies of a weight stay equal only if all of them compress or none."""
         return distinct_groups([self._model.dp_cp_group, self._model.tp_group])
 
-    def follow_steps(self, callback: Callable[[], None], hooks: Replacements) -> None:
+    def follow_steps(self, callback: Callable[[object], None], hooks: Replacements) -> None:
         super().follow_steps(callback, hooks)
         if not self._model.ddp_config.overlap_param_gather:  # The step then ends with the all-gather.
-            hooks.after(self._model, "start_param_sync", callback)
+            hooks.after(self._model, "start_param_sync", partial(callback, self._model))
 
     def install(self, attachment: Attachment) -> None:
         self._attachment = attachment
