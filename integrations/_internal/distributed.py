@@ -19,7 +19,7 @@ from decent_opt.errors import ConfigError
 class DistributedProxy:
     """Stands in for `torch.distributed` in one of a framework's modules, with some functions replaced."""
 
-    def __init__(self, **functions: Callable[..., None]) -> None:
+    def __init__(self, **functions: Callable[..., object]) -> None:
         vars(self).update(functions)
 
     def __getattr__(self, name: str) -> Any:
