@@ -395,12 +395,14 @@ _STAGE3 = "DeepSpeedZeroOptimizer_Stage3"
 MEGATRON = PrivateApi(
     "Megatron's DistributedDataParallel",
     {
+        "megatron.core.distributed": _members(
+            "DistributedDataParallel()",
+            "bucket_groups expert_parallel_bucket_groups expert_parallel_buffers dp_cp_group tp_group",
+        ),
         "megatron.core.distributed.param_and_grad_buffer": (
             "_coalescing_manager",
             "dist_all_gather_func",
             "dist_reduce_scatter_func",
-            *_members("_ParamAndGradBucketGroup", "start_grad_sync start_param_sync"),
-            "_ParamAndGradBucketGroup().buckets",
         ),
     },
 )

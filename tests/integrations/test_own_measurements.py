@@ -270,8 +270,7 @@ def through_hugging_face(rank, script, folder):
 @pytest.mark.parametrize("script", [trainer_script, accelerate_script])
 def test_the_trainer_and_accelerate_step_aside_and_compare(own_ranks, script, tmp_path):
     (aside, compared), *_ = own_ranks.run(through_hugging_face, 3, (script, tmp_path))
-    (line,) = re.findall("decent-opt: (.*)", aside)
-    assert line.startswith("training with plain DDP")
+    assert re.findall("decent-opt: ([^,]*)", aside) == ["training with plain DDP"], aside
     assert "times as fast" in compared
 
 

@@ -17,6 +17,7 @@ both methods, and a run can change to the method of its checkpoint while it is a
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache, partial
@@ -47,6 +48,9 @@ from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import TITLES, ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
+from decent_opt.monitoring.estimate import baseline
+
+logger = logging.getLogger(__name__)
 
 BUCKET_BYTES = 25_000_000
 
@@ -333,7 +337,16 @@ class QuantizedAllReduce:
     def end_step(self) -> None:
         """Emit a record of the traffic between workers since the last call. Traffic inside a host is not counted."""
         self.wait()
+        costs = self.meter.costs
         self.state.end_step()
+        if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
+            logger.warning(
+                "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
+                "quantized: %d bytes of gradients take %d bytes. Use %s.",
+                costs.gradient_bytes,
+                costs.message_bytes,
+                baseline(self.monitor.report.engine),
+            )
 
     def check_same(self, values: Mapping[str, str]) -> None:
         """Raise `Disagreement` on every rank unless all ranks make this call, with the same named values."""

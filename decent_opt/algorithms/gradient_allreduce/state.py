@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 
 from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
 from decent_opt.algorithms.gradient_allreduce.meter import Meter
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.bandwidth import Network
-from decent_opt.monitoring.estimate import Method, baseline
+from decent_opt.monitoring.estimate import Method
 from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
-
-logger = logging.getLogger(__name__)
 
 
 class ExchangeState:
@@ -75,11 +72,3 @@ class ExchangeState:
         report.add_wait(costs.control_seconds)
         method = Method("allreduce", self.bits, is_lossless=self.lossless)
         report.end_exchange(replace(method, has_gradients=costs.has_gradients, has_weights=costs.has_weights))
-        if self.step == 1 and self.network.prints and costs.message_bytes >= costs.gradient_bytes > 0:
-            logger.warning(
-                "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
-                "quantized: %d bytes of gradients take %d bytes. Use %s.",
-                costs.gradient_bytes,
-                costs.message_bytes,
-                baseline(report.engine),
-            )

@@ -136,16 +136,21 @@ def announce(
     left_alone: list[str],
     source: Source,
     running: DecentConfig | None,
+    models: list[nn.Module],
     monitor: Monitor | None = None,
 ) -> None:
-    """Report what a Trainer or a script trains with this accelerator, and how. This is a collective call."""
-    attachments = _attachments_of(accelerator)
+    """Report what a Trainer or a script trains with this accelerator, and how. This is a collective call.
+
+    Args:
+        models: The trained models, in their wrappers or engines.
+    """
+    attachments = list(filter(None, map(attachment_of, models)))
     if attachments and not any(attachment.is_active for attachment in attachments):
         return  # The user has been told why it trains with the framework's own collectives.
     plugin = accelerator.state.deepspeed_plugin
     config = load_options(source, plugin)
     framework = "ZeRO" if plugin is not None else f"FSDP{2 if accelerator.is_fsdp2 else 1}"
-    is_plain = accelerator.num_processes > 1 and _is_left_plain(accelerator)
+    is_plain = accelerator.num_processes > 1 and _is_left_plain(accelerator, attachments)
     if not keeps_sharding(accelerator) and has_one_shard_group(accelerator, source):
         tell_one_shard_group(what, framework)
     elif is_plain and has_own_parallelism(accelerator):
@@ -157,18 +162,11 @@ def announce(
         tell_replaced(what, accelerator.num_processes, left_alone, config, running, load_options(None, plugin), monitor)
 
 
-def _is_left_plain(accelerator: Any) -> bool:
+def _is_left_plain(accelerator: Any, attachments: list[Attachment]) -> bool:
     """Return whether the script's layout has no data-parallel traffic to compress."""
-    if attachments := _attachments_of(accelerator):
+    if attachments:
         return not any(attachment.has_collectives for attachment in attachments)
     return has_own_parallelism(accelerator) and all(ddp_around(model) is None for model in accelerator._models)
-
-
-def _attachments_of(accelerator: Any) -> list[Attachment]:
-    wrapped = getattr(accelerator, "deepspeed_engine_wrapped", None)
-    models = accelerator._models if wrapped is None else [wrapped.engine]
-    wrappers = filter(None, map(ddp_around, models))
-    return list(filter(None, map(attachment_of, (*wrappers, *models))))
 
 
 def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:

@@ -21,7 +21,7 @@ from megatron.core.distributed import param_and_grad_buffer
 from torch import Tensor
 
 from decent_opt._patching import replaced
-from decent_opt._private_api import MEGATRON
+from decent_opt._private_api import MEGATRON, check_instance
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import Collectives
 from decent_opt.algorithms.sharded.group import shard_group
@@ -78,10 +78,12 @@ class MegatronAdapter(EngineAdapter):
     )
 
     def __init__(self, model: Any, config: DecentConfig) -> None:
+        MEGATRON.check(model)
         self._model = model
         self._bucket_groups = [*model.bucket_groups, *model.expert_parallel_bucket_groups]
         buffers = [*model.buffers, *model.expert_parallel_buffers]
-        MEGATRON.check(*self._bucket_groups)
+        for bucket_group in self._bucket_groups:
+            check_instance("megatron", "bucket group", bucket_group, ("buckets", "start_grad_sync", "start_param_sync"))
         _check_settings(model, buffers)
         self._buckets = {bucket: Bucket(buffer, bucket) for buffer in buffers for bucket in buffer.buckets}
         self._shard_groups = distinct_groups(filter(None, map(_shard_group_of, self._bucket_groups)))

@@ -160,7 +160,7 @@ def test_changing_the_method_reuses_the_held_buffers():
     def work(rank, collectives, sent):
         charged = []
         for lossless in (False, True, False, True):
-            vars(collectives.gradients._allreduce)["lossless"] = lossless
+            collectives.gradients._state.lossless = lossless
             reduce(collectives, {0: torch.full((16,), 3.0)}, lambda _: [8, 8], hold=True)
             assert [part.tolist() for _, part in collectives.gradients.send_held()] == [[3.0] * 8]
             charged.append(collectives.gradients._held._memory.nbytes)
