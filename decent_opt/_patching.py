@@ -71,6 +71,19 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("accelerate.accelerator.Accelerator", "load_state", "Resume with the method that saved the checkpoint."),
         ("transformers.trainer.Trainer", "__new__", "Add DecentTrainerMixin to every Trainer."),
         ("transformers.trainer.Trainer", "create_accelerator_and_postprocess", "Leave its accelerator to the mixin."),
+        ("verl.single_controller.base.worker.Worker", "__init__", "Find the settings of an engine's rollout."),
+        (
+            "verl.workers.engine.fsdp.transformer_impl.FSDPEngine",
+            "get_per_tensor_param",
+            "Export from the cache, or advise it.",
+        ),
+        ("trl.generation.vllm_generation.VLLMGeneration", "_iter_fsdp_params", "Export from the cache, or advise it."),
+        (
+            "ray._private.function_manager.FunctionActorManager",
+            "_make_actor_method_executor",
+            "Print an actor's summary before a call returns.",
+        ),
+        ("os", "execvp", "Keep the launcher on PYTHONPATH, only in the process that becomes a Ray worker."),
     ],
     "Under the launcher, with local steps": [
         ("torch.nn.utils", "clip_grad_norm_", "Clip as DDP would, also in modules that have imported it by name."),

@@ -23,6 +23,9 @@ TESTED = {
     "deepspeed": ("0.18.4", "0.19.8", "0.20.3", "0.20.4"),
     "horovod": ("0.28.1",),
     "megatron": ("0.16.1", "0.21.0"),
+    "ray": ("2.61.0",),
+    "trl": ("1.16.0",),
+    "verl": ("0.9.1",),
 }
 
 
@@ -246,6 +249,21 @@ FSDP_LOCAL_STEPS = PrivateApi(
     },
 )
 
+FSDP_EXPORT = PrivateApi(
+    "exporting FSDP2's weights",
+    {
+        "torch.nn": _members("Module()", "_modules _non_persistent_buffers_set _save_to_state_dict _state_dict_hooks"),
+        f"{_FULLY_SHARD}._fsdp_param": (
+            *_members("FSDPParam", "_sharded_local_tensor unsharded_param"),
+            *_members("FSDPParam()", "_module_info _sharded_param_data"),
+        ),
+        f"{_FULLY_SHARD}._fsdp_param_group": (
+            *_members("FSDPParamGroup", "lazy_init reshard unshard wait_for_unshard"),
+            *_members("FSDPParamGroup()", "device mp_policy"),
+        ),
+    },
+)
+
 FSDP_MUON = PrivateApi(
     "Muon with FSDP2",
     {"torch.optim._muon": ("_adjust_lr", "_zeropower_via_newtonschulz", "_single_tensor_muon")},
@@ -279,6 +297,19 @@ FSDP1 = PrivateApi(
             "_reduce_grad_no_shard",
             "_register_post_backward_final_callback",
         ),
+    },
+)
+
+FSDP1_EXPORT = PrivateApi(
+    "exporting FSDP1's weights",
+    {
+        "torch.distributed.fsdp": ("FullyShardedDataParallel()._handle",),
+        "torch.distributed.fsdp._flat_param": (
+            *_members("FlatParamHandle()", "_fwd_bwd_param_dtype _get_unflat_views needs_unshard"),
+            *_members("FlatParameter()", "_is_padding_mask _local_shard _numels_with_padding"),
+            *_members("FlatParameter()", "_param_infos _shared_param_infos"),
+        ),
+        "torch.distributed.fsdp._runtime_utils": ("_lazy_init", "_reshard", "_unshard"),
     },
 )
 
@@ -370,6 +401,17 @@ TRANSFORMERS = PrivateApi(
         "transformers.training_args": ("TrainingArguments._setup_devices",),
     },
 )
+
+# -- reinforcement learning ----------------------------------------------------------------------------------------
+
+RAY_ACTORS = PrivateApi(
+    "the summary of Ray's actors",
+    {"ray._private.function_manager": ("FunctionActorManager._make_actor_method_executor",)},
+)
+
+TRL_EXPORT = PrivateApi("cached_export", {"trl.generation.vllm_generation": ("VLLMGeneration._iter_fsdp_params",)})
+
+VERL_EXPORT = PrivateApi("cached_export", {"verl.workers.engine.fsdp.transformer_impl": ("FSDPEngine()._qat_enabled",)})
 
 # -- DeepSpeed and Horovod -----------------------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ same shard in the other replicas:
   that share the DTensors' memory.
 
 A model that is sharded over all ranks has no replicas. It gets "allreduce", which then caches the other hosts' weights
-and quantizes the reduce-scatter (`algorithms/sharded`).
+and quantizes the reduce-scatter (`algorithms/sharded`). `export_weights(model)` reads all weights from that cache.
 
 With `meet="10.0.0.5:29700"` instead of a mesh, the ranks of this machine hold one replica, and other machines can join:
 see docs/elastic.md.
@@ -46,6 +46,7 @@ from decent_opt.config.method import (
 )
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp.allreduce import is_one_replica, quantize_all_reduce
+from decent_opt.integrations._internal.fsdp.export import export_weights
 from decent_opt.integrations._internal.fsdp.full_model import WholeModel, free_gathered
 from decent_opt.integrations._internal.fsdp.groups import mesh_of, shard_groups
 from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
@@ -58,7 +59,7 @@ from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together
 from decent_opt.worker.base import wait_as_long_as
 
-__all__ = ["ShardedModel", "decentralize", "quantize_all_reduce", "shard_groups"]
+__all__ = ["ShardedModel", "decentralize", "export_weights", "quantize_all_reduce", "shard_groups"]
 
 logger = logging.getLogger(__name__)
 # torch's elementwise optimizers, which give the same result on shards, and those that need whole parameters.

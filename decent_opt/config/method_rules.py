@@ -43,7 +43,7 @@ GENERAL_OPTIONS = frozenset(
     {"bucket_mb", "buffers", "exact_checkpoints", "host_size", "report", "shard_group_size", "sync_init", "timeout"}
 )
 # The options of a model that is sharded across hosts.
-SHARDING_OPTIONS = frozenset({"cache_device", "cache_gb", "micro_batches", "strict_cache"})
+SHARDING_OPTIONS = frozenset({"cache_device", "cache_gb", "cached_export", "micro_batches", "strict_cache"})
 # These describe a job's hardware and error handling, not its method.
 JOB_OPTIONS = GENERAL_OPTIONS | SHARDING_OPTIONS | {"message_path", "on_nonfinite", "on_peer_loss", "shard_state"}
 # The methods that average gradients at every step, and all options that each accepts.

@@ -46,6 +46,7 @@ ALLOWED = {
     "cache_device": 'None, "cpu" or "gpu"',
     "cache_gb": "None or a number from 0 to 10**6",
     "strict_cache": "True or False",
+    "cached_export": "True, False or a list of the name patterns that stay in float32",
     "tau": "None or a number > 0 and <= 1",
     "estimator": 'None, "error_feedback", "unbiased" or "control_variate"',
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor (for algorithm="cpd")',
@@ -174,6 +175,13 @@ class OptionSchema(BaseModel):
     """The limit for the weight cache and held gradients, in GB per rank. The rest crosses the network at every use.
 
     None means this rank's share of half the available host memory, and no limit on a GPU.
+    """
+
+    cached_export: bool | list[str] = False
+    """Whether verl and TRL send their inference engines an FSDP model's weights from the cache, rounded as in training.
+
+    That is exact only if the engine casts them to the same dtype anyway. A list turns it on too, and has the name
+    patterns ("*.mlp.gate.weight") of the weights that the engine keeps in float32.
     """
 
     tau: float | None = Field(default=None, gt=0, le=1)

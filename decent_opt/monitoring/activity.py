@@ -82,6 +82,11 @@ def is_first_rank() -> bool:
     return (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or "0") == "0"
 
 
+def is_ray_worker() -> bool:
+    """Return whether this is a worker process of Ray, or one that such a worker has started with `multiprocessing`."""
+    return bool(sys.argv) and Path(sys.argv[0]).match("ray/_private/workers/default_worker.py")
+
+
 def is_active() -> bool:
     """Return whether this process uses decent-opt, through a patch or because the script calls it."""
     return _process.is_active
@@ -92,7 +97,7 @@ def report_as_first_rank() -> None:
     marker = os.environ[MARKER]
     if _process.marker_creator == os.getpid():
         Path(marker).unlink(missing_ok=True)  # Ranks are often killed, which would leave the file behind.
-    if not Path(marker).is_file():
+    if not (Path(marker).is_file() or is_ray_worker()):  # The ranks of an inference engine never train.
         atexit.unregister(_report)
         atexit.register(_report, sys.argv[0])
 

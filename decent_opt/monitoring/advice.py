@@ -104,7 +104,7 @@ def foreign_traffic_notice(replicas_option: str | None) -> str:
 
 
 def _can_compare(method: Method, usage: Usage) -> bool:
-    return method.algorithm == "allreduce" and method.can_pause and usage in (Usage.LAUNCHER, Usage.ENABLE)
+    return method.algorithm == "allreduce" and method.can_pause and usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY)
 
 
 def _how_to_measure(method: Method, usage: Usage) -> str:

@@ -9,7 +9,7 @@ import os
 import sys
 from dataclasses import dataclass, field
 
-from decent_opt.monitoring.activity import ENABLED
+from decent_opt.monitoring.activity import ENABLED, is_ray_worker
 from decent_opt.monitoring.estimate import Usage
 
 VARIABLE = "DECENT_OPT_REPORT"
@@ -150,4 +150,6 @@ def warn_nothing_compressed(sentence: str) -> None:
 
 def launcher_usage() -> Usage:
     """Return how the user of an unmodified training loop passes options."""
-    return Usage.ENABLE if ENABLED in os.environ else Usage.LAUNCHER
+    if ENABLED not in os.environ:
+        return Usage.LAUNCHER
+    return Usage.RAY if is_ray_worker() else Usage.ENABLE

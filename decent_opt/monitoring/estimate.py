@@ -38,6 +38,7 @@ class Usage(Enum):
     CONFIG = "config={json}"
     DEEPSPEED = '"decent_opt": {json} in DeepSpeed\'s config'
     ENABLE = "decent_opt.enable('{json}')"
+    RAY = "DECENT_OPT_CONFIG='{json}' in Ray's env_vars"
     LAUNCHER = "decent-opt run --config '{json}'"
 
     def spell(self, **options: object) -> str:

@@ -11,7 +11,9 @@ report of the first to communicate is the leader: it includes the costs of the o
 from __future__ import annotations
 
 import atexit
+import math
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -38,6 +40,7 @@ from decent_opt.monitoring.wording import (
 EARLY_STEPS = 50  # after which the first summary is printed
 _EXPORT_STEPS = 50  # between summaries in the metrics file, because a job that is killed writes no final one
 _TRAFFIC_STEPS = 20  # before the host's traffic is judged, unless the run ends earlier
+_CALL_SECONDS = 60.0  # between the summaries that follow an actor's calls
 _IDLE_LEADER_STEPS = 8  # A report becomes the leader after this many steps in which its leader took none.
 
 
@@ -47,6 +50,8 @@ class _Process:
     unrecorded: Costs = field(default_factory=Costs)  # of forward passes, which the next step of any model includes
     has_new_compiled_step: bool = False
     compiled_steps: int = 0
+    training_thread: threading.Thread | None = None  # which has taken a step since `summarize_between_calls` printed
+    call_summary_time: float = -math.inf
 
 
 _process = _Process()
@@ -62,6 +67,21 @@ def compiled_steps() -> int:
     _process.compiled_steps += _process.has_new_compiled_step
     _process.has_new_compiled_step = False
     return _process.compiled_steps
+
+
+def summarize_between_calls() -> None:
+    """Print the summary so far in a process that serves remote calls, and may be killed after any of them.
+
+    It does so at most once a minute, unless a thread has trained and ended, and never while another thread trains.
+    """
+    thread = _process.training_thread
+    if thread is None or _process.leader is None:
+        return
+    is_due = thread is threading.current_thread() and time.monotonic() - _process.call_summary_time >= _CALL_SECONDS
+    if is_due or not thread.is_alive():
+        _process.training_thread = None
+        _process.call_summary_time = time.monotonic()
+        _process.leader.summarize_so_far()
 
 
 class RunReport:
@@ -122,7 +142,7 @@ class RunReport:
     def configure(self, config: DecentConfig) -> None:
         """Take `enabled`, `sharding_options` and what else the report needs from the run's options."""
         self.enabled = config.report
-        self.sharding_options = sorted(config.active_options() & SHARDING_OPTIONS)
+        self.sharding_options = sorted(config.active_options() & SHARDING_OPTIONS - {"cached_export"})
         self._keeps_layout = config.shard_group_size is None
 
     def connect(self, network: Network) -> None:
@@ -157,7 +177,7 @@ class RunReport:
     @property
     def replicas_option(self) -> str:
         """How this user asks for one replica per host."""
-        has_option = self.usage in (Usage.LAUNCHER, Usage.ENABLE)
+        has_option = self.usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY)
         option = self.usage.spell(shard_group_size="host") if has_option else "a replica per host"
         return self.replicas_setting or option
 
@@ -258,6 +278,12 @@ class RunReport:
             self._finished_at = self._steps
             self._export_summary(is_final=True)
 
+    def summarize_so_far(self) -> None:
+        """Print the summary without ending the run, unless there was no step since the last one."""
+        if self._steps > self._summarized_at and self._total.sent_bytes:
+            self._summarize("so far")
+            self._export_summary(is_final=False)
+
     def metrics(self) -> dict[str, float]:
         """Return the numbers of the summary that depend on time, from the first summary on."""
         if not (self._is_early_done and self._has_times):
@@ -276,6 +302,7 @@ class RunReport:
             self.end_optimizer_step()
 
     def _count_step(self, is_steady: bool) -> None:
+        _process.training_thread = threading.current_thread()
         self._measurement.count_step(self._take_step(), is_steady)
         if self._steps >= _TRAFFIC_STEPS:
             self._note_foreign_traffic()
@@ -368,7 +395,7 @@ class RunReport:
                 self.usage = announcements.launcher_usage()
                 if introduction.method in (None, method.algorithm):  # A checkpoint may have changed it since.
                     reason = self.reason or introduction.reason or reason
-        if reason == LAUNCHER_DEFAULT and self.usage is Usage.ENABLE:
+        if reason == LAUNCHER_DEFAULT and self.usage in (Usage.ENABLE, Usage.RAY):
             reason = "it is the default of `decent_opt.enable()`"
         is_tunable = self.is_tunable and self.info.supports_local_steps and not self.is_sharded
         can_pause = self._keeps_layout and self.info != HOROVOD

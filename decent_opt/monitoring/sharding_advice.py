@@ -7,6 +7,7 @@ from collections.abc import Hashable
 
 import torch
 
+from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.wording import format_bytes
 
@@ -41,6 +42,27 @@ def advise_replicas(report: RunReport, weight_bytes: int, total_bytes: int) -> N
             f"advice: weights are {weight_bytes / total_bytes:.0%} of the traffic; gather them in bfloat16 if they are "
             f"in float32, or if the model fits one host, use {report.replicas_option}, which sends none"
         )
+
+
+class ExportAdvice:
+    """Advises `cached_export` once, if a framework's weight exports send more than the training between them."""
+
+    def __init__(self, framework: str) -> None:
+        self._framework = framework
+        self._sent_bytes = 0
+        self._is_done = False
+
+    def count_export(self, report: RunReport, export_bytes: int, sent_bytes: int) -> None:
+        """Count an export that sends at least `export_bytes` per rank, after `sent_bytes` of training in total."""
+        training_bytes = sent_bytes - self._sent_bytes
+        self._sent_bytes = sent_bytes
+        if 0 < training_bytes < export_bytes and not self._is_done:
+            self._is_done = True
+            report.note(
+                f"advice: {self._framework} sends at least {format_bytes(export_bytes)} per rank to export the "
+                f"weights, after {format_bytes(training_bytes)} to train them; if the inference engine only casts them "
+                f"to the dtype of training, {launcher_usage().spell(cached_export=True)} takes them from the cache"
+            )
 
 
 class AccumulationAdvice:

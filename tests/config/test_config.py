@@ -105,6 +105,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("micro_batches", 0, "0"),
     ("cache_device", "disk", "'disk'"),
     ("strict_cache", "often", "'often'"),
+    ("cached_export", "*.gate", "'*.gate'"),
     ("cache_gb", -1, "-1"),
     ("bits", 8, "8"),
     ("bits", 4.0, "4.0"),
@@ -648,6 +649,7 @@ def test_the_command_checks_a_file(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout) == DecentConfig(period=4, topology="hypercube").model_dump(
         exclude={"bits", "tau", "estimator", "lossless", "micro_batches", "cache_device", "cache_gb", "strict_cache"}
+        | {"cached_export"}
     )
     result = runner.invoke(app, ["check", str(path), "--size", "6"])
     assert result.exit_code == 2 and result.stderr.startswith("decent-opt: topology hypercube must ")

@@ -1,4 +1,8 @@
-"""Memory for the weight cache and the held gradients: pinned host memory by default, within a budget per rank."""
+"""Memory for the weight cache and the held gradients: pinned host memory by default, within a budget per rank.
+
+Under Ray, a host may also run the ranks of other roles, such as a critic's. All of them together then stay within the
+budget that the ranks of one role would have (`host_claims.py`).
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.sharded.host_claims import Claimed, open_claim
 from decent_opt.communication.hosts import host_name
 from decent_opt.config import DecentConfig
 
@@ -47,7 +52,12 @@ class MemoryPool:
         self._slab: Tensor | None = None  # the unused end of the latest pinned allocation
         # What earlier models have cached counts as available, because all pools are charged against the budget.
         cached = sum(pool.nbytes for pool in pools if pool.device.type == "cpu")
-        self._available = available_host_bytes() + cached * self.ranks_on_host
+        available = available_host_bytes()
+        self._available = available + cached * self.ranks_on_host
+        self._claim = open_claim()
+        self._others = Claimed() if self._claim is None else self._claim.others()
+        self._available_to_all = available + self._others.used
+        self._publish(0)
         pools.add(self)
 
     @torch.inference_mode(False)  # The first all-gather is often that of a validation pass.
@@ -73,20 +83,54 @@ class MemoryPool:
         self.nbytes = 0
         self.reserved_bytes = 0
         self._slab = None
+        self._publish(0)
 
     def _charge(self, nbytes: int) -> bool:
         if sum(pool.nbytes for pool in pools if pool.device == self.device) + nbytes > self._budget():
-            if not self.is_exhausted and os.environ.get("LOCAL_RANK", "0") == "0":
-                logger.warning(
-                    "decent-opt's weight cache and held gradients exceed their budget of %.3g GB per rank on %s, so "
-                    "the rest crosses the network at every use. Raise cache_gb if there is more memory.",
-                    max(0.0, self._budget() / 1e9),
-                    host_name(),
-                )
-            self.is_exhausted = True
+            self._exhaust(self._budget(), "per rank")
+            return False
+        if not self._fits_host(nbytes):
+            self._exhaust(self._host_budget(), "for all processes")
             return False
         self.nbytes += nbytes
         return True
+
+    def _exhaust(self, budget: float, scope: str) -> None:
+        if not self.is_exhausted and os.environ.get("LOCAL_RANK", "0") == "0":
+            logger.warning(
+                "decent-opt's weight cache and held gradients exceed their budget of %.3g GB %s on %s, so "
+                "the rest crosses the network at every use. Raise cache_gb if there is more memory.",
+                max(0.0, budget / 1e9),
+                scope,
+                host_name(),
+            )
+        self.is_exhausted = True
+
+    def _fits_host(self, nbytes: int) -> bool:
+        """Claim more memory, unless all pools of this host would then exceed their common budget."""
+        if self._claim is None or self.device.type != "cpu":
+            return True
+        if self.config.cache_gb is not None:  # The user has divided the memory.
+            self._publish(self.nbytes + nbytes)
+            return True
+        if self.is_exhausted and self._exceeds_host(nbytes):  # Every all-gather asks again, so this reads no files.
+            return False
+        self._publish(self.nbytes + nbytes)  # before reading, so that two processes cannot take the same bytes
+        self._others = self._claim.others()
+        if self._exceeds_host(nbytes):
+            self._publish(self.nbytes)
+            return False
+        return True
+
+    def _exceeds_host(self, nbytes: int) -> bool:
+        return self._others.used + self.nbytes + nbytes > self._host_budget()
+
+    def _host_budget(self) -> float:
+        return _SHARE * (self._available_to_all - self._others.reserved - self.reserved_bytes)
+
+    def _publish(self, used: int) -> None:
+        if self._claim is not None:
+            self._claim.publish(Claimed(used, self.reserved_bytes))
 
     def _budget(self) -> float:
         if self.config.cache_gb is not None:

@@ -28,7 +28,7 @@ from decent_opt.integrations._internal.launcher.install import apply_patches, is
 from decent_opt.integrations._internal.launcher.messages import tell_off
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations._internal.launcher.slurm import enter_variables
-from decent_opt.monitoring.activity import mark_active
+from decent_opt.monitoring.activity import is_ray_worker, mark_active
 from decent_opt.topology.factory import check_names
 
 INTERFACE = f"PYTHON_DECENT_OPT_{network_interface.VARIABLE}"
@@ -108,7 +108,7 @@ def activate() -> None:
         export_layers(process_layers())
     if INTERFACE in os.environ:
         os.environ.setdefault(network_interface.VARIABLE, os.environ[INTERFACE])  # A host's own setting wins.
-    if not dist.is_initialized():  # Otherwise Slurm's tasks need not be the ranks, as when srun has started Ray.
+    if not (dist.is_initialized() or is_ray_worker()):  # Otherwise Slurm's tasks need not be the ranks.
         enter_variables()
     apply_patches()
 

@@ -22,6 +22,7 @@ from decent_opt.integrations._internal.launcher import (
 )
 from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
 from decent_opt.integrations._internal.launcher.comparison import compare_if_asked
+from decent_opt.integrations._internal.launcher.exports import patch_exports
 from decent_opt.integrations._internal.launcher.fast_network import step_aside_if_fast
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps, patch_loops
 from decent_opt.integrations._internal.launcher.options import (
@@ -29,7 +30,9 @@ from decent_opt.integrations._internal.launcher.options import (
     uses_allreduce,
 )
 from decent_opt.integrations._internal.launcher.process_group import patch_process_group
+from decent_opt.integrations._internal.launcher.ray_workers import adapt_ray_worker
 from decent_opt.integrations._internal.launcher.trainers import patch_trainers
+from decent_opt.monitoring.activity import is_ray_worker
 
 # For each engine's module, the patch that attaches its adapter to the models that a script builds with it.
 ENGINES: dict[str, Callable[[Any], None]] = {
@@ -63,6 +66,9 @@ def _install() -> None:
     patch_trainers()
     patch_accelerators()
     patch_loops()
+    patch_exports()
+    if is_ray_worker():
+        adapt_ray_worker()
     attachment.observers.extend([step_aside_if_fast, compare_if_asked])
     on_revert(attachment.observers.clear)
     for module, patch_engine in ENGINES.items():

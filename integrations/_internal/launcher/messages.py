@@ -14,7 +14,7 @@ from decent_opt.config.switches import Switch
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import Monitor, announcements
-from decent_opt.monitoring.activity import is_first_rank, record_active
+from decent_opt.monitoring.activity import is_first_rank, is_ray_worker, record_active
 
 _ACTIONS = {
     "allreduce": "average their gradients with the {bits}-bit all-reduce",
@@ -40,7 +40,8 @@ def print_rank0(sentence: str) -> None:
 
 def tell_off(setting: str) -> None:
     """Say that the job runs without decent-opt, unless a launcher has said so."""
-    if not Switch.DISABLE.is_exported and is_first_rank():
+    may_not_train = is_ray_worker() and not (dist.is_initialized() or "RANK" in os.environ)
+    if is_first_rank() and not (Switch.DISABLE.is_exported or may_not_train):
         announcements.say_once(f"turned off by {setting}, so the job runs unchanged.")
 
 

@@ -25,7 +25,7 @@ from decent_opt.communication.distributed import time_limit
 from decent_opt.config.switches import Switch
 from decent_opt.errors import Disagreement, Unsupported
 from decent_opt.integrations._internal.fallback import differing_versions, fall_back
-from decent_opt.integrations._internal.launcher.options import uses_allreduce
+from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.monitoring.activity import MARKER, record_missing_ranks, report_as_first_rank
 
 BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
@@ -80,6 +80,8 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
     own = "the quantized all-reduce" if uses_allreduce() else "a method with local steps"
     if flags := [switch.flag for switch in (Switch.COMPARE, Switch.REQUIRE) if switch.is_on]:
         own += f" with {' and '.join(flags)}"
+    if (export := launcher_options().cached_export) is not False:  # The first export precedes any attachment.
+        own += f" and cached_export={export}"
     versions = {package: _version_of(package) for package in TESTED}
     store.set(keys[dist.get_rank()], f"{own}\n{json.dumps(versions)}")
     if missing := _missing_ranks(store, keys, PATIENCE):

@@ -28,7 +28,7 @@ from decent_opt.integrations._internal.launcher.install import is_installed
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_off
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import join_ranks
-from decent_opt.monitoring.activity import ENABLED, MARKER, create_marker
+from decent_opt.monitoring.activity import ENABLED, MARKER, create_marker, is_ray_worker
 from decent_opt.monitoring.announcements import say
 
 # The classes whose instances get their method when they are created, as (module, class) -> description.
@@ -135,7 +135,8 @@ def _find_wrapper() -> str | None:
 def _watch_activity() -> None:
     """Arrange for a message at the end if nothing has used decent-opt. In a rank, rank 0 prints it."""
     is_rank = dist.is_initialized() or not os.environ.keys().isdisjoint(("RANK", "HOROVOD_RANK"))
-    if is_rank or multiprocessing.parent_process() is not None:  # These may end without removing a file.
+    # These may end without removing a file, and most workers of Ray are not meant to train.
+    if is_rank or is_ray_worker() or multiprocessing.parent_process() is not None:
         os.environ[MARKER] = os.devnull
     else:
         atexit.register(_report_if_inactive, Path(create_marker()), os.getpid())

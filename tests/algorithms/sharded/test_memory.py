@@ -5,7 +5,7 @@ from weakref import WeakSet
 import pytest
 import torch
 
-from decent_opt.algorithms.sharded import memory
+from decent_opt.algorithms.sharded import host_claims, memory
 from decent_opt.config import DecentConfig
 
 CPU = torch.device("cpu")
@@ -66,3 +66,23 @@ def test_models_share_half_of_what_the_ranks_and_offloading_leave(monkeypatch):
     assert second.allocate(101, torch.uint8, CPU) is None and second.is_exhausted
     del first
     assert second.allocate(400, torch.uint8, CPU) is not None
+
+
+def test_processes_that_name_one_folder_share_the_budget_of_one(monkeypatch, tmp_path):
+    monkeypatch.setattr(host_claims, "_process", host_claims._Process(tmp_path))
+    monkeypatch.setattr(memory, "available_host_bytes", lambda: 4000)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "1")
+
+    def pool_of_a_new_process(config, reserved_bytes=0):
+        monkeypatch.setattr(memory, "pools", WeakSet())
+        return memory.MemoryPool(config, reserved_bytes)
+
+    (tmp_path / "killed").write_bytes(b"\1" * 16)
+    actor = pool_of_a_new_process(DecentConfig(), reserved_bytes=400)
+    critic = pool_of_a_new_process(DecentConfig())
+    assert actor.allocate(1000, torch.uint8, CPU) is not None
+    assert critic.allocate(801, torch.uint8, CPU) is None
+    assert critic.allocate(800, torch.uint8, CPU) is not None
+    assert pool_of_a_new_process(DecentConfig(cache_gb=1.0)).allocate(5000, torch.uint8, CPU) is not None
+    del actor, critic
+    assert [path.name for path in tmp_path.iterdir()] == ["killed"]

@@ -85,7 +85,7 @@ def _activate() -> None:
     try:
         from decent_opt.integrations._internal.launcher.environment import activate
     except ImportError as error:
-        if _is_rank():
+        if _is_rank() or _is_ray("default_worker.py"):
             sys.stderr.write(f"decent-opt: not active in {sys.executable}, which cannot import it: {error}\n")
     else:
         activate()
@@ -98,6 +98,23 @@ def _is_rank() -> bool:
 def _is_launcher() -> bool:
     program = getattr(sys, "orig_argv", sys.argv)[-len(sys.argv)]  # The script's path, or the module's name.
     return os.path.basename(program) in _LAUNCHERS
+
+
+def _is_ray(script: str) -> bool:
+    return bool(sys.argv) and sys.argv[0].endswith("/ray/_private/workers/" + script)
+
+
+def _stay_on_path() -> None:
+    """Reach the worker that this process becomes, after Ray has applied a job's variables, which may set PYTHONPATH."""
+    here = os.path.dirname(os.path.abspath(__file__))
+    original = os.execvp
+
+    def execvp(file: "Any", args: "Any") -> "Any":
+        others = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry and entry != here]
+        os.environ["PYTHONPATH"] = os.pathsep.join([here, *others])
+        original(file, args)
+
+    vars(os)["execvp"] = execvp
 
 
 def _record_rank() -> None:
@@ -127,5 +144,7 @@ if __name__ == "sitecustomize":
     if _MARKER in os.environ and hasattr(sys, "argv") and not _is_launcher():
         if _is_rank():
             _record_rank()
+        if _is_ray("setup_worker.py"):
+            _stay_on_path()
         sys.meta_path.insert(0, _Finder())
     _run_shadowed_sitecustomize()

@@ -1,0 +1,185 @@
+"""`export_weights` and TRL's export on two hosts of two ranks, compared with the frameworks' own exports."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.device_mesh import init_device_mesh
+
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.attachment import attachment_of
+from decent_opt.integrations.fsdp import export_weights
+from tests.integrations.engines import launcher
+
+ENGINES = ["fsdp2", "fsdp1", "fsdp1 with flat parameters"]
+KEPT = ["body.0.weight", "head.*"]  # The first spans several of FSDP1's shards, and the second is tied.
+
+
+class Model(nn.Module):
+    """It has odd sizes, a tied weight, a checkpointed block and both kinds of buffers."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.embedding = nn.Embedding(11, 127)
+        self.body = checkpoint_wrapper(nn.Sequential(nn.Linear(127, 255), nn.Tanh(), nn.Linear(255, 127)))
+        self.head = nn.Linear(127, 11, bias=False)
+        self.head.weight = self.embedding.weight
+        self.register_buffer("bias", torch.randn(11))
+        self.register_buffer("scratch", torch.zeros(1), persistent=False)
+
+    def forward(self, tokens):
+        return self.head(self.body(self.embedding(tokens))) + self.bias
+
+
+def build(engine):
+    model = Model()
+    if engine == "fsdp2":
+        mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+        for module in (model.body, model):
+            fsdp.fully_shard(module, mesh=mesh, mp_policy=fsdp.MixedPrecisionPolicy(torch.bfloat16))
+        return model
+    return fsdp.FullyShardedDataParallel(
+        model,
+        auto_wrap_policy=fsdp.wrap.CustomPolicy(lambda module: module is model.body),
+        mixed_precision=fsdp.MixedPrecision(torch.bfloat16),
+        sharding_strategy=fsdp.ShardingStrategy["NO_SHARD" if "unsharded" in engine else "FULL_SHARD"],
+        device_id=torch.device("cpu"),
+        use_orig_params="flat" not in engine,
+    )
+
+
+def train(model):
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+    model(torch.arange(11).roll(dist.get_rank())).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def check_export(model, kept=()):
+    weights = list(export_weights(model, kept))
+    masters = {name: getattr(value, "full_tensor", value.clone)() for name, value in model.state_dict().items()}
+    assert sorted(name for name, _ in weights) == sorted(masters)
+    unrounded = {"bias", "body.0.weight", "embedding.weight", "head.weight"} if kept else {"bias"}
+    for name, weight in weights:
+        expected = masters[name] if name in unrounded else masters[name].bfloat16()
+        torch.testing.assert_close(weight, expected, rtol=0, atol=0, msg=name)
+
+
+def export_in_every_state(rank, engine, is_launched):
+    with launcher() if is_launched else nullcontext():
+        model = build(engine)
+        with torch.inference_mode():  # as the first use of the model
+            list(export_weights(model))
+        check_export(model)
+        train(model)
+        check_export(model, KEPT)
+
+        shards = [getattr(p, "_local_tensor", p.data) for p in model.parameters()]
+        with torch.no_grad():
+            model(torch.arange(11))  # This leaves the root gathered.
+            for shard in shards:
+                shard.mul_(1.5)
+        check_export(model)
+        if is_launched:
+            attachment_of(model).pause()
+            train(model)
+            check_export(model, KEPT)
+            attachment_of(model).resume()
+        train(model)
+        check_export(model)
+
+
+@pytest.mark.parametrize("is_launched", [False, True])
+@pytest.mark.parametrize("engine", [*ENGINES, "fsdp1 unsharded"])
+def test_the_export_is_the_rounded_state_dict(ranks, engine, is_launched):
+    ranks.run(export_in_every_state, 4, (engine, is_launched))
+
+
+def bytes_of_exports(rank, engine):
+    with launcher():
+        model = build(engine)
+        train(model)
+        weights = attachment_of(model).sharded.active[0].weights
+        sent = [weights.sent_bytes]
+        for _ in range(2):
+            list(export_weights(model))
+            sent.append(weights.sent_bytes)
+    return sent
+
+
+@pytest.mark.parametrize("engine", ENGINES[:2])
+def test_only_changes_cross_the_network(ranks, engine):
+    for filled, changed, unchanged in ranks.run(bytes_of_exports, 4, (engine,)):
+        assert 0 < changed - filled < filled / 2
+        assert unchanged == changed
+
+
+def export_with_bad_patterns(rank):
+    model = build("fsdp2")
+    with pytest.raises(ConfigError, match=r"keep_float32 must have only patterns that match .* got '\*\.gate'"):
+        export_weights(model, ["*.gate"])
+    with pytest.raises(ConfigError, match=r"keep_float32 must be a list of name patterns, got 'head\.\*'"):
+        export_weights(model, "head.*")
+
+
+def test_bad_arguments_raise_at_the_call(ranks):
+    ranks.run(export_with_bad_patterns, 4)
+    with pytest.raises(ConfigError, match="model must be sharded by fully_shard or FullyShardedDataParallel, got"):
+        export_weights(Model())
+
+
+def trl_export(model, engine, dtype=torch.bfloat16, quantization=None):
+    """Return what TRL would send to a colocated vLLM with these settings."""
+    from trl.generation.vllm_generation import VLLMGeneration
+
+    generation = object.__new__(VLLMGeneration)  # The constructor starts vLLM.
+    generation.model = model
+    generation.accelerator = SimpleNamespace(device="cpu")
+    generation._dist = SimpleNamespace(is_fsdp=True, fsdp_version=int(engine[4]))
+    settings = SimpleNamespace(dtype=dtype, quantization=quantization)
+    generation.llm = SimpleNamespace(llm_engine=SimpleNamespace(model_config=settings))
+    return {name: weight.detach().clone() for name, weight in generation._iter_named_params()}
+
+
+def export_with_trl(rank, engine):
+    with launcher() as advised:
+        model = build(engine)
+        for _ in range(4):
+            train(model)
+            expected = trl_export(model, engine)
+    with launcher(cached_export=["body.2.*"]) as said:
+        model = build(engine)
+        for _ in range(4):
+            train(model)
+            weights = trl_export(model, engine)
+        rounded = {name: value if name.startswith("body.2.") else value.bfloat16() for name, value in expected.items()}
+        torch.testing.assert_close(weights, rounded, rtol=0, atol=0)
+
+        adapted = build(engine)
+        adapted.body.peft_config = {}
+        for model, settings in [
+            (adapted, {}),
+            (build(engine), {"dtype": torch.float16}),
+            (build(engine), {"quantization": "fp8"}),
+        ]:
+            for _ in range(2):
+                assert {weight.dtype for weight in trl_export(model, engine, **settings).values()} == {torch.float32}
+    return advised.getvalue(), said.getvalue()
+
+
+@pytest.mark.parametrize("engine", ENGINES[:2])
+def test_trl_uses_the_export_where_it_is_exact(ranks, engine):
+    module = pytest.importorskip("trl.generation.vllm_generation")
+    if not hasattr(module.VLLMGeneration, "_iter_fsdp_params"):
+        pytest.skip("needs a newer TRL")
+    advised, said = ranks.run(export_with_trl, 4, (engine,), timeout=280)[0]
+    assert advised.count("""--config '{"cached_export": true}' takes them from the cache""") == 1
+    assert "to export the weights" not in said
+    for reason in ("has PEFT adapters", "dtype is torch.float16", "quantizes the weights to fp8"):
+        assert said.count(reason) == 1
