@@ -90,7 +90,7 @@ test-newest:  ## run make test and make test-rest with the newest releases of to
 PROGRAMS := $(patsubst tests/programs/requirements/%.txt,.venv-programs/%/.installed,$(wildcard tests/programs/requirements/*.txt))
 EXAMPLES := .venv-programs/llamafactory/source/.unpacked
 
-programs: $(PROGRAMS) $(EXAMPLES)  ## install LLaMA-Factory, ms-swift and Lightning into .venv-programs
+programs: $(PROGRAMS) $(EXAMPLES)  ## install LLaMA-Factory, ms-swift, Lightning, Ray and verl into .venv-programs
 
 .venv-programs/%/.installed: tests/programs/requirements/%.txt | $(STAMP)
 	rm -rf $(@D)

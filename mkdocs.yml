@@ -55,6 +55,7 @@ nav:
       - Third-party programs: docs/programs.md
       - FSDP2 and DeepSpeed: docs/sharding.md
       - docs/megatron.md
+      - verl, Ray and weight exports: docs/rl.md
       - Horovod: docs/horovod.md
   - Guides:
       - Does it help?: docs/compare.md

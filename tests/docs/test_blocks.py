@@ -44,6 +44,8 @@ ELSEWHERE = {
     "from deepspeed import initialize": "tests/integrations/deepspeed/test_docs.py",
     '"steps_per_print"': "tests/integrations/deepspeed/test_docs.py",
     "decent_opt.enable(": "patches its process for good; tests/integrations/launcher/test_enable.py",
+    "ray.init(": "needs Ray; tests/programs/test_ray.py",
+    "export_weights(": "needs shards; tests/integrations/fsdp/test_export.py",
     "import horovod.torch": "needs Horovod; tests/horovod",
     "hvd.DistributedOptimizer(": "needs Horovod; tests/horovod",
     "from accelerate import Accelerator": "tests/integrations/hugging_face/test_accelerate.py",
@@ -210,7 +212,7 @@ def started(launcher: str, words: list[str]) -> None:
         if module == "decent_opt.run":
             assert read_arguments(flags).script == "train.py"
             return
-        if module == "torchtitan.train":  # It is not installed.
+        if module in ("torchtitan.train", "verl.trainer.main_ppo"):  # They are not installed.
             return
         if module.startswith("benchmarks."):
             stopped = mock.patch.object(ArgumentParser, "parse_args", autospec=True, side_effect=SystemExit)

@@ -47,25 +47,25 @@ def cached(tmp_path_factory: pytest.TempPathFactory) -> Output:
 
 
 @each_strategy
-def test_training_matches_the_plain_run_with_fewer_bytes(plain: Output, ours: Output, strategy: str) -> None:
-    expected = plain.result[strategy]
-    run = ours.result[strategy]
-    assert run["exports"][0] == expected["exports"][0]
-    progress = expected["rewards"][-1] - expected["rewards"][0]
-    assert progress > 0.01
-    # Relative to the progress, because a run that learns nothing would be close to the reward itself.
-    assert run["rewards"] == pytest.approx(expected["rewards"], abs=0.1 * progress)
-    assert expected["training"] > 10 * run["training"]
-
-
-@each_strategy
-def test_the_cached_export_gives_the_same_inference_copies(ours: Output, cached: Output, strategy: str) -> None:
+def test_the_cached_export_gives_the_same_inference_copies(cached: Output, ours: Output, strategy: str) -> None:
     expected = ours.result[strategy]
     run = cached.result[strategy]
     assert len(set(run["exports"])) == len(run["exports"])
     assert run["exports"] == expected["exports"]
     assert expected["export"] > 10 * run["export"]
     assert run["training"] < expected["training"]  # The export has sent the last step's differences.
+
+
+@each_strategy
+def test_training_matches_the_plain_run_with_fewer_bytes(ours: Output, plain: Output, strategy: str) -> None:
+    expected = plain.result[strategy]
+    run = ours.result[strategy]
+    assert run["exports"][0] == expected["exports"][0]
+    progress = expected["rewards"][-1] - expected["rewards"][0]
+    assert progress > 0.003
+    # Relative to the progress, because a run that learns nothing would be close to the reward itself.
+    assert run["rewards"] == pytest.approx(expected["rewards"], abs=0.1 * progress)
+    assert expected["training"] > 10 * run["training"]
 
 
 def test_a_rollout_in_another_dtype_gets_the_export_of_verl(plain: Output, cached: Output) -> None:

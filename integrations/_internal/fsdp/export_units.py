@@ -33,6 +33,7 @@ class Unit(Protocol):
         """Return copies of the whole parameters, and for the indices in `masters` their stored values. Collective."""
 
 
+@torch.inference_mode(False)  # FSDP1 allocates lasting buffers here.
 def units_of(model: nn.Module) -> list[Unit]:
     """Return a model's units, in the same order on all ranks."""
     units: list[Unit] = [_FSDP2Unit(group) for group in fsdp_groups(model)]
