@@ -19,8 +19,10 @@ def train_and_export(engine):
         train(model)
     if engine == "fsdp2":
         expected = dict(export_weights(model, KEPT))
-        model.to("cpu", non_blocking=True)  # as verl does
-        weights = {name: weight.cuda() for name, weight in export_weights(model, KEPT)}
+        bias = model.bias
+        model.cpu()  # Without blocking, FSDP2 itself would race as it pads the uneven shards.
+        model.bias = bias.to("cpu", non_blocking=True)
+        weights = dict(export_weights(model, KEPT))
         assert all(parameter.to_local().is_cpu for parameter in model.parameters())
         torch.testing.assert_close(weights, expected, rtol=0, atol=0)
         train(model.cuda())

@@ -12,13 +12,14 @@ from pathlib import Path
 from unittest import mock
 
 import ray
+import torch
+import torch.distributed as dist
+from torch.distributed import fsdp
 
 STEPS = 5
 
 
 def join(rank, ranks, port):
-    import torch.distributed as dist
-
     os.environ.update(RANK=str(rank), WORLD_SIZE=str(ranks), LOCAL_RANK="0", MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
     dist.init_process_group("gloo")
 
@@ -26,9 +27,6 @@ def join(rank, ranks, port):
 @ray.remote
 class Trainer:
     def __init__(self, rank):
-        import torch
-        from torch.distributed import fsdp
-
         join(rank, 2, "29500")
         torch.manual_seed(0)
         self.model = torch.nn.Sequential(torch.nn.Linear(128, 512), torch.nn.ReLU(), torch.nn.Linear(512, 128))
@@ -50,8 +48,6 @@ class Trainer:
 
     def allocate(self, nbytes, available):
         """Return whether a model of this process could cache this much more."""
-        import torch
-
         from decent_opt import DecentConfig
         from decent_opt.algorithms.sharded import memory
 

@@ -141,13 +141,15 @@ def _kept(entries: list[_Entry], patterns: Any, field: str) -> set[tuple[Unit | 
 
 def _gather(entries: list[_Entry], kept: set[tuple[Unit | None, int]]) -> Iterator[tuple[str, Tensor]]:
     """Gather each unit when its first name is due, and drop each weight after its last."""
+    device = next(entry.unit.device for entry in entries if entry.unit is not None)
     last_use = {entry.weight: entry for entry in entries}
     gathered: dict[tuple[Unit | None, int], Tensor] = {}
     for entry in entries:
         # FSDP keeps the buffers of its first all-gather, which training could not use if they were inference tensors.
         with torch.inference_mode(False), torch.no_grad():
             if entry.unit is None:
-                gathered[entry.weight] = whole(getattr(*entry.place))
+                # A buffer may still be on its way to the CPU, and only a copy on the same stream waits for it.
+                gathered[entry.weight] = whole(getattr(*entry.place).to(device))
             elif entry.weight not in gathered:
                 masters = sorted(key for unit, key in kept if unit is entry.unit)
                 gathered |= {(entry.unit, key): weight for key, weight in enumerate(entry.unit.gather(masters))}

@@ -23,6 +23,8 @@ Place = tuple[nn.Module, str]  # a module, and the name of its attribute
 class Unit(Protocol):
     """Parameters that one all-gather fetches."""
 
+    device: torch.device
+
     def places(self) -> dict[Place, int]:
         """Return the index of the parameter in each place. A tied weight has several places."""
 
@@ -68,6 +70,7 @@ class _FSDP2Unit:
     def __init__(self, group: Any) -> None:
         FSDP_EXPORT.check(group, *group.fsdp_params)
         self._group = group
+        self.device = group.device
 
     def places(self) -> dict[Place, int]:
         places = {}
@@ -107,6 +110,7 @@ class _FSDP1Unit:
         FSDP1_EXPORT.check(wrapper._handle, wrapper._handle.flat_param)
         self._wrapper = wrapper
         self._handle = wrapper._handle
+        self.device = self._handle.device
 
     def places(self) -> dict[Place, int]:
         flat = self._handle.flat_param

@@ -113,6 +113,7 @@ def export_with_trl(rank, engine):
             (build(engine), {"quantization": "fp8"}),
         ]:
             for _ in range(2):
+                train(model)
                 assert {weight.dtype for weight in trl_export(model, engine, **settings).values()} == {torch.float32}
     return advised.getvalue(), said.getvalue()
 
