@@ -92,6 +92,10 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
     "DeepSpeed's `expert_parallel`": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
     "ZenFlow": (OWN_REDUCTION, DEEPSPEED_REFUSALS),
     "DeepCompile": (OWN_REDUCTION, DEEPSPEED_REFUSALS),
+    "[Megatron-Core]": (
+        "gpu/test_megatron.py::test_training_matches_the_plain_run",
+        "integrations/test_engine_contract.py::test_megatron_accepts_only_the_default_method",
+    ),
     "Pipeline stages": (OWN_SCRIPT, "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do"),
     "QLoRA": (
         OWN_QUANTIZED,

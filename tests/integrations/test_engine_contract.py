@@ -11,13 +11,14 @@ from types import FunctionType, MethodType, ModuleType
 import pytest
 import torch
 
+from decent_opt import ConfigError
 from decent_opt.algorithms.sharded.memory import pools
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.integrations import engine_scripts as scripts
 from tests.integrations.engine_scripts import TRAINING, launched, plain, play, sent_messages
-from tests.integrations.engines import DRIVERS, LR, Zero
+from tests.integrations.engines import DRIVERS, LR, Megatron, Zero, launcher
 
 
 @pytest.fixture(scope="module")
@@ -209,3 +210,12 @@ def is_ours(value):
     # `wraps` copies `__module__`, so only a function's globals tell where it was written.
     module = value.__globals__["__name__"] if isinstance(value, FunctionType) else type(value).__module__
     return module.startswith("decent_opt")
+
+
+def with_local_steps(rank):
+    with launcher(algorithm="onebit"), pytest.raises(ConfigError, match=r'must be "allreduce" .* for Megatron'):
+        Megatron().start()
+
+
+def test_megatron_accepts_only_the_default_method(own_ranks):
+    own_ranks.run(with_local_steps, 4)

@@ -249,7 +249,8 @@ def _announce_pairs(
         running = owner.rounds.config if hasattr(owner, "rounds") else None
     elif len(pairs) == 1 and (wrapper := wrapper_of(pairs[0][1])) is not None:
         monitor = wrapper.monitor
-    announce(accelerator, names + remark, left_alone, config, running, monitor)
+    models = [ready[id(model)] for model, _ in pairs]
+    announce(accelerator, names + remark, left_alone, config, running, models, monitor)
 
 
 @contextmanager

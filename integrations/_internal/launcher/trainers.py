@@ -67,7 +67,8 @@ def _with_mixin(trainer: type) -> type:
                 return
             hooks = self.instance.decent
             running = hooks.rounds.config if hooks.apart else None
-            announce(self.instance.accelerator, trainer.__name__, [], hooks.source, running)
+            models = [self.instance.model_wrapped]
+            announce(self.instance.accelerator, trainer.__name__, [], hooks.source, running, models)
 
     def become_plain(instance: Any, error: Unsupported) -> None:
         """Turn an instance into one of the script's own class, if `fall_back` allows that."""

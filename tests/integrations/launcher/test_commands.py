@@ -17,9 +17,10 @@ from typer.testing import CliRunner
 
 from decent_opt import Disagreement
 from decent_opt.cli import app
-from decent_opt.integrations._internal.launcher import process_group, supervisor
+from decent_opt.integrations._internal.launcher import supervisor
 from decent_opt.monitoring import activity
 from decent_opt.run import read_arguments
+from tests.integrations.launcher.handshake import check_as_rank_0_of_2
 
 ROOT = Path(__file__).parents[3]
 DDP = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "ddp_variants.py")
@@ -226,12 +227,6 @@ def test_distinguishes_scripts_from_commands(
     write_program(tmp_path, "job.sh", "")
     given = read_arguments(line.split())
     assert (given.script, given.flags, given.is_command) == (script, flags.split(), is_command)
-
-
-def check_as_rank_0_of_2(store: dist.Store, backend: str) -> None:
-    world = mock.patch.multiple(dist, get_rank=lambda: 0, get_world_size=lambda: 2, get_backend=lambda: backend)
-    with world, mock.patch.multiple(process_group, PATIENCE=0.0, time_limit=lambda: 0.01):
-        process_group.check_all_ranks(store)
 
 
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])

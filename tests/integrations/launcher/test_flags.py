@@ -18,7 +18,7 @@ from decent_opt.integrations._internal.launcher import start
 from decent_opt.integrations._internal.launcher.flags import Flags
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import MARKER
-from tests.integrations.launcher.test_commands import check_as_rank_0_of_2
+from tests.integrations.launcher.handshake import check_as_rank_0_of_2
 
 
 @pytest.fixture(autouse=True)
