@@ -282,10 +282,13 @@ FSDP1 = PrivateApi(
     "FSDP1",
     {
         "torch.distributed.algorithms._comm_hooks.default_hooks": ("dist",),
-        "torch.distributed.fsdp": _members("FullyShardedDataParallel()", "_comm_hook _handle compute_device"),
+        "torch.distributed.fsdp": _members(
+            "FullyShardedDataParallel()", "_comm_hook _gradient_postdivide_factor _handle compute_device"
+        ),
         "torch.distributed.fsdp._flat_param": (
             "dist",
-            "FlatParamHandle._all_gather_flat_param",
+            *_members("FlatParamHandle", "_all_gather_flat_param prepare_gradient_for_backward"),
+            *_members("FlatParamHandle", "sharded_grad unshard_grad"),
             *_members("FlatParamHandle()", "_fwd_bwd_param_dtype _skip_writeback_check _training_state"),
             *_members("FlatParameter()", "_is_padding_mask _numels_with_padding _param_infos _params"),
             *_members("FlatParameter()", "_shapes _shard_param_infos"),
@@ -317,9 +320,15 @@ FSDP1_HYBRID = PrivateApi(
     "FSDP1's hybrid strategies", {"torch.distributed.fsdp": ("FullyShardedDataParallel()._inter_node_pg",)}
 )
 
-# FSDP1 sets this attribute only in its first pass.
+# FSDP1 sets these attributes only in its first pass.
 FSDP1_SHARDS = PrivateApi(
-    "FSDP1 across hosts", {"torch.distributed.fsdp._flat_param": ("FlatParameter()._local_shard",)}
+    "FSDP1 across hosts",
+    {
+        "torch.distributed.fsdp._flat_param": (
+            "FlatParamHandle()._has_optim_in_backward",
+            "FlatParameter()._local_shard",
+        )
+    },
 )
 
 # -- the launcher --------------------------------------------------------------------------------------------------

@@ -162,7 +162,7 @@ class OptionSchema(BaseModel):
     """For a model that is sharded across hosts, the number of backward passes per optimizer step.
 
     Gradients then cross the network only in the last one, or when the script accesses them. None follows the framework,
-    which does not know the number in a plain FSDP2 loop. 1 sends them in every pass, also with DeepSpeed.
+    which does not know the number in a plain FSDP2 or FSDP1 loop. 1 sends them in every pass, also with DeepSpeed.
     """
 
     strict_cache: bool = False

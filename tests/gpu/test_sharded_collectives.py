@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 from emulated_gpu.checks import counted, take_findings
 from torch.distributed.fsdp import MixedPrecision
 
@@ -15,6 +16,8 @@ from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from tests.gpu.frameworks import fsdp1, fsdp2, launched, on_hosts, relative_error, zero
 from tests.helpers.combinations import quick
+from tests.integrations.engine_scripts import WINDOWS, matches_plain
+from tests.integrations.engines import CountingFsdp1
 
 pytestmark = pytest.mark.emulated
 TWO_BY_TWO = (0, 0, 1, 1)
@@ -137,3 +140,11 @@ def most_queued_reductions():
 def test_fsdp1s_unsharded_gradients_do_not_pile_up_behind_a_slow_network(ranks):
     # Prefetching and FSDP1's rate limiter let the host run a few units ahead.
     assert max(on_hosts(ranks, most_queued_reductions)) <= 6
+
+
+def fsdp1_with_held_gradients():
+    matches_plain(dist.get_rank(), CountingFsdp1(device="cuda"), WINDOWS)
+
+
+def test_fsdp1_completes_held_gradients_without_a_race(ranks):
+    on_hosts(ranks, fsdp1_with_held_gradients, TWO_BY_TWO)

@@ -25,6 +25,8 @@ _plain_results = {}
 @contextmanager
 def launched(driver, **options):
     """Yield a new run under the launcher, and what it prints. Only its first step precedes the fast path."""
+    if driver.micro_batches is not None:
+        options["micro_batches"] = driver.micro_batches
     with launcher(host_size=driver.host_size, **options) as output, mock.patch.object(fast_path, "STRICT_STEPS", 1):
         yield driver.start(), output
 

@@ -90,13 +90,14 @@ class Driver(ABC):
 
     Attributes:
         name: The engine's name in the report.
-        host_size: The launcher's option.
+        host_size, micro_batches: The launcher's options.
         permanent: The attributes of the engine's objects in which decent-opt remains after `close`.
         model: After `start`, the object that has the attachment.
     """
 
     name: str
     host_size = 2
+    micro_batches = None
     permanent = ()
     device = "cpu"
 
@@ -225,6 +226,26 @@ class Fsdp1(Driver):
 
     def weights(self):
         return flat(self.model.state_dict().values())
+
+
+class CountingFsdp1(Fsdp1):
+    """As in verl, it has flat parameters and never uses `no_sync`."""
+
+    micro_batches = 3
+
+    def build(self, model):
+        units = fsdp.wrap.CustomPolicy(lambda module: module in (model.body, model.frozen))
+        device = next(model.parameters()).device
+        # Even plain FSDP1 never frees a model whose top module has a flattened parameter of its own.
+        ignored = [model.extra.requires_grad_(False)]
+        return with_sgd(
+            fsdp.FullyShardedDataParallel(model, auto_wrap_policy=units, device_id=device, ignored_states=ignored)
+        )
+
+    def backward(self, batch, is_last, optional=True):
+        self.loss(batch, optional).backward()
+        if is_last:
+            self.gradients()  # The count cannot tell that a shorter step has ended.
 
 
 class Zero(Driver):
@@ -399,6 +420,7 @@ DRIVERS = [
     Hsdp(),
     Hsdp(host_size=1),  # Its shard groups span hosts too.
     Fsdp1(),
+    CountingFsdp1(),
     *(Zero(stage=stage) for stage in range(4)),
     Megatron(),
     Megatron(settings={"use_distributed_optimizer": False}),

@@ -4,7 +4,7 @@ While FSDP1 gathers or reduces a unit, its module sees a stand-in for `torch.dis
 mixed precision, `no_sync` and CPU offloading thus remain FSDP1's own code. A communication hook would not do: hybrid
 strategies reject it, and it would take the place of the script's.
 
-Gradients are never held, because they belong to plain parameters, whose `.grad` we cannot watch.
+Gradients are held only under the option `micro_batches`, because that makes `.grad` collective (`incomplete.py`).
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import FSDP1, FSDP1_HYBRID
 from decent_opt.algorithms.sharded.collectives import Collectives
 from decent_opt.algorithms.sharded.fast_path import Sources
+from decent_opt.algorithms.sharded.layout import BufferLayout
 from decent_opt.algorithms.sharded.layout_cache import LayoutCache
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
@@ -33,11 +34,13 @@ from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations._internal.fsdp1.flat_parameters import (
+    Parameters,
     gradient_layout,
     matrices_in,
     next_shard,
     trained_parameters,
 )
+from decent_opt.integrations._internal.fsdp1.incomplete import IncompleteGradients, why_cannot_hold
 from decent_opt.monitoring.engine_info import EngineInfo
 
 logger = logging.getLogger(__name__)
@@ -80,7 +83,10 @@ class FSDP1Adapter(EngineAdapter):
             ((ranks, _),) = Counter(map(_ranks_of, groups)).most_common(1)
             self._replicas = list(dict.fromkeys(group for group in groups if _ranks_of(group) == ranks))
         self._backlog = Backlog()
-        self._layout_of = LayoutCache(gradient_layout)
+        self._layout_of = LayoutCache(_layout_with_master_dtype)
+        self._incomplete = IncompleteGradients(self._on_access)
+        self._unreduced: set[Any] = set()  # the handles that this backward pass has entered, but not reduced
+        self._held_layout: BufferLayout | None = None  # of the latest reduction, if it has held its gradients
         self._has_reduced = False  # in this backward pass
         self._is_bypassed = False  # by the latest reduction
 
@@ -103,6 +109,14 @@ class FSDP1Adapter(EngineAdapter):
                 attachment.replacements.set(owner, decent_adapter=self)
         if attachment.sharded.active:
             follow_forward_passes(self._model, attachment.sharded, attachment.replacements)
+            if (attachment.config.micro_batches or 1) > 1:
+                self._install_for_holding()
+
+    def _install_for_holding(self) -> None:
+        replacements = self._attachment.replacements
+        for handle in self._handles:
+            replacements.before(handle, "prepare_gradient_for_backward", partial(self._unreduced.add, handle))
+            replacements.before(handle, "unshard_grad", self._on_access)  # in `summon_full_params(with_grads=True)`
 
     def all_gather(self, original: Callable[..., Any], handle: Any, output: Tensor) -> Any:
         """Run `_all_gather_flat_param`."""
@@ -118,13 +132,19 @@ class FSDP1Adapter(EngineAdapter):
 
     def reduce(self, original: Callable[..., None], unit: Any, handle: Any) -> None:
         """Run a unit's reduction. torch's own hooks, which only cast and average, use our collectives too."""
-        scatter = partial(self._reduce_scatter, handle)
+        scatter = partial(self._reduce_scatter, unit, self._should_hold(unit))
         all_reduce = partial(self._all_reduce, handle)
         stand_in = DistributedProxy(reduce_scatter_single=scatter, reduce_scatter_tensor=scatter, all_reduce=all_reduce)
         self._has_reduced = True
         self._is_bypassed = True
+        self._held_layout = None
+        self._unreduced.discard(handle)
         with replaced(fsdp._runtime_utils if unit._comm_hook is None else _default_hooks(), dist=stand_in):
             original(unit, handle)
+        if self._held_layout is not None:
+            self._incomplete.add(unit, self._held_layout)
+        elif not self._attachment.sharded.is_holding:
+            self._incomplete.clear()
         if self._is_bypassed and (hook := unit._comm_hook) is not None:
             name = getattr(hook, "__name__", type(hook).__name__)
             raise_if_required(f"the communication hook {name} reduces them in its own way.")
@@ -140,12 +160,38 @@ class FSDP1Adapter(EngineAdapter):
         attachment = self._attachment
         with nullcontext() if attachment.sharded.active else attachment.allreduce.timer.span("exposed"):
             original(root, module)
+        is_last = attachment.is_last_micro_batch
         attachment.end_backward()
-        if self._has_reduced:
-            self._has_reduced = False
+        if attachment.sharded.is_holding:
+            # FSDP1 sets aside or drops the sum of a unit that it enters without reducing it, as under `no_sync`.
+            ends_step = is_last or any(handle in self._incomplete for handle in self._unreduced)
+        else:
+            ends_step = self._has_reduced
+        self._has_reduced = False
+        self._unreduced.clear()
+        if ends_step:
             attachment.end_step()
 
-    def _reduce_scatter(self, handle: Any, output: Tensor, gradient: Tensor, group: dist.ProcessGroup) -> None:
+    def complete_gradients(self) -> None:
+        self._incomplete.complete(self._attachment.sharded, self._attachment.device)
+
+    @torch.inference_mode(False)
+    def _on_access(self) -> None:
+        if self._attachment.sharded.is_holding:
+            self._attachment.on_gradient_access()
+            self._attachment.end_step()
+
+    def _should_hold(self, unit: Any) -> bool:
+        if not self._attachment.should_hold(self._attachment.is_last_micro_batch):
+            return False
+        if (setting := why_cannot_hold(unit)) is not None:
+            _warn_of_sending(setting)
+        return setting is None
+
+    def _reduce_scatter(
+        self, unit: Any, hold: bool, output: Tensor, gradient: Tensor, group: dist.ProcessGroup
+    ) -> None:
+        handle = unit._handle
         self._is_bypassed = False
         collectives = self._attachment.sharded.over(group)
         if collectives is None:
@@ -153,8 +199,12 @@ class FSDP1Adapter(EngineAdapter):
             return
         trained = tuple(trained_parameters(handle))  # A script may freeze parameters at any time.
         layout = self._layout_of(handle, trained, collectives.group.size, len(output), gradient.dtype)
-        collectives.gradients.reduce_(layout, gradient.view(-1), output, scale=1.0, hold=False)
+        collectives.gradients.reduce_(layout, gradient.view(-1), output, scale=1.0, hold=hold)
         self._backlog.add(output.device)
+        if any(map(collectives.gradients.holds, layout.by_key)):
+            self._held_layout = layout
+        elif why_cannot_hold(unit) is None:
+            self._attachment.accumulation_advice.count_exchange(handle)
 
     def _all_reduce(self, handle: Any, gradient: Tensor, group: dist.ProcessGroup) -> None:
         self._is_bypassed = False
@@ -173,6 +223,16 @@ def _all_gather(collectives: Collectives, handle: Any, output: Tensor, *_: Any, 
     is_summoned = handle._training_state.name == "SUMMON_FULL_PARAMS"
     sources: Sources = {handle: partial(next_shard, handle)}
     collectives.weights.gather_(output, [(handle, len(shard))], None if is_summoned else sources)
+
+
+def _layout_with_master_dtype(
+    handle: Any, trained: Parameters, ranks: int, width: int, dtype: torch.dtype
+) -> BufferLayout:
+    """Return a unit's layout. FSDP1 sums micro-batches in the dtype of the master weights, whatever it reduces in."""
+    layout = gradient_layout(handle, trained, ranks, width, dtype)
+    accumulation_dtype = torch.promote_types(handle.flat_param._local_shard.dtype, dtype)
+    gradients = [gradient._replace(accumulation_dtype=accumulation_dtype) for gradient in layout.gradients]
+    return BufferLayout(gradients, dtype, [width] * ranks, layout.offsets)
 
 
 def _wrappers_in(model: nn.Module) -> list[Any]:
@@ -208,6 +268,17 @@ def _default_hooks() -> object:
 def _warn_of_plain(what: str) -> None:
     if dist.get_rank() == 0:
         logger.warning("decent-opt does not compress %s.", what)
+
+
+@cache  # to warn only once
+def _warn_of_sending(setting: str) -> None:
+    if dist.get_rank() == 0:
+        logger.warning(
+            "decent-opt sends FSDP1's gradients in every micro-batch despite micro_batches, because of %s. To send "
+            "them once per step, run the earlier ones under no_sync() (in verl, set "
+            "use_no_sync_for_gradient_accumulation=true).",
+            setting,
+        )
 
 
 @once

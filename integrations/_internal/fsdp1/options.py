@@ -19,11 +19,6 @@ def check_options(config: DecentConfig | None) -> None:
             f"shard_group_size must be unset with FSDP1, which keeps the script's sharding, got "
             f"{config.shard_group_size!r}. For one replica per host, use the sharding strategy HYBRID_SHARD."
         )
-    if config.micro_batches not in (None, 1):
-        raise ConfigError(
-            f"micro_batches must be 1 or unset with FSDP1, whose gradients cannot be completed on access, got "
-            f"{config.micro_batches}. To send them once per step, run the earlier micro-batches under no_sync()."
-        )
     if "buffers" in config.model_fields_set and config.buffers != "local":
         raise ConfigError(
             f'buffers must be "local" or unset with FSDP1, which does not synchronize buffers, got {config.buffers!r}.'

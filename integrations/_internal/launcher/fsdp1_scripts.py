@@ -77,8 +77,8 @@ def _connect(root: Any, trains: bool) -> None:
     elif config.algorithm != "allreduce":  # It may be the teacher of a model that another framework trains.
         print_rank0(f'left alone: {name}, because FSDP1 needs algorithm="allreduce"')
         return
-    handles = filter(None, (getattr(module, "_handle", None) for module in root.modules()))
-    FSDP1_SHARDS.check(*(getattr(handle, "flat_param", None) for handle in handles))
+    handles = list(filter(None, (getattr(module, "_handle", None) for module in root.modules())))
+    FSDP1_SHARDS.check(*handles, *(getattr(handle, "flat_param", None) for handle in handles))
     if earlier is not None and not (trains and getattr(earlier.adapter, "lacks_replicas", False)):
         return
     adapter = FSDP1Adapter(root, trains)

@@ -1,0 +1,106 @@
+"""The sharded gradients that lack the parts which other hosts hold for them, under the option `micro_batches`.
+
+FSDP1 sums a unit's micro-batches in one tensor, which it passes between several attributes, and of which the original
+parameters' gradients are views. Adding the missing parts to that tensor in place completes all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.algorithms.sharded.layout import BufferLayout
+from decent_opt.integrations._internal.fsdp1.grad_access import GradientWatch, can_watch
+
+
+class _Sum(NamedTuple):
+    """A unit's sum over the micro-batches so far.
+
+    Attributes:
+        factor: What FSDP1 multiplies the result of a reduce-scatter by.
+        stream: The stream of its reductions.
+    """
+
+    shard: Tensor
+    factor: float
+    stream: Any
+
+
+class IncompleteGradients:
+    """Those of one model.
+
+    Args:
+        on_access: Runs before the script sees one of them.
+    """
+
+    def __init__(self, on_access: Callable[[], None]) -> None:
+        self._watch = GradientWatch(on_access)
+        self._sums: dict[Any, _Sum] = {}  # by handle
+        self._handles: dict[BufferLayout, Any] = {}  # A unit has several layouts if the script freezes parameters.
+
+    def __contains__(self, handle: Any) -> bool:
+        return handle in self._sums
+
+    def add(self, unit: Any, layout: BufferLayout) -> None:
+        """Note that a unit's reduction, which has just run on the current stream, has left out the other hosts."""
+        handle = unit._handle
+        shard = handle.sharded_grad
+        stream = torch.get_device_module(shard.device).current_stream(shard.device)
+        self._sums[handle] = _Sum(shard, 1 / unit._gradient_postdivide_factor, stream)
+        self._handles[layout] = handle
+        self._watch.add(_parameters_of(handle))
+
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    def complete(self, sharded: ShardedCollectives, device: torch.device) -> None:
+        """Send all that is held, and add what arrives. Collective."""
+        places: dict[Hashable, tuple[Tensor, float]] = {}
+        for layout, handle in self._handles.items():
+            shard, factor, stream = self._sums[handle]
+            for gradient, (start, stop) in zip(layout.gradients, layout.spans(handle.rank), strict=True):
+                places[gradient.key] = shard[start:stop], factor
+        self.clear()
+
+        # All units share one stream for reductions, which may still be running if a backward hook is the reader.
+        module = torch.get_device_module(device)
+        current = module.current_stream(device)
+        stream.wait_stream(current)
+        with module.stream(stream):
+            for key, part in sharded.send_held():
+                values, factor = places[key]
+                values.add_(part, alpha=factor)
+        current.wait_stream(stream)
+
+    def clear(self) -> None:
+        """Forget the gradients, because nothing is held any longer."""
+        self._watch.clear()
+        self._sums.clear()
+        self._handles.clear()
+
+
+def why_cannot_hold(unit: Any) -> str | None:
+    """Return the setting with which a unit has to reduce across hosts in every micro-batch, if it has one."""
+    handle = unit._handle
+    strategy = unit.sharding_strategy.name
+    obstacles = {
+        # The others all-reduce.
+        f"the sharding strategy {strategy}": strategy not in ("FULL_SHARD", "SHARD_GRAD_OP"),
+        # With these, FSDP1 overwrites, replaces or consumes its sum after each micro-batch.
+        "CPU offloading": unit.cpu_offload.offload_params,
+        "keep_low_precision_grads": unit.mixed_precision.keep_low_precision_grads,
+        "an optimizer in the backward pass": handle._has_optim_in_backward,
+        # It divides by factors of its own.
+        "a communication hook": unit._comm_hook is not None,
+        "a subclass of Parameter": not all(map(can_watch, _parameters_of(handle))),
+    }
+    return next((setting for setting, applies in obstacles.items() if applies), None)
+
+
+def _parameters_of(handle: Any) -> Iterator[Tensor]:
+    """Yield the trained parameters, also those whose shard is empty here, so that all ranks notice the same access."""
+    yield handle.flat_param
+    yield from (parameter for parameter in handle.flat_param._params or () if parameter.requires_grad)
