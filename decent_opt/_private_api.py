@@ -216,7 +216,7 @@ FSDP_ALLREDUCE = PrivateApi(
         f"{_FULLY_SHARD}._fsdp_common": ("DDPMeshInfo().replicate_process_group",),
         f"{_FULLY_SHARD}._fsdp_param": ("FSDPParam().padded_sharded_param_size", "FSDPParam().sharded_size"),
         f"{_FULLY_SHARD}._fsdp_param_group": ("foreach_reduce",),
-        f"{_FULLY_SHARD}._fsdp_state": ("FSDPState._root_post_backward_final_callback",),
+        f"{_FULLY_SHARD}._fsdp_state": ("FSDPState._root_post_backward_final_callback", "FSDPState()._state_ctx"),
     },
 )
 
@@ -233,7 +233,10 @@ FSDP_COLLECTIVES = PrivateApi(
             "foreach_reduce",
             "FSDPParamGroup()._partial_reduce_output",
         ),
-        f"{_FULLY_SHARD}._fsdp_state": _members("FSDPState", "_pre_backward _root_post_backward_final_callback"),
+        f"{_FULLY_SHARD}._fsdp_state": (
+            *_members("FSDPState", "_pre_backward _root_post_backward_final_callback"),
+            "FSDPState()._state_ctx",
+        ),
     },
 )
 

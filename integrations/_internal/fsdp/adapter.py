@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, NamedTuple
@@ -84,6 +84,9 @@ class FSDP2Adapter(EngineAdapter):
         self._incomplete: dict[FSDPParam, _Incomplete] = {}
         self._watch = GradientWatch(self._on_access)
         self._last_micro_batch: set[bool] = set()  # whether each reduction of this pass was the step's last
+        self._is_last_pass = True  # by `micro_batches`; a pipeline reduces only after the pass has ended
+        self._has_begun_backward = False
+        self._is_in_callback = False
         self._is_completing = False
         self._layout_of = LayoutCache(gradient_layout)
         is_hybrid = replicas is not None and replicas.is_hybrid
@@ -124,7 +127,10 @@ class FSDP2Adapter(EngineAdapter):
         for parameter in fsdp_parameters(self._groups):
             attachment.replacements.set(parameter, decent_adapter=self)
         for state in fsdp_states(self._model):
-            attachment.replacements.wrap(state, "_root_post_backward_final_callback", self._end_backward)
+            end_backward = partial(self._end_backward, state._state_ctx)
+            attachment.replacements.wrap(state, "_root_post_backward_final_callback", end_backward)
+            if hasattr(state, "wait_for_gradient_reduction"):
+                attachment.replacements.wrap(state, "wait_for_gradient_reduction", self._finalize_backward)
 
     def _install_for_shards(self) -> None:
         replacements = self._attachment.replacements
@@ -217,7 +223,7 @@ class FSDP2Adapter(EngineAdapter):
     def _should_hold(self, arguments: Arguments) -> bool:
         if self._is_completing:
             return False
-        is_last = arguments["all_reduce_grads"] and self._attachment.is_last_micro_batch
+        is_last = arguments["all_reduce_grads"] and self._is_last_pass
         self._last_micro_batch.add(is_last)
         return self._attachment.should_hold(is_last)
 
@@ -253,16 +259,42 @@ class FSDP2Adapter(EngineAdapter):
     def _begin_backward(self, hook: Callable[..., Any], *args: Any) -> Any:
         """Run the hook with which each module's backward pass begins."""
         self._attachment.begin_backward()
+        self._has_begun_backward = True
+        self._is_last_pass = self._attachment.is_last_micro_batch
         return hook(*args)
 
     @torch.compiler.disable
-    def _end_backward(self, callback: Callable[[], None]) -> None:
-        """Run FSDP2's callback, which waits for all reductions. Then end the pass for the replicas and the shards."""
-        with nullcontext() if self._replicas is None else self._attachment.allreduce.timer.span("exposed"):
-            callback()
+    def _end_backward(self, context: Any, callback: Callable[[], None]) -> None:
+        """Run FSDP2's callback, which waits for all reductions unless the script finalizes them by itself."""
+        self._is_in_callback = True
+        try:
+            with self._exposed():
+                callback()
+        finally:
+            self._is_in_callback = False
+        if self._has_begun_backward:  # Older pipelines run the callback once more, which is not a micro-batch.
+            self._has_begun_backward = False
+            self._attachment.end_backward()
+        if not getattr(context, "manual_backward_finalization_active", False):
+            self._end_reductions()
+
+    @torch.compiler.disable
+    def _finalize_backward(self, wait: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run the wait that follows the reductions of `finalize_backward`, which newer pipelines call."""
+        if self._is_in_callback:
+            wait(*args, **kwargs)
+            return
+        with self._exposed():
+            wait(*args, **kwargs)
+        self._end_reductions()
+
+    def _exposed(self) -> AbstractContextManager[Any]:
+        return nullcontext() if self._replicas is None else self._attachment.allreduce.timer.span("exposed")
+
+    def _end_reductions(self) -> None:
+        """Record the replicas' traffic, and end the step if these reductions were its last."""
         if self._replicas is not None:
             self._replicas.end_backward()
-        self._attachment.end_backward()
         if self._last_micro_batch == {True}:
             self._attachment.end_step()
         self._last_micro_batch.clear()
