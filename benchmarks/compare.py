@@ -108,7 +108,8 @@ def run(cluster: Cluster, engine: str, kind: str, folder: Path) -> float:
     command = [*launcher, sys.executable, "-m", "benchmarks.compare", "rank", engine, str(STEPS[kind]), str(output)]
     path = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
     shared = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "OMP_NUM_THREADS": "1", "PYTHONPATH": path}
-    if any(wait_for([cluster.start(host, command, RANK=str(host), **shared) for host in range(2)], LIMIT)):
+    hosts = [cluster.start(host, command, RANK=str(host), GROUP_RANK=str(host), **shared) for host in range(2)]
+    if any(wait_for(hosts, LIMIT)):
         raise SystemExit(f"compare: the {kind} run of {engine} failed, or took longer than {LIMIT:g} s")
     return float(output.read_text("utf-8"))
 
