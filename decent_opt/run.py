@@ -27,7 +27,8 @@ def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
         usage="%(prog)s [OPTIONS] -- COMMAND...\n"
         "       torchrun ... -m decent_opt.run [OPTIONS] (SCRIPT | -m MODULE) [FLAGS...]",
         description="Run a launch command or a training script with compressed communication, without changing it. "
-        "It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP, DeepSpeed and Horovod.",
+        "It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP, DeepSpeed, "
+        "Megatron-Core and Horovod.",
         allow_abbrev=False,  # Otherwise a flag of the script, such as --m, could be rejected as ambiguous.
     )
     parser.add_argument(
@@ -38,7 +39,7 @@ def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--compare",
         action="store_true",
-        help="measure the step time with and without decent-opt inside the run, after about 25 steps, and stay plain "
+        help="measure the step time with and without decent-opt in the run's first 35 steps, and stay plain "
         "if plain is as fast",
     )
     parser.add_argument(

@@ -28,7 +28,7 @@ def run(
         bool,
         typer.Option(
             "--compare",
-            help="Measure the step time with and without decent-opt inside the run, after about 25 steps, and stay "
+            help="Measure the step time with and without decent-opt in the run's first 35 steps, and stay "
             "plain if plain is as fast.",
         ),
     ] = False,
@@ -45,7 +45,7 @@ def run(
 ) -> None:
     """Run a training command with compressed communication, without changing its script.
 
-    Put it in front of the command that you run on each host. It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP, DeepSpeed and Horovod. Input, output, signals and the exit code pass through.
+    Put it in front of the command that you run on each host. It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP, DeepSpeed, Megatron-Core and Horovod. Input, output, signals and the exit code pass through.
 
     In processes that the command does not start, such as Ray workers and notebooks, call decent_opt.enable() instead.
 

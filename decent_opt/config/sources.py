@@ -64,7 +64,8 @@ def read(source: object, fields: Iterable[str], field: str = "config") -> tuple[
 def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
     kind = path.suffix.lower()
     if kind not in (".json", ".yaml", ".yml"):
-        names = "" if kind else f"; the algorithms are {', '.join(ALGORITHMS)} and lossless"
+        words = f"; the algorithms are {', '.join(ALGORITHMS)} and lossless, and the launcher also takes {OFF}"
+        names = "" if kind else words
         raise ConfigError(f"{field} must be a .json, .yaml or .yml file, got {short_repr(str(path))}{names}")
     try:
         too_large = path.stat().st_size > LARGEST

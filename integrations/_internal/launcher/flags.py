@@ -56,6 +56,8 @@ def _writable_path(switch: Switch, given: str | None, is_folder: bool) -> str:
     if given is None and not switch.text:
         return ""
     text = switch.text if given is None else given
+    if given is not None and given.startswith("--"):  # The parser takes the next word, even if it is a flag.
+        raise ConfigError(f"{switch.flag} must be followed by a path, got {given!r}.")
     path = Path(os.path.abspath(os.path.expanduser(text)))
     if problem := _obstacle_to_writing(path, is_folder) if text else "it is empty":
         field = switch.value if given is None else switch.flag

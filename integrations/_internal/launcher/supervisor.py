@@ -17,8 +17,9 @@ from contextlib import suppress
 from pathlib import Path
 
 ADVICE = (
-    "It supports the Trainer, Accelerate, DistributedDataParallel, FSDP, DeepSpeed and Horovod on several processes. "
-    "They must be able to import decent_opt, and either inherit PYTHONPATH or call decent_opt.enable()."
+    "It supports the Trainer, Accelerate, DistributedDataParallel, FSDP, DeepSpeed, Megatron-Core and Horovod on "
+    "several processes. They must be able to import decent_opt, and either inherit PYTHONPATH or call "
+    "decent_opt.enable()."
 )
 # These programs may start all ranks on other hosts. Rank 0 then reports for itself.
 _REMOTE_LAUNCHERS = frozenset(
