@@ -74,7 +74,11 @@ class Comparison:
 
     def report_if_unfinished(self) -> None:
         """Say at the end of the process that there was no result."""
-        if not self._is_done:
+        if self._is_done:
+            return
+        if self._step == 0:
+            print_rank0("--compare measured nothing, because it saw no optimizer step with compressed gradients.")
+        else:
             print_rank0(
                 f"--compare needs {self._plain_steps.stop} optimizer steps whose gradients decent-opt exchanges, "
                 f"got {self._step}."
