@@ -86,7 +86,7 @@ class FSDP1Adapter(EngineAdapter):
         self._layout_of = LayoutCache(_layout_with_master_dtype)
         self._incomplete = IncompleteGradients(self._on_access)
         self._unreduced: set[Any] = set()  # the handles that this backward pass has entered, but not reduced
-        self._held_layout: BufferLayout | None = None  # of the latest reduction, if it has held its gradients
+        self._held_layout: BufferLayout | None = None  # of the running reduction, if it holds its gradients
         self._has_reduced = False  # in this backward pass
         self._is_bypassed = False  # by the latest reduction
 
@@ -137,12 +137,12 @@ class FSDP1Adapter(EngineAdapter):
         stand_in = DistributedProxy(reduce_scatter_single=scatter, reduce_scatter_tensor=scatter, all_reduce=all_reduce)
         self._has_reduced = True
         self._is_bypassed = True
-        self._held_layout = None
         self._unreduced.discard(handle)
         with replaced(fsdp._runtime_utils if unit._comm_hook is None else _default_hooks(), dist=stand_in):
             original(unit, handle)
         if self._held_layout is not None:
             self._incomplete.add(unit, self._held_layout)
+            self._held_layout = None
         elif not self._attachment.sharded.is_holding:
             self._incomplete.clear()
         if self._is_bypassed and (hook := unit._comm_hook) is not None:
