@@ -90,13 +90,20 @@ class BufferLayout:
         return cls(gradients, dtype, [width] * len(gradients[0].sizes), lambda owner: offsets)
 
     @classmethod
-    def flat(cls, parts: Sequence[FlatPart], ranks: int, width: int, dtype: torch.dtype) -> BufferLayout:
+    def flat(
+        cls,
+        parts: Sequence[FlatPart],
+        ranks: int,
+        width: int,
+        dtype: torch.dtype,
+        accumulation_dtype: torch.dtype | None = None,
+    ) -> BufferLayout:
         """Return the layout of a flat buffer, of which each rank owns `width` consecutive elements."""
         gradients = []
         for part in parts:
             cuts = (part.clamp(rank * width) for rank in range(ranks + 1))
             sizes = tuple(stop - start for start, stop in pairwise(cuts))
-            gradients.append(Gradient(part.key, part.shape, sizes, dtype))
+            gradients.append(Gradient(part.key, part.shape, sizes, accumulation_dtype or dtype))
         return cls(gradients, dtype, [width] * ranks, lambda owner: [max(0, p.offset - owner * width) for p in parts])
 
     def row(self, buffer: Tensor, owner: int) -> Tensor:

@@ -34,7 +34,6 @@ from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations._internal.fsdp1.flat_parameters import (
-    Parameters,
     gradient_layout,
     matrices_in,
     next_shard,
@@ -83,7 +82,7 @@ class FSDP1Adapter(EngineAdapter):
             ((ranks, _),) = Counter(map(_ranks_of, groups)).most_common(1)
             self._replicas = list(dict.fromkeys(group for group in groups if _ranks_of(group) == ranks))
         self._backlog = Backlog()
-        self._layout_of = LayoutCache(_layout_with_master_dtype)
+        self._layout_of = LayoutCache(gradient_layout)
         self._incomplete = IncompleteGradients(self._on_access)
         self._unreduced: set[Any] = set()  # the handles that this backward pass has entered, but not reduced
         self._held_layout: BufferLayout | None = None  # of the running reduction, if it holds its gradients
@@ -223,16 +222,6 @@ def _all_gather(collectives: Collectives, handle: Any, output: Tensor, *_: Any, 
     is_summoned = handle._training_state.name == "SUMMON_FULL_PARAMS"
     sources: Sources = {handle: partial(next_shard, handle)}
     collectives.weights.gather_(output, [(handle, len(shard))], None if is_summoned else sources)
-
-
-def _layout_with_master_dtype(
-    handle: Any, trained: Parameters, ranks: int, width: int, dtype: torch.dtype
-) -> BufferLayout:
-    """Return a unit's layout. FSDP1 sums micro-batches in the dtype of the master weights, whatever it reduces in."""
-    layout = gradient_layout(handle, trained, ranks, width, dtype)
-    accumulation_dtype = torch.promote_types(handle.flat_param._local_shard.dtype, dtype)
-    gradients = [gradient._replace(accumulation_dtype=accumulation_dtype) for gradient in layout.gradients]
-    return BufferLayout(gradients, dtype, [width] * ranks, layout.offsets)
 
 
 def _wrappers_in(model: nn.Module) -> list[Any]:

@@ -2,43 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import accumulate, pairwise
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from decent_opt._private_api import FSDP1_SHARDS
-from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
-from decent_opt.compression.tiles import Matrix, matrices_of_slice
+from decent_opt.algorithms.sharded.layout import BufferLayout, FlatPart, matrices_of_parts
+from decent_opt.compression.tiles import Matrix
 
 Parameters = tuple[tuple[int, torch.Size], ...]  # their offsets and shapes
 
 
 def gradient_layout(handle: Any, trained: Parameters, ranks: int, width: int, dtype: torch.dtype) -> BufferLayout:
     """Locate the trained parameters in a unit's padded flat gradient, of which each rank owns `width` elements."""
-    gradients = []
-    for offset, shape in trained:
-        cuts = (_clamp(rank * width - offset, shape) for rank in range(ranks + 1))
-        sizes = tuple(stop - start for start, stop in pairwise(cuts))
-        gradients.append(Gradient((handle, offset), tuple(shape), sizes, dtype))
-
-    def offsets(owner: int) -> list[int]:
-        return [max(0, offset - owner * width) for offset, _ in trained]
-
-    return BufferLayout(gradients, dtype, [width] * ranks, offsets)
+    # FSDP1 sums micro-batches in the dtype of the master weights, whatever it reduces in.
+    accumulation_dtype = torch.promote_types(handle.flat_param._local_shard.dtype, dtype)
+    return BufferLayout.flat(_parts(handle, trained), ranks, width, dtype, accumulation_dtype)
 
 
 def matrices_in(handle: Any, shard: Tensor) -> list[Matrix]:
     """Locate the trained parameters' gradients in this rank's shard, which is the whole gradient with `NO_SHARD`."""
     first = handle.rank * len(shard) if handle.uses_sharded_strategy else 0
-    matrices = []
-    for offset, shape in trained_parameters(handle):
-        start = _clamp(first - offset, shape)
-        stop = _clamp(first + len(shard) - offset, shape)
-        matrices += matrices_of_slice(shape, start, stop, offset + start - first)
-    return matrices
+    return matrices_of_parts(_parts(handle, trained_parameters(handle)), first, len(shard))
 
 
 def next_shard(handle: Any) -> list[Tensor]:
@@ -74,5 +62,5 @@ def trained_parameters(handle: Any) -> Iterator[tuple[int, torch.Size]]:
             yield offset, shape
 
 
-def _clamp(element: int, shape: torch.Size) -> int:
-    return min(max(element, 0), shape.numel())
+def _parts(handle: Any, parameters: Iterable[tuple[int, torch.Size]]) -> list[FlatPart]:
+    return [FlatPart((handle, offset), offset, tuple(shape)) for offset, shape in parameters]
