@@ -15,9 +15,9 @@ import torch.distributed as dist
 # GPU's share of 50 Gbit/s (400 for eight) can never reach it, and one of 100 Gbit/s reaches it at 60% of its line rate.
 FAST_BITS_PER_GPU = 60e9
 
-# Small messages measure latency. They grow until a round takes long enough, which keeps slow networks from waiting.
+# Small messages measure latency. They grow until a round takes longer than any fast network would need.
 _SIZES = (2**20, 2**22, 2**24, 2**26, 2**28)
-_ENOUGH_SECONDS = 0.05
+_MAX_LATENCY = 0.01  # seconds, of an all-gather on a fast network with a thousand ranks
 _REPEATS = 3  # at the largest size
 
 
@@ -47,11 +47,12 @@ def measure_bits_per_gpu(
     run_round(_SIZES[0])  # NCCL connects in the first call.
     best = math.inf
     for nbytes in (*_SIZES, *[_SIZES[-1]] * _REPEATS):
+        limit = _MAX_LATENCY + 8 * nbytes / FAST_BITS_PER_GPU
         seconds, seconds_per_bit = run_round(nbytes)
-        if seconds > _ENOUGH_SECONDS:  # Once more, because one delay must not make a fast network look slow.
+        if seconds > limit:  # Once more, because one delay must not make a fast network look slow.
             seconds, seconds_per_bit = min([seconds, seconds_per_bit], run_round(nbytes))
         best = min(best, seconds_per_bit)
-        if seconds > _ENOUGH_SECONDS:
+        if seconds > limit:
             break
     return 1 / best
 

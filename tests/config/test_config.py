@@ -649,7 +649,7 @@ def test_the_command_checks_a_file(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout) == DecentConfig(period=4, topology="hypercube").model_dump(
         exclude={"bits", "tau", "estimator", "lossless", "micro_batches", "cache_device", "cache_gb", "strict_cache"}
-        | {"cached_export"}
+        | {"cached_export", "timeout"}
     )
     result = runner.invoke(app, ["check", str(path), "--size", "6"])
     assert result.exit_code == 2 and result.stderr.startswith("decent-opt: topology hypercube must ")
