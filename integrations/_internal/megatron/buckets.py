@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from torch import Tensor
 
@@ -13,19 +13,26 @@ from decent_opt.compression.tiles import Matrix
 class Bucket:
     """One bucket of a `_ParamAndGradBuffer`.
 
-    Attributes:
-        gradients: Its flat gradients.
-        weights: Its flat weights, or None without the distributed optimizer.
+    It keeps none of its tensors, because some programs replace them when they offload the model.
     """
 
     def __init__(self, buffer: Any, bucket: Any) -> None:
-        self.gradients: Tensor = bucket.grad_data
-        self.weights: Tensor | None = bucket.param_data
+        self._bucket = bucket
         # The bucket's own `param_to_index` omits the padding between parameters in some versions.
         offsets = {parameter: buffer.param_index_map[parameter][0] - bucket.offset for parameter in bucket.params_list}
         ordered = sorted(offsets.items(), key=lambda item: item[1])
         self._parts = [FlatPart((self, offset), offset, tuple(parameter.shape)) for parameter, offset in ordered]
         self._layouts: dict[int, BufferLayout] = {}
+
+    @property
+    def gradients(self) -> Tensor:
+        """Its flat gradients."""
+        return cast(Tensor, self._bucket.grad_data)
+
+    @property
+    def weights(self) -> Tensor | None:
+        """Its flat weights, or None without the distributed optimizer."""
+        return cast(Tensor | None, self._bucket.param_data)
 
     def layout(self, ranks: int) -> BufferLayout:
         """Return the layout of its reduce-scatter."""
@@ -36,7 +43,7 @@ class Bucket:
 
     def has(self, values: Tensor) -> bool:
         """Return whether a tensor is a part of its gradients or weights."""
-        buffers = [self.gradients] if self.weights is None else [self.gradients, self.weights]
+        buffers = [buffer for buffer in (self.gradients, self.weights) if buffer is not None]
         return any(0 <= values.data_ptr() - buffer.data_ptr() < buffer.nbytes for buffer in buffers)
 
     def matrices_in(self, gradients: Tensor) -> list[Matrix]:
