@@ -127,6 +127,11 @@ def load(model, optimizer, folder):
     saved = torch.load(folder / "model.pt", weights_only=False)
     model.load_state_dict(saved["model"])
     optimizer.load_state_dict(saved["optimizer"])
+    # With torch's Adam, version 0.16 misses the step count in this file, although it has just restored it.
+    (inner,) = optimizer.chained_optimizers
+    get = inner._get_main_param_and_optimizer_states
+    put = inner._set_main_param_and_optimizer_states
+    inner._set_main_param_and_optimizer_states = lambda parameter, tensors: put(parameter, get(parameter) | tensors)
     optimizer.load_parameter_state(str(folder / "moments.pt"))
 
 
