@@ -41,7 +41,7 @@ def test_an_actor_prints_its_summary_although_it_is_killed(job: Output) -> None:
 
 
 def test_workers_that_never_train_say_nothing(job: Output) -> None:
-    assert job.having("(Trainer pid=") == job.lines
+    assert not job.having("(InferenceEngine pid=") and not job.having("never became active"), job.lines
 
 
 def test_the_living_actors_of_a_host_share_one_budget(job: Output) -> None:

@@ -12,7 +12,7 @@ from tests.programs.two_hosts import HERE, TIMEOUT
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3 * TIMEOUT + 100)]
 each_strategy = pytest.mark.parametrize("strategy", ["fsdp", "fsdp2"])
 
-OPTIONS = {"host_size": 1}
+OPTIONS = {"host_size": 1, "micro_batches": 64}
 
 
 def train(folders: pytest.TempPathFactory, name: str, options: dict[str, object] | None) -> Output:

@@ -39,8 +39,11 @@ def share_through(folder: Path) -> None:
 
 
 def open_claim() -> Claim | None:
-    """Return a new pool's claim, or None if this process shares its budget with no other."""
-    return None if _process.folder is None else Claim(_process.folder)
+    """Return a new pool's claim, or None if this process shares its budget with no other, or cannot reach them."""
+    if _process.folder is not None:
+        with suppress(OSError):
+            return Claim(_process.folder)
+    return None
 
 
 class Claim:

@@ -56,7 +56,8 @@ def whole(tensor: Tensor) -> Tensor:
     tensor = tensor.detach()
     if not isinstance(tensor, DTensor):
         return tensor.clone()
-    gathered = tensor.to(tensor.device_mesh.device_type).full_tensor()
+    on_device: Any = tensor.to(tensor.device_mesh.device_type)
+    gathered: Tensor = on_device.full_tensor()
     return gathered.clone() if gathered.data_ptr() == tensor.to_local().data_ptr() else gathered
 
 

@@ -140,16 +140,17 @@ def _verl_obstacle(engine: Any) -> str | None:
     if version not in TESTED["verl"]:
         return f"it supports verl {' and '.join(TESTED['verl'])}, got {version}"
     VERL_EXPORT.check(engine)
+    model = engine.module
     if engine._qat_enabled:
         return "quantization-aware training quantizes the master weights"
-    if reason := _model_obstacle(engine.module):
+    if reason := _model_obstacle(model):
         return reason
-    if has_state_dict_hooks(engine.module):
+    if has_state_dict_hooks(model):
         return "the model customizes its state dict"
     for worker in _verl_workers:
         if getattr(getattr(worker, "actor", None), "engine", None) is engine:
             rollout = worker.config.rollout
-            return _receiver_obstacle(engine.module, rollout.dtype, rollout.get("quantization"))
+            return _receiver_obstacle(model, rollout.dtype, rollout.get("quantization"))
     return None
 
 

@@ -145,6 +145,7 @@ if __name__ == "sitecustomize":
         if _is_rank():
             _record_rank()
         if _is_ray("setup_worker.py"):
+            _record_rank()  # A node may wait long for a job, and the launcher would say that it has reached nothing.
             _stay_on_path()
         sys.meta_path.insert(0, _Finder())
     _run_shadowed_sitecustomize()
