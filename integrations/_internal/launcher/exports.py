@@ -41,11 +41,17 @@ def patch_exports() -> None:
     after_import(_TRL, _patch_trl)
 
 
-def _begin_export(model: nn.Module, framework: str, obstacle: Callable[[], str | None]) -> list[str] | None:
+def _begin_export(
+    model: nn.Module,
+    framework: str,
+    obstacle: Callable[[], str | None],
+    gathers: int = 1,
+) -> list[str] | None:
     """Return the patterns that stay in float32 if this export is ours, and None if it is the framework's.
 
     Args:
         obstacle: Returns a clause that says why our export would be wrong, if it would.
+        gathers: How often the framework's export gathers each weight.
     """
     if model not in _choices:  # The choice is final, because TRL tells its server the dtypes only once.
         _choices[model] = _choose(framework, obstacle)
@@ -59,7 +65,7 @@ def _begin_export(model: nn.Module, framework: str, obstacle: Callable[[], str |
             return None
         shards = (p.to_local() if hasattr(p, "to_local") else p for p in model.parameters())
         other_hosts = len(attachment.sharded.active[0].group.other_hosts)
-        export_bytes = other_hosts * sum(shard.nbytes for shard in shards)
+        export_bytes = gathers * other_hosts * sum(shard.nbytes for shard in shards)
         choice.count_export(attachment.monitor.report, export_bytes, attachment.monitor.bytes_sent)
     return None
 
@@ -123,7 +129,8 @@ def _patch_verl_engine(module: Any) -> None:
 
     @wraps(original)
     def get_per_tensor_param(engine: Any, *args: Any, **kwargs: Any) -> Any:
-        patterns = _begin_export(engine.module, "verl", partial(_verl_obstacle, engine))
+        gathers = 2 if module.fsdp_version(engine.module) == 1 else 1  # FSDP1's sharded state dict gathers too.
+        patterns = _begin_export(engine.module, "verl", partial(_verl_obstacle, engine), gathers)
         if patterns is None:
             return original(engine, *args, **kwargs)
         weights = _verl_weights(module, engine, patterns)
