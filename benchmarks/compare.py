@@ -1,6 +1,6 @@
 """Check `decent-opt run --compare` against two separate runs, one without decent-opt and one with it.
 
-    python -m benchmarks.compare                       DDP, FSDP2 and ZeRO-3 at 100 Mbit/s and 1 Gbit/s, in 10 minutes
+    python -m benchmarks.compare                       DDP, FSDP2 and ZeRO-3 at 100 Mbit/s and 1 Gbit/s, in 7 minutes
     python -m benchmarks.compare --engines ddp --mbit 1000
 
 Two emulated hosts with one rank each train an MLP of 4.2M parameters with AdamW, in bf16 if it is sharded. The script
@@ -107,7 +107,8 @@ def run(cluster: Cluster, engine: str, kind: str, folder: Path) -> float:
     output = folder / f"{kind}.json"
     command = [*launcher, sys.executable, "-m", "benchmarks.compare", "rank", engine, str(STEPS[kind]), str(output)]
     path = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
-    shared = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "OMP_NUM_THREADS": "1", "PYTHONPATH": path}
+    shared = {"PYTHONWARNINGS": "ignore::FutureWarning"}  # DeepSpeed causes one in every collective.
+    shared |= {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "OMP_NUM_THREADS": "1", "PYTHONPATH": path}
     hosts = [cluster.start(host, command, RANK=str(host), GROUP_RANK=str(host), **shared) for host in range(2)]
     if any(wait_for(hosts, LIMIT)):
         raise SystemExit(f"compare: the {kind} run of {engine} failed, or took longer than {LIMIT:g} s")

@@ -313,7 +313,7 @@ FSDP1_EXPORT = PrivateApi(
         "torch.distributed.fsdp._flat_param": (
             *_members("FlatParamHandle()", "_fwd_bwd_param_dtype _get_unflat_views needs_unshard"),
             *_members("FlatParameter()", "_is_padding_mask _local_shard _numels_with_padding"),
-            *_members("FlatParameter()", "_param_infos _shared_param_infos"),
+            *_members("FlatParameter()", "_fsdp_flattened _param_infos _shared_param_infos"),
         ),
         "torch.distributed.fsdp._runtime_utils": ("_lazy_init", "_reshard", "_unshard"),
     },

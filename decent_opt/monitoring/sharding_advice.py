@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 
 import torch
 
@@ -52,12 +52,18 @@ class ExportAdvice:
         self._sent_bytes = 0
         self._is_done = False
 
-    def count_export(self, report: RunReport, export_bytes: int, sent_bytes: int) -> None:
-        """Count an export that sends at least `export_bytes` per rank, after `sent_bytes` of training in total."""
+    def count_export(self, report: RunReport, export_bytes: int, sent_bytes: int, applies: Callable[[], bool]) -> None:
+        """Count an export that sends at least `export_bytes` per rank, after `sent_bytes` of training in total.
+
+        Args:
+            applies: Returns whether the option would apply to this model.
+        """
         training_bytes = sent_bytes - self._sent_bytes
         self._sent_bytes = sent_bytes
         if 0 < training_bytes < export_bytes and not self._is_done:
             self._is_done = True
+            if not applies():
+                return
             report.note(
                 f"advice: {self._framework} sends at least {format_bytes(export_bytes)} per rank to export the "
                 f"weights, after {format_bytes(training_bytes)} to train them; if the inference engine only casts them "

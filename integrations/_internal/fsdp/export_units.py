@@ -15,6 +15,7 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP1_EXPORT, FSDP_EXPORT
+from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups
 
 Place = tuple[nn.Module, str]  # a module, and the name of its attribute
@@ -40,6 +41,9 @@ def units_of(model: nn.Module) -> list[Unit]:
     """Return a model's units, in the same order on all ranks."""
     units: list[Unit] = [_FSDP2Unit(group) for group in fsdp_groups(model)]
     wrappers: list[Any] = [module for module in model.modules() if isinstance(module, fsdp.FullyShardedDataParallel)]
+    inside = {id(parameter) for wrapper in wrappers for parameter in wrapper.parameters()}
+    if any(getattr(p, "_fsdp_flattened", False) and id(p) not in inside for p in model.parameters()):
+        raise Unsupported("model must be the outermost FullyShardedDataParallel, got a module inside it.")
     for wrapper in wrappers:
         FSDP1_EXPORT.check(wrapper)
         fsdp._runtime_utils._lazy_init(wrapper, wrapper)  # The first one becomes the root, as in `state_dict()`.

@@ -66,22 +66,26 @@ def _begin_export(
         shards = (p.to_local() if hasattr(p, "to_local") else p for p in model.parameters())
         other_hosts = len(attachment.sharded.active[0].group.other_hosts)
         export_bytes = gathers * other_hosts * sum(shard.nbytes for shard in shards)
-        choice.count_export(attachment.monitor.report, export_bytes, attachment.monitor.bytes_sent)
+        monitor = attachment.monitor
+        choice.count_export(monitor.report, export_bytes, monitor.bytes_sent, lambda: _reason(obstacle) is None)
     return None
 
 
 def _choose(framework: str, obstacle: Callable[[], str | None]) -> list[str] | ExportAdvice | None:
     option = launcher_options().cached_export
-    try:
-        reason = obstacle()
-    except Unsupported as error:
-        reason = str(error).removesuffix(".")
-    if option is False:
-        return None if reason else ExportAdvice(framework)
-    if reason:
+    if option is False:  # The model is not inspected, so that a job without the option runs as before.
+        return ExportAdvice(framework)
+    if reason := _reason(obstacle):
         _say_once(f"ignoring cached_export and using {framework}'s own export, because {reason}")
         return None
     return [] if option is True else option
+
+
+def _reason(obstacle: Callable[[], str | None]) -> str | None:
+    try:
+        return obstacle()
+    except Unsupported as error:
+        return str(error).removesuffix(".")
 
 
 def _say_once(sentence: str) -> None:
@@ -158,7 +162,7 @@ def _verl_obstacle(engine: Any) -> str | None:
         if getattr(getattr(worker, "actor", None), "engine", None) is engine:
             rollout = worker.config.rollout
             return _receiver_obstacle(model, rollout.dtype, rollout.get("quantization"))
-    return None
+    return "no worker of verl has this engine as its actor, so the settings of its rollout are unknown"
 
 
 def _verl_weights(verl: Any, engine: Any, patterns: list[str]) -> Weights:

@@ -70,6 +70,9 @@ def export_with_bad_patterns(rank):
         export_weights(model, ["*.gate"])
     with pytest.raises(ConfigError, match=r"keep_float32 must be a list of name patterns, got 'head\.\*'"):
         export_weights(model, "head.*")
+    for engine in ENGINES[1:]:
+        with pytest.raises(ConfigError, match="model must be the outermost FullyShardedDataParallel"):
+            export_weights(build(engine).module)
 
 
 def test_bad_arguments_raise_at_the_call(ranks):
