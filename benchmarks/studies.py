@@ -6,7 +6,7 @@ A method whose loss is higher than DDP's after equal steps needs more steps. The
 calibrated with a single worker, which sees 1/n of the data and is assumed to need n times the steps to match DDP.
 
 New data changes the output of `decent-opt plan`, which `tests/cli/test_plan.py` compares with the example in
-docs/choose.md. A study stays in the file until newer runs replace it. The studies of the 1-bit sync with 16 and 32
+docs/plan.md. A study stays in the file until newer runs replace it. The studies of the 1-bit sync with 16 and 32
 workers, 2000 steps or a period above 1 are from commit 28e33ba. The planner needs them to know that these settings
 raise the loss.
 """
@@ -190,14 +190,16 @@ def fitted(runs: list[Run]) -> list[Study]:
         reference = losses.get((task, source, DDP, 1), {})
         excesses = [loss - reference[seed] for seed, loss in own.items() if seed in reference]
         if method not in (DDP, ALONE) and excesses:
-            factor = steps_to_equal_loss(statistics.mean(excesses), worth[task.task, task.optimizer])
-            found.append(Study(method, period, round(factor, 3), **task._asdict(), seeds=len(excesses), source=source))
+            gap = statistics.mean(excesses)
+            factor = steps_to_equal_loss(gap, worth[task.task, task.optimizer])
+            study = Study(method, period, round(factor, 3), **task._asdict(), seeds=len(excesses), source=source)
+            found.append(replace(study, loss_gap=round(gap, 3)))
     return found
 
 
 def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
     """Merge two lists of studies in the data file's order. A newer study replaces an older one of its setting."""
-    found = {replace(study, factor=0, seeds=0): study for study in (*earlier, *newer)}
+    found = {replace(study, factor=0, seeds=0, loss_gap=0): study for study in (*earlier, *newer)}
     return sorted(found.values(), key=lambda study: (study.method, study.period, study.source, study.workers))
 
 

@@ -119,7 +119,7 @@ def main(
     steps: Annotated[str, typer.Option(help="Total number of training steps.")] = "10000",
     pretrained: Annotated[bool, typer.Option("--pretrained", help="The run fine-tunes a pretrained model.")] = False,
 ) -> None:
-    """Measure bandwidth, latency and the cost of compression on your cluster, and recommend a method.
+    """Measure bandwidth, latency and the cost of compression on your cluster, and plan with them.
 
     Example: torchrun --nproc-per-node 4 -m decent_opt.probe --parameters 250M --step 0.5
     """

@@ -1,10 +1,9 @@
-"""`decent-opt plan`: read the description of a job and its cluster, and recommend a method."""
+"""`decent-opt plan`: read the description of a job and its cluster, and say whether decent-opt helps."""
 
 from __future__ import annotations
 
 import json
 import math
-import shlex
 from collections.abc import Callable
 from dataclasses import replace
 from enum import Enum
@@ -14,14 +13,15 @@ from typing import Annotated, Any
 import typer
 
 from decent_opt.cli import quantities as ask
+from decent_opt.cli.plan_file import write_row
 from decent_opt.cli.plan_model import read_shape
 from decent_opt.cli.plan_names import normalized, read_choice, read_gpu
-from decent_opt.cli.plan_output import as_data, show, wrapped
+from decent_opt.cli.plan_output import as_data, show, show_command, wrapped
 from decent_opt.cli.quantities import Quantity
-from decent_opt.config.sources import VARIABLE, short_repr
+from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.theory.plan import Row, default_row
 from decent_opt.theory.plan import plan as ranked
+from decent_opt.theory.recommendation import default_row
 from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, PCIE, SOCKETS, Job, Link, Processor
 from decent_opt.theory.workload import GPU_MODELS, UTILIZATION, Gpu, ModelShape
 
@@ -33,9 +33,6 @@ INSIDE = {"nvlink": 235e9, "pcie": LINK_SHARE * ONE_MACHINE / 8}
 # Clusters of this speed most often have InfiniBand, RoCE or EFA. Half a millisecond is a network of a building.
 RDMA_FROM = 100e9
 LATENCIES = {"rdma": 1e-5, "tcp": 5e-4}
-
-# What `decentralize` needs besides the options when hosts are the workers: docs/ddp.md, docs/sharding.md.
-LAYOUT_ARGUMENTS = {"ranks": [], "hosts": ["hosts=hosts"], "shards": ["mesh=mesh"]}
 
 MODEL = "Model and training"
 CLUSTER = "Cluster"
@@ -55,6 +52,7 @@ class Engine(str, Enum):
     fsdp2 = "fsdp2"
     zero3 = "zero3"
     zero2 = "zero2"
+    megatron = "megatron"
 
 
 class Network(str, Enum):
@@ -148,13 +146,21 @@ def plan(
     write: Annotated[
         Path | None, _option(OUTPUT, "FILE", "Write a method's configuration to a new .yaml or .json file.")
     ] = None,
-    row: Annotated[str, _option(OUTPUT, "N", "The row that --write uses.")] = "1",
+    row: Annotated[
+        str | None, _option(OUTPUT, "N", "Print this row's command, or write it with --write. Default: 1.")
+    ] = None,
     picture: Annotated[
         Path | None, _option(OUTPUT, "FILE", "Plot step time against bandwidth to a .svg, .png or .pdf file.")
     ] = None,
     as_json: Annotated[bool, _option(OUTPUT, None, "Print all rows as JSON.", "--json")] = False,
     engine: Annotated[
-        str | None, _option(MODEL, "NAME", "fsdp2, zero3 or zero2. Default: DDP, FSDP2 or ZeRO-3, as memory allows.")
+        str | None,
+        _option(
+            MODEL,
+            "NAME",
+            "fsdp2, zero3, zero2, or megatron (its distributed optimizer). Default: DDP, FSDP2 or ZeRO-3, as memory "
+            "allows.",
+        ),
     ] = None,
     offload: Annotated[
         bool, _option(MODEL, None, "Offload the optimizer to the CPU, and with FSDP2 the weights.", "--offload")
@@ -172,8 +178,11 @@ def plan(
     no_recompute: Annotated[
         bool, _option(MODEL, None, "The script does not use gradient checkpointing.", "--no-recompute")
     ] = False,
+    active_parameters: Annotated[
+        str | None, _option(MODEL, "N", "The parameters that a token passes through in a mixture of experts: 3B.")
+    ] = None,
 ) -> None:
-    """Estimate the step time of each method on your cluster and recommend one.
+    """Estimate whether decent-opt speeds up your job, and by how much.
 
     \b
     decent-opt plan --parameters 8B --gpu h100 --tokens 1M \\
@@ -188,8 +197,10 @@ def plan(
         bits = _bandwidth(bandwidth, one_host=ranks == per_host, per_host=per_host)
         tokens_per_gpu = None if tokens is None else ask.TOKENS.read(tokens) / ranks
         accumulation, micro_tokens = _micro_batches(tokens_per_gpu, ask.MICRO_BATCH.read(micro_batch))
-        dtypes = _precision(precision, card, frozen=lora is not None)
-        shape = _shape(model, parameters)
+        sharding = None if engine is None else read_choice("engine", engine, Engine)
+        has_bf16 = card is not None or sharding is Engine.megatron
+        dtypes = _precision(precision, has_bf16, frozen=lora is not None)
+        shape = _shape(model, parameters, active_parameters, with_lora=lora is not None)
         lora_rank = 0 if lora is None else int(ask.LORA.read(lora))
         job = Job(
             workers=ranks,
@@ -203,7 +214,7 @@ def plan(
             adapters=float(lora_rank * shape.lora_per_rank),
             accumulation=accumulation,
             single_host=bits is None,
-            engine=None if engine is None else read_choice("engine", engine, Engine).value,
+            engine=None if sharding is None else sharding.value,
             offload=offload,
             shard_group_size=_shard_group_size(shard_group_size, ranks, ranks if bits is None else per_host),
             learning_rate=None if learning_rate is None else ask.LEARNING_RATE.read(learning_rate),
@@ -212,6 +223,7 @@ def plan(
             lora_rank=lora_rank,
             width=shape.width,
             gradient_checkpointing=not no_recompute,
+            active_parameters=shape.active if shape.active < shape.parameters else 0.0,
         )
         job = read_choice("optimizer", optimizer, Optimizer).applied_to(job)
         _check_combination(job, on_gpu)
@@ -235,7 +247,8 @@ def plan(
         rows = ranked(job, link, processor)
 
         count = len(rows)
-        place = int(Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True).read(row))
+        places = Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True)
+        place = 1 if row is None else int(places.read(row))
         written = [] if write is None else [write_row(rows[place - 1], write, trainer or job.uses_zero)]
         if picture is not None:
             from decent_opt.cli.plan_plot import draw  # imports matplotlib
@@ -247,15 +260,27 @@ def plan(
     if as_json:
         typer.echo(json.dumps(as_data(rows, job), indent=2))
     else:
-        hint = [] if show_all else [f"--all shows all {count} rows."]
+        hint = [] if show_all else [f"--all shows all {count} rows, and --row N the command of one."]
         show(rows, job, processor.memory, show_all, [*assumptions, *hint])
+        if row is not None and write is None:
+            show_command(rows[place - 1], job)
     for sentence in written:
         typer.echo(sentence, err=as_json)
 
 
 def _check_combination(job: Job, on_gpu: bool) -> None:
-    if job.optimizer == "muon" and job.uses_zero:
+    if job.optimizer == "muon" and job.engine not in (None, "fsdp2"):
         raise ConfigError(f"--engine must be fsdp2 or left out with --optimizer muon, got {job.engine}.")
+    if job.uses_megatron:
+        unplanned = {
+            "--trainer": job.trainer,
+            "--offload": job.offload,
+            "--shard-group-size": job.shard_group_size is not None,
+            "--optimizer adamw8bit": job.eight_bit,
+        }
+        for flag, is_given in unplanned.items():
+            if is_given:
+                raise ConfigError(f"--engine must be fsdp2, zero3, zero2 or left out with {flag}, got megatron.")
     if job.offload and not on_gpu:
         raise ConfigError("--device must be gpu with --offload, got cpu.")
     if job.offload and job.eight_bit:
@@ -296,11 +321,11 @@ def _has_rdma(network: str | None, bits: float | None) -> bool:
     return read_choice("network", network, Network) is Network.rdma
 
 
-def _precision(name: str | None, card: Gpu | None, frozen: bool) -> Precision:
-    """Return the precision of this name, or else the usual one on the GPU. Frozen weights need no float32 copy."""
+def _precision(name: str | None, has_bf16: bool, frozen: bool) -> Precision:
+    """Return the precision of this name, or else the usual one. Frozen weights need no float32 copy."""
     if name is not None:
         return read_choice("precision", name, Precision)
-    if card is None:
+    if not has_bf16:
         return Precision.fp32
     return Precision.bf16 if frozen else Precision.mixed
 
@@ -348,12 +373,21 @@ def _micro_batches(tokens_per_gpu: float | None, limit: float) -> tuple[int, flo
     return count, tokens_per_gpu / count
 
 
-def _shape(model: str | None, parameters: str | None) -> ModelShape:
+def _shape(model: str | None, parameters: str | None, active: str | None, with_lora: bool) -> ModelShape:
     if (model is None) == (parameters is None):
         raise ConfigError(
             f"one of --model and --parameters must be given, got {'neither' if model is None else 'both'}"
         )
-    return ModelShape.typical(ask.PARAMETERS.read(parameters or "")) if model is None else read_shape(model)
+    shape = ModelShape.typical(ask.PARAMETERS.read(parameters or "")) if model is None else read_shape(model, with_lora)
+    if active is None:
+        return shape
+    allowed = f"a number from 1 to the model's {shape.parameters:.0f} parameters"
+    count = Quantity("active-parameters", allowed, ask.PARAMETERS.units, 1, shape.parameters).read(active)
+    if model is not None:
+        return replace(shape, active=count)
+    if with_lora and count < shape.parameters:
+        raise ConfigError("--model must be given with --lora on a mixture of experts, got --parameters.")
+    return replace(ModelShape.typical(count), parameters=shape.parameters)
 
 
 def _step(
@@ -391,36 +425,3 @@ def _bus(link: Link, ranks: int, on_gpu: bool) -> Link:
     if not on_gpu:
         return link
     return Link(min(link.inside, SOCKETS / ranks), link.latency, link.inside, link.inside)
-
-
-def write_row(row: Row, path: Path, trainer: bool = False) -> str:
-    """Write a row's configuration to a new file, and return a message that says how to use it.
-
-    Args:
-        trainer: Whether the script uses the Trainer, Accelerate or DeepSpeed, for which the launcher runs local steps.
-
-    Raises:
-        ConfigError: If the file exists, cannot be written, or has an unknown suffix.
-    """
-    options = row.method.options
-    if path.suffix.lower() not in (".json", ".yaml", ".yml"):
-        raise ConfigError(f"--write must end in .json, .yaml or .yml, got {short_repr(str(path))}")
-    if not options:
-        return "\n" + wrapped(f"{row.method.name} has nothing to configure, so {path} was not written.")
-    lines = [f"{name}: {json.dumps(value)}\n" for name, value in options.items()]
-    text = json.dumps(options, indent=2) + "\n" if path.suffix.lower() == ".json" else "".join(lines)
-    try:
-        with path.open("x", encoding="utf-8") as file:
-            file.write(text)
-    except (OSError, ValueError) as error:  # ValueError: a null in the path
-        reason = getattr(error, "strerror", None) or error
-        raise ConfigError(f"--write must be a new file, got {short_repr(str(path))}: {reason}") from None
-    quoted = shlex.quote(str(path))
-    if row.method.quantized or (trainer and not row.method.local_adamw):
-        return f"\nWrote {path}. Use it with:\n  decent-opt run --config {quoted} -- torchrun ... train.py"
-    arguments = ", ".join(["model", "optimizer", *LAYOUT_ARGUMENTS[row.method.mixes]])
-    call = "DecentTrainer(..., optimizers=(optimizer, None))" if trainer else f"decentralize({arguments})"
-    base = " with LocalAdamW" if row.method.local_adamw else ""
-    return (
-        f"\nWrote {path}.\nCall {call}{base}, and start the script with:\n  {VARIABLE}={quoted} torchrun ... train.py"
-    )

@@ -1,39 +1,176 @@
-"""What `decent-opt plan` says about its recommendation: its costs, its assumptions, and idle GPUs."""
+"""The sentences of `decent-opt plan`: its recommendation, the costs of that, and how to make a job fit."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
+from decent_opt.cli.plan_command import ENGINES
 from decent_opt.cli.tables import rounded
 from decent_opt.cli.topology_report import in_bytes
+from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.theory import message_sizes
-from decent_opt.theory.methods import DEFAULT_BITS
-from decent_opt.theory.plan import Row, default_row
+from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, Method, methods
+from decent_opt.theory.plan import memory_per_gpu
+from decent_opt.theory.recommendation import (
+    ERROR,
+    WORTH_IT,
+    Row,
+    Verdict,
+    best_baseline,
+    default_row,
+    is_clearly_faster,
+    own_baseline,
+    verdict,
+)
 from decent_opt.theory.time import Job
+from decent_opt.theory.workload import ModelShape
 
 MOSTLY_IDLE = 0.5  # of a step
+TRIAL = 10  # a trial run has this many times fewer steps than the whole run
+
+
+def answer(rows: Sequence[Row], job: Job) -> str:
+    """Return the recommendation as one sentence."""
+    best = rows[0]
+    plain = spoken(best_baseline(rows).method, job)
+    found = verdict(rows)
+    if found is Verdict.NOTHING_FITS:
+        on_host = f" and {in_bytes(best.host_bytes)} per host" if best.host_bytes else ""
+        return f"Nothing fits: even {plain} needs an estimated {in_bytes(best.needs)} per GPU{on_host}."
+    if found is Verdict.DEFAULT:
+        return f"Use the default: an estimated {_gains(best, rows, job)}."
+    if found is Verdict.UNDECIDED:
+        speed = speedup(best, best_baseline(rows))
+        return (
+            f"The estimate cannot decide: the default is {speed} as fast as {plain}, which is within the planner's "
+            f"error of {ERROR:.0%}. Measure it:"
+        )
+    return f"Use {plain}: {_why_plain(rows)}."
+
+
+def _why_plain(rows: Sequence[Row]) -> str:
+    default = default_row(rows)
+    if default is None:
+        return "a model that is sharded inside one host has nothing to compress"
+    if default.steps_aside:
+        return f"`decent-opt run` steps aside from {FAST_BITS_PER_GPU / 1e9:g} Gbit/s per GPU, which this link reaches"
+    if rows[0].hardly_waits:
+        return f"it is estimated to wait for the network less than {WORTH_IT - 1:.0%} of the time"
+    if default.too_large:
+        return "the default is estimated not to fit in memory"
+    return f"an estimated {speedup(rows[0], default)} as fast as the default"
+
+
+def _gains(row: Row, rows: Sequence[Row], job: Job) -> str:
+    """Return a row's speed relative to the script's own engine and, if that is another, to the best plain layout."""
+    plain = {other.method.name: other for other in (own_baseline(rows), best_baseline(rows))}
+    return ", and ".join(f"{speedup(row, other)} as fast as {spoken(other.method, job)}" for other in plain.values())
+
+
+def other_gain(rows: Sequence[Row], job: Job) -> str:
+    """Return the default's gain if it is not recommended but clearly beats the script's own engine, or else ""."""
+    default = default_row(rows)
+    own = own_baseline(rows)
+    if default is None or default.too_large or verdict(rows) is Verdict.DEFAULT or not is_clearly_faster(default, own):
+        return ""
+    if default.steps_aside:
+        return (
+            f"Compression is still an estimated {_gains(default, rows, job)}; `decent-opt run --compare` measures it."
+        )
+    return (
+        f"The default needs no other layout, and is an estimated {speedup(default, own)} as fast as "
+        f"{spoken(own.method, job)}. `decent-opt run --compare` measures only that gain, so time "
+        f"{spoken(best_baseline(rows).method, job)} in a run of its own."
+    )
+
+
+def other_layout(rows: Sequence[Row]) -> Row | None:
+    """Return the fastest row that trains like the default in another layout, if it clearly beats the recommendation."""
+    alike = [row for row in rows if row.method.options.get("bits") == DEFAULT_BITS and not row.method.is_default]
+    faster = [row for row in alike if not row.too_large and is_clearly_faster(row, rows[0])]
+    return min(faster, key=lambda row: row.seconds, default=None)
 
 
 def tradeoff(rows: Sequence[Row]) -> str:
-    """Return what a recommended method gains over the launcher's default and what it costs, or "" for the default."""
-    best = rows[0]
-    method = best.method
-    default = default_row(rows)
-    if default is None or best is default or method.baseline:
+    """Return what `other_layout` gains and what it costs, or "" if there is none."""
+    row = other_layout(rows)
+    if row is None:
         return ""
-    costs = []
-    if best.needs > 1.01 * default.needs:
-        costs.append(f"{in_bytes(best.needs - default.needs)} more memory per GPU")
-    if method.mixes == "shards":
-        costs.append("a different shard layout, also in checkpoints")
-    if method.local_steps:
-        costs.append("replicas that differ, and possibly a higher loss")
-    elif method.options.get("bits", DEFAULT_BITS) < DEFAULT_BITS:
-        costs.append("noisier gradients")
-    gain = f"That is {rounded(default.to_loss / best.to_loss)}x as fast as the default."
-    if default.too_large:
-        gain = "The default does not fit."
-    return f"{gain} The cost: {'; '.join(costs)}." if costs else gain
+    change = "keeps the cache on the GPUs" if row.method.cached else "shards the model differently, also in checkpoints"
+    return (
+        f"Row {rows.index(row) + 1} trains like the default, but {change}: an estimated {speedup(row, rows[0])} as "
+        f"fast as row 1, with {in_bytes(row.needs)} per GPU."
+    )
+
+
+def spoken(baseline: Method, job: Job) -> str:
+    """Return a baseline's name as it reads in a sentence."""
+    if baseline.mixes == "world":
+        return f"plain {ENGINES[job.engine]}"
+    names = {BF16_HOOK: "DDP with the bf16 hook", MEGATRON_INSTANCES: "plain Megatron with one instance per host"}
+    return names.get(baseline.name, f"plain {baseline.name}")
+
+
+def speedup(row: Row, other: Row) -> str:
+    """Return a row's steps per second relative to another's, such as 1.06x."""
+    return times(other.seconds / row.seconds)
+
+
+def times(ratio: float) -> str:
+    """Return a ratio as text, with the digits that matter near 1."""
+    return f"{ratio:.2f}x" if ratio < 2 else f"{rounded(ratio)}x"
+
+
+def ways_to_fit(rows: Sequence[Row], job: Job, memory: float) -> str:
+    """Return how to make room for the job, or for a default that only its memory rules out, and otherwise ""."""
+    best = rows[0]
+    if best.too_large:
+        return f"It would fit with {', or with '.join([best.too_large, *_cheaper_training(best, job, memory)])}."
+    default = default_row(rows)
+    if default is None or not default.too_large or default.steps_aside or not is_clearly_faster(default, best):
+        return ""
+    ways = [default.too_large] if default.method.sharded else []
+    ways += _cheaper_training(default, job, memory)
+    return f"The default would be faster, and would fit with {', or with '.join(ways)}." if ways else ""
+
+
+def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
+    """Return the options for ZeRO-3, offloading, lower precision or LoRA with which a method would fit a GPU."""
+    if row.needs <= memory:
+        return []
+    ways = []
+    eight_bit = job.optimizer == "adamw" and not (job.offload or job.uses_megatron)
+    lora = 16 * ModelShape.typical(job.parameters).lora_per_rank
+    changes = {
+        "--precision bf16" + " --optimizer adamw8bit" * eight_bit: replace(job, precision="bf16", eight_bit=eight_bit),
+        "--precision bf16 --lora 16": replace(job, precision="bf16", adapters=lora),
+    }
+    if job.adapters:
+        changes = {"--precision bf16": replace(job, precision="bf16")}
+    elif job.active_parameters:  # The adapters of a mixture of experts cannot be derived from its size.
+        del changes["--precision bf16 --lora 16"]
+    if row.method.sharded:
+        if not (job.eight_bit or job.uses_megatron):
+            changes = {"--offload": replace(job, offload=True)} | changes
+        if job.optimizer != "muon":
+            changes = {"--engine zero3": replace(job, engine="zero3")} | changes
+    for flags, changed in changes.items():
+        same = (row.method.key, row.method.mixes)
+        method = next((method for method in methods(changed) if (method.key, method.mixes) == same), row.method)
+        needs = memory_per_gpu(changed, method)
+        if needs <= memory:
+            ways.append(f"{flags} ({in_bytes(needs)})")
+    return ways
+
+
+def comparison(best: Row, job: Job) -> str:
+    """Return advice to check the loss if no similar job has been measured, and otherwise ""."""
+    if best.between is None or best.method.baseline:
+        return ""
+    steps = max(1, job.steps // TRIAL)
+    trial = "1 step" if steps == 1 else f"{steps} steps"
+    return f"Its loss was tested only on small jobs: first compare it with plain training's for {trial}."
 
 
 def host_costs(row: Row) -> str:

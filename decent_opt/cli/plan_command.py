@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import textwrap
 
-from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, SHARDED_DDP, Method
+from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, SHARDED_DDP, Method
 from decent_opt.theory.time import Job
 
 WIDTH = 100  # columns of everything that `decent-opt plan` prints
@@ -13,12 +13,17 @@ WIDTH = 100  # columns of everything that `decent-opt plan` prints
 BASELINE_SETUP = {
     BF16_HOOK: "Add to your script: model.register_comm_hook(None, default_hooks.bf16_compress_hook)",
     SHARDED_DDP: "Call fully_shard with a (replicas, GPUs per shard group) mesh.",
+    MEGATRON_INSTANCES: "Set Megatron's num_distributed_optimizer_instances to the number of hosts.",
 }
-ENGINES = {None: "FSDP2", "fsdp2": "FSDP2", "zero3": "ZeRO-3", "zero2": "ZeRO-2"}
+ENGINES = {None: "FSDP2", "fsdp2": "FSDP2", "zero3": "ZeRO-3", "zero2": "ZeRO-2", "megatron": "Megatron"}
 
 
-def command(method: Method, job: Job) -> str:
-    """Return the shell command that starts `train.py` with a baseline or with a method that the launcher supports."""
+def command(method: Method, job: Job, compare: bool = False) -> str:
+    """Return the shell command that starts `train.py` with a baseline or with a method that the launcher supports.
+
+    Args:
+        compare: Whether the launcher also times plain steps.
+    """
     if job.single_host:
         torchrun = f"torchrun --standalone --nproc-per-node {job.workers} train.py"
     else:
@@ -28,7 +33,7 @@ def command(method: Method, job: Job) -> str:
         )
     if method.baseline:
         return torchrun
-    launcher = f"decent-opt run {_config_flag(method)}--"
+    launcher = f"decent-opt run {'--compare ' * compare}{_config_flag(method)}--"
     if len(launcher) + len(torchrun.splitlines()[0]) < WIDTH - 2:
         return f"{launcher} {torchrun}"
     # Only JSON text is long enough to be wrapped, and it may contain line breaks.
@@ -57,6 +62,8 @@ def setup(method: Method, job: Job | None = None) -> str:
     """Return what the script must do for the command to match the plan, or "" if any DDP script will do."""
     if not method.sharded:
         return BASELINE_SETUP.get(method.name, "")
+    if job is not None and job.uses_megatron:
+        return BASELINE_SETUP.get(method.name, "Your script must set use_distributed_optimizer.")
     engine = "FSDP2" if job is None or method.name == SHARDED_DDP else ENGINES[job.engine]
     if method.mixes == "world":
         hint = " With the Trainer, plan with --trainer." if "micro_batches" in method.options else ""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -13,11 +15,17 @@ from decent_opt.errors import ConfigError
 from decent_opt.theory.workload import ModelShape
 
 ALTERNATIVE = "Or pass the model's size instead, such as --parameters 8B."
-EXPERT_COUNTS = ("num_local_experts", "num_experts", "n_routed_experts")  # the names that configurations use
+
+# What configurations call the number of routed experts in a layer, and the number that a token is routed to.
+EXPERT_COUNTS = ("num_local_experts", "num_experts", "n_routed_experts", "moe_num_experts")
+CHOSEN_COUNTS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k")
 
 
-def read_shape(name: str) -> ModelShape:
+def read_shape(name: str, with_lora: bool = False) -> ModelShape:
     """Return the shape of the model with this hub name or in this folder, by building it on the meta device.
+
+    Args:
+        with_lora: Whether to let PEFT count the adapters if it is installed, which takes a few seconds.
 
     Raises:
         ConfigError: If transformers is missing, or cannot fetch the configuration or build the model.
@@ -30,7 +38,11 @@ def read_shape(name: str) -> ModelShape:
         raise ConfigError(f"--model must be a folder with a config.json, got {short_repr(name)}. {ALTERNATIVE}")
     try:
         config = AutoConfig.from_pretrained(name, trust_remote_code=False)
-        return _shape_of(_empty_model(config))
+        model = _empty_model(config)
+        shape = _shape_of(model)
+        if with_lora and find_spec("peft") is not None:
+            shape = replace(shape, lora_per_rank=_adapters_of_peft(model))
+        return shape
     except Exception as error:  # each architecture validates its configuration with exceptions of its own
         raise ConfigError(f"--model {short_repr(name)} {_problem(error)} {ALTERNATIVE}") from None
 
@@ -69,12 +81,9 @@ def _empty_model(config: Any) -> Any:
 
 
 def _shape_of(model: Any) -> ModelShape:
-    from transformers.pytorch_utils import Conv1D
-
     parameters = sum(parameter.numel() for parameter in model.parameters())
     config = model.config.get_text_config()
     head = model.get_output_embeddings()
-    linear = [layer for layer in model.modules() if isinstance(layer, torch.nn.Linear | Conv1D) and layer is not head]
     tables = {layer.weight for layer in model.modules() if isinstance(layer, torch.nn.Embedding)}
     if isinstance(head, torch.nn.Linear):
         tables.add(head.weight)
@@ -85,16 +94,62 @@ def _shape_of(model: Any) -> ModelShape:
         width=getattr(config, "hidden_size", None) or typical.width,
         layers=getattr(config, "num_hidden_layers", None) or typical.layers,
         vocabulary=0 if head is None else getattr(config, "vocab_size", 0),
-        lora_per_rank=sum(sum(layer.weight.shape) for layer in linear) or typical.lora_per_rank,
+        lora_per_rank=_estimated_adapters(model, config) or typical.lora_per_rank,
         embeddings=sum(table.numel() for table in tables),
     )
 
 
 def _idle_parameters(model: Any, config: Any) -> float:
-    """Return the parameters of the experts that a token is not routed to."""
-    experts = next((getattr(config, name) for name in EXPERT_COUNTS if getattr(config, name, None)), None)
-    chosen = getattr(config, "num_experts_per_tok", None)
+    """Return the parameters of the experts that a token is not routed to. Shared experts are always active."""
+    experts = _first_of(config, EXPERT_COUNTS)
+    chosen = _first_of(config, CHOSEN_COUNTS)
     if not experts or not chosen:
         return 0.0
-    routed = sum(parameter.numel() for name, parameter in model.named_parameters() if ".experts." in name)
-    return float(routed * (1 - chosen / experts))
+    routed = sum(
+        parameter.numel()
+        for name, parameter in model.named_parameters()
+        if ".experts." in name or _is_fused(parameter, experts)
+    )
+    return float(routed * (experts - chosen) / experts)
+
+
+def _adapters_of_peft(model: Any) -> int:
+    """Add PEFT's rank-1 adapters for `all-linear` to the model, and return their parameters."""
+    from peft import LoraConfig, get_peft_model
+
+    with torch.device("meta"), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # They concern training with these adapters.
+        adapted = get_peft_model(model, LoraConfig(r=1, target_modules="all-linear"))
+    return sum(parameter.numel() for parameter in adapted.parameters() if parameter.requires_grad)
+
+
+def _estimated_adapters(model: Any, config: Any) -> int:
+    """Return the parameters of rank-1 adapters on the linear layers, routers and fused experts.
+
+    PEFT adapts the last two in most architectures, but not in all.
+    """
+    from transformers.pytorch_utils import Conv1D
+
+    head = model.get_output_embeddings()
+    linear = {layer for layer in model.modules() if isinstance(layer, torch.nn.Linear | Conv1D)}
+    count = sum(sum(layer.weight.shape) for layer in linear - {head})
+    experts = _first_of(config, EXPERT_COUNTS)
+    for layer in set(model.modules()) - linear:
+        for name, parameter in layer.named_parameters(recurse=False):
+            if _is_fused(parameter, experts):
+                rank = 2 if name == "gate_up_proj" else 1  # It stands for two projections.
+                count += rank * experts * sum(parameter.shape[1:])
+            elif name == "weight" and parameter.dim() == 2 and len(parameter) == experts:
+                count += sum(parameter.shape)
+    return count
+
+
+def _is_fused(parameter: torch.Tensor, experts: int) -> bool:
+    """Return whether a parameter stacks one matrix of each expert."""
+    return parameter.dim() == 3 and len(parameter) == experts
+
+
+def _first_of(config: Any, names: tuple[str, ...]) -> int:
+    """Return the first of these settings that is a positive integer, or else 0."""
+    values = (getattr(config, name, None) for name in names)
+    return next((value for value in values if isinstance(value, int) and value > 0), 0)

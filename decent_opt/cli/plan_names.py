@@ -16,7 +16,12 @@ Choice = TypeVar("Choice", bound=Enum)
 # For each option: a value, and its other names as `normalized` returns them.
 _SYNONYMS = {
     "network": {"rdma": "infiniband ib roce rocev2 efa", "tcp": "ethernet eth socket sockets tcpip"},
-    "engine": {"fsdp2": "fsdp", "zero3": "deepspeedzero3 zerostage3", "zero2": "deepspeedzero2 zerostage2"},
+    "engine": {
+        "fsdp2": "fsdp",
+        "zero3": "deepspeedzero3 zerostage3",
+        "zero2": "deepspeedzero2 zerostage2",
+        "megatron": "megatroncore megatronlm mcore",
+    },
     "precision": {"fp32": "float32", "bf16": "bfloat16 bf16true", "bf16-mixed": "mixed amp mixedbf16 bfloat16mixed"},
     "optimizer": {"adamw": "adam adamwtorch adamwtorchfused", "adamw8bit": "adam8bit adamwbnb8bit"},
     "device": {"gpu": "cuda"},

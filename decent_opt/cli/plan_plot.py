@@ -10,11 +10,12 @@ from pathlib import Path
 from decent_opt.cli.tables import rounded
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.theory.plan import Row, plan
+from decent_opt.theory.plan import plan
+from decent_opt.theory.recommendation import Row
 from decent_opt.theory.time import Job, Link, Processor
 
 KINDS = {
-    "ddp": "DDP, HSDP or FSDP",
+    "ddp": "plain",
     "allreduce": "allreduce",
     "signs": "cpd",
     "common": "onebit",
@@ -63,7 +64,7 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
     by_step.set(ylabel="estimated seconds per step")
     by_loss.set(ylabel="estimated time to DDP's loss, relative to DDP")
     says = (
-        "decent-opt is estimated to help at every bandwidth shown"
+        "decent-opt may help at every bandwidth shown"
         if turn is None
         else f"a baseline is estimated to be enough from {rounded(turn / 1e9)} Gbit/s"
     )

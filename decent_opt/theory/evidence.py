@@ -32,6 +32,7 @@ class Study:
         factor: The steps needed to reach DDP's loss, relative to DDP.
         task: A description of the task.
         source: The file in benchmarks/results.
+        loss_gap: The final loss minus DDP's, as a cross-entropy in nats.
     """
 
     method: str
@@ -45,6 +46,7 @@ class Study:
     workers: int
     seeds: int
     source: str
+    loss_gap: float = 0.0
 
     def distance(self, job: Job, workers: int) -> float:
         """Return the distance to a job: the orders of magnitude in parameters, steps and workers, plus `OTHER` terms.
@@ -97,6 +99,14 @@ def studies() -> tuple[Study, ...]:
     """Return all studies in `studies.json`."""
     text = files("decent_opt.theory").joinpath("studies.json").read_text("utf-8")
     return tuple(Study(**row) for row in json.loads(text))
+
+
+def studies_at(method: str, period: int) -> list[Study]:
+    """Return a method's studies at this period, or else at the next longer one that was tested, or at the longest."""
+    found = [study for study in studies() if study.method == method]
+    periods = sorted(study.period for study in found)
+    tested = next((other for other in periods if other >= period), max(periods, default=period))
+    return [study for study in found if study.period == tested]
 
 
 def growth(found: Sequence[Study]) -> float | None:

@@ -33,12 +33,12 @@ def cache(job: Job, lossless: bool = False) -> HostUse:
     """Return the use by the weight cache and the held gradients of a model that is sharded over all GPUs."""
     others = (job.hosts - 1) / job.workers  # the share of the model that a rank's counterparts own
     sums = others * held(job, lossless)
-    if job.engine == "zero2":  # The other shards are on the GPU anyway, and the last micro-batch is held too.
+    if job.replicates_weights:  # The other shards are on the GPU anyway.
         own = job.scattered_bytes / job.workers
         cached = own
         changed = own
         loaded = 0.0
-        holds = job.reductions
+        holds = 0 if job.uses_megatron else job.reductions  # ZeRO-2 holds the last micro-batch too.
     else:
         own = job.gathered_bytes / job.workers
         cached = job.hosts * own

@@ -26,6 +26,8 @@ def training(job: Job, sharded: bool, shard_state: bool = False) -> float:
         sharded: Whether the job's engine shards the model over the GPUs of a host.
         shard_state: Whether they shard only the optimizer state.
     """
+    if sharded and job.uses_megatron:
+        return _with_megatron(job)
     if sharded:
         return _with_zero(job) if job.uses_zero else _with_fsdp2(job)
     state = moments(job) / (job.gpus_per_host if shard_state else 1)
@@ -58,6 +60,11 @@ def _with_zero(job: Job) -> float:
     in_step = min(share, ZERO3_SUB_GROUP / job.trained) * converted
     in_pass = job.activations + max(unsharded_layers(job), job.reused_bytes)
     return job.gathered_bytes / job.gpus_per_host + state + max(in_pass, in_step)
+
+
+def _with_megatron(job: Job) -> float:
+    masters = 0.0 if job.precision == "fp32" else job.nbytes
+    return job.gathered_bytes + job.reduced_bytes + (masters + moments(job)) / job.gpus_per_host + job.activations
 
 
 def staging(job: Job) -> float:

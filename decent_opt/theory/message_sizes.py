@@ -40,7 +40,7 @@ def gradient_bits(job: Job, bits: int, shards: int) -> float:
     Args:
         shards: The number of ranks that shard a replica.
     """
-    parts = 1 if job.engine == "zero2" else shards  # ZeRO-2 cuts the flattened model, and the others each matrix's rows
+    parts = 1 if job.replicates_weights else shards  # Those cut the flattened model, and the others each matrix's rows.
     if not job.lora_rank:
         is_cut = job.width > 0 and parts > 1
         return _matrix_bits(MEAN_ROWS * job.width / parts, job.width, bits) if is_cut else bits + SCALE_BITS

@@ -23,6 +23,8 @@ DDP = "DDP"
 SHARDED_DDP = "HSDP"
 FSDP = "FSDP/ZeRO-3"
 ZERO2 = "ZeRO-2"
+MEGATRON = "Megatron"
+MEGATRON_INSTANCES = "Megatron, instance per host"
 BF16_HOOK = "DDP, bf16 hook"
 
 RANK = 4  # of PowerSGD
@@ -93,8 +95,13 @@ class Method:
 
     @property
     def baseline(self) -> bool:
-        """Whether it is what one would run without this package: DDP, its bf16 hook, HSDP or FSDP."""
+        """Whether it is what one would run without this package: DDP, its bf16 hook, or a sharding engine."""
         return self.key in ("ddp", "bf16")
+
+    @property
+    def changes_training(self) -> bool:
+        """Whether it changes more than the default does: with noisier gradients, or with replicas that differ."""
+        return not self.baseline and self.key not in (quantized_key(DEFAULT_BITS), LOSSLESS)
 
     @property
     def local_steps(self) -> bool:
@@ -153,11 +160,12 @@ class Method:
 def in_layout(job: Job, mixes: Mixes) -> Job:
     """Return the job as a layout runs it.
 
-    A shard group counts as one host. ZeRO, and FSDP2 under Accelerate, keep bfloat16 weights in float32 to train them.
+    A shard group counts as one host. ZeRO, Megatron, and FSDP2 under Accelerate keep bfloat16 weights in float32 to
+    train them.
     """
     if mixes == "shards" and job.shard_group_size is not None:
         job = replace(job, gpus_per_host=job.shard_group_size)
-    if mixes in ("shards", "world") and job.trains_in_bf16 and (job.uses_zero or job.trainer):
+    if mixes in ("shards", "world") and job.trains_in_bf16 and (job.uses_zero or job.uses_megatron or job.trainer):
         job = replace(job, precision="bf16-mixed")
     return job
 
@@ -192,6 +200,9 @@ def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
     Args:
         sign_codec: The compute time of a 1-bit round, in copies of the model. Pass it if it was measured.
     """
+    if job.uses_megatron:  # It supports neither local steps nor `shard_group_size`.
+        job = in_layout(job, "world")
+        return [*megatron(job)] if job.single_host else [*megatron(job), *across_hosts(job)]
     found = [*ddp(job), *gradients(job, sign_codec)]
     if job.trainer:  # it has no option for DDP's communication hooks
         found = [method for method in found if method.key == "ddp"]
@@ -276,6 +287,22 @@ def ddp(job: Job) -> Iterator[Method]:
     yield Method(f"DDP, PowerSGD rank {RANK}", compressed, (2 + low_rank) * buckets, "powersgd")
 
 
+def megatron(job: Job) -> Iterator[Method]:
+    """Yield Megatron's distributed optimizer over all GPUs, and with one instance per host.
+
+    Both are assumed to set `overlap_grad_reduce`. The `exchange` covers only the gradients.
+    """
+    layer = job.reduced_bytes / memory.LAYERS
+    sent = (1 - 1 / job.workers) * job.reduced_bytes
+    scatter = Exchange(sent, job.hosts - 1, 0, "backward", bucket=layer, same_backend=True)
+    yield Method(MEGATRON, scatter, 0, "ddp", mixes="world")
+    if job.gpus_per_host > 1:
+        across = Group(job.hosts, 1)
+        sent = across.ring_share * job.reduced_bytes
+        all_reduce = Exchange(sent, 1, 0, "backward", all_reduce=True, group=across, bucket=layer)
+        yield Method(MEGATRON_INSTANCES, all_reduce, 0, "ddp", mixes="shards")
+
+
 def gradients(job: Job, sign_codec: float) -> Iterator[Method]:
     """Yield this package's DDP hooks that send each worker's compressed gradient to all other workers."""
     across = job.gpus_per_host * (job.workers - job.gpus_per_host)
@@ -319,7 +346,7 @@ def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
 def across_hosts(job: Job) -> Iterator[Method]:
     """Yield the all-reduce of a model that is sharded over all GPUs. Its `exchange` covers only the gradients."""
     variants = [(quantized_key(bits), gradient_bits(job, bits, job.workers), {"bits": bits}) for bits in QUANTIZED_BITS]
-    variants.append((LOSSLESS, 8 * job.scattered_bytes / job.trained, {"lossless": True}))
+    variants.append((LOSSLESS, 8 * job.reduced_bytes / job.trained, {"lossless": True}))
     for key, size, width in variants:
         options: dict[str, Any] = {"algorithm": "allreduce", **width}
         if job.reductions > 1 and not job.uses_zero:  # a plain FSDP2 loop does not know its last micro-batch

@@ -1,7 +1,7 @@
-"""Rank the methods by their estimated time to DDP's loss, and recommend one.
+"""Estimate the step time, traffic and memory of each method for a job.
 
-`methods` lists the candidates, and `evidence` has the measured losses. The formulas are in `time`, `message_sizes`,
-`memory`, `host_memory` and `sharded_overhead`.
+`methods` lists the candidates, `evidence` has the measured losses, and `recommendation` decides. The formulas are in
+`time`, `message_sizes`, `memory`, `host_memory` and `sharded_overhead`.
 """
 
 from __future__ import annotations
@@ -9,9 +9,10 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import reduce
 
+from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.theory import host_memory, memory, message_sizes, sharded_overhead
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
@@ -26,75 +27,22 @@ from decent_opt.theory.methods import (
     methods,
 )
 from decent_opt.theory.overhead import COUNTED_WORKERS, gpu_cost
+from decent_opt.theory.recommendation import WORTH_IT, Row, best_baseline, better, default_row, recommended
 from decent_opt.theory.time import BFLOAT16, CPU_COPIES, FORWARD, Exchange, Job, Link, Processor, seconds_per_step
-
-WORTH_IT = 1.05
-"""A method must be this many times faster than a simpler one to be recommended. The same holds for its variants: fewer
-bits, a longer period, or a sharded model."""
-
-CLEARLY_FASTER = 1.5
-"""Another choice must be this many times faster than the launcher's default to be recommended. Errors of 25% in two
-estimates could explain a smaller gain."""
 
 MOST_GPUS = 2**14  # that `what_would_fit` considers
 
 TIE = 1.01
-"""`onebit` is recommended unless another method with local steps is this many times faster."""
-
-
-@dataclass(frozen=True)
-class Row:
-    """The estimates for one method.
-
-    Attributes:
-        seconds: The mean step time, including the warm-up and the first, blocking rounds of `onebit`.
-        trains: The share of that time spent computing.
-        to_loss: The time to DDP's loss, relative to the simplest baseline that fits; infinite if the loss is unknown.
-        sent: The bytes that leave a host per step.
-        estimate: The evidence on its loss, or None if there is none.
-        needs: The total bytes per GPU.
-        too_large: What would make it fit into memory, or "" if it fits.
-        sent_between: The range of `sent` if it includes weight differences, whose size depends on the updates.
-        host_bytes: The host memory per host, for the cache and for offloading.
-        cache_bytes: The cache's part of it.
-        pcie_seconds: The time per step of the copies from and to that memory, which overlap with compute.
-        micro_batch_wait: The seconds per step that the GPU waits for traffic that every micro-batch repeats.
-    """
-
-    method: Method
-    seconds: float
-    trains: float
-    to_loss: float
-    sent: float
-    estimate: Estimate | None
-    needs: float
-    too_large: str = ""
-    sent_between: tuple[float, float] | None = None
-    host_bytes: float = 0.0
-    cache_bytes: float = 0.0
-    pcie_seconds: float = 0.0
-    micro_batch_wait: float = 0.0
-
-    @property
-    def plain(self) -> bool:
-        """Whether it is DDP, HSDP or FSDP without any compression."""
-        return self.method.key == "ddp"
-
-    @property
-    def between(self) -> tuple[float, float | None] | None:
-        """The lower and, if known, upper bound of `to_loss` for a job that is far from all measured runs."""
-        if self.estimate is None or not self.estimate.is_far:
-            return None
-        per_factor = self.to_loss / self.estimate.factor
-        return per_factor * self.estimate.least, self.estimate.most and per_factor * self.estimate.most
+"""`fastest` returns `onebit` unless another method with local steps is this many times faster."""
 
 
 def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CODEC) -> list[Row]:
     """Return a row for each method's best variant, and one for the 4-bit all-reduce. The first is the recommendation.
 
-    The others follow by their time to DDP's loss, and those that do not fit into memory come last. If nothing fits, the
-    first row is the one that needs the least memory. Sharding across hosts is planned, at every number of bits, if the
-    job must shard or the default does not fit with DDP.
+    The methods that keep the training follow, and then those that change it. Each group is in the order of the time to
+    DDP's loss, with the rows that do not fit into memory last. If nothing fits, the first row is the baseline that
+    needs the least memory. Sharding across hosts is planned, at every number of bits, if the job must shard or the
+    default does not fit with DDP.
     """
     rows = [_row(job, link, processor, method) for method in methods(job, sign_codec)]
     if any(row.method.is_default and not (row.method.sharded or row.too_large) for row in rows):
@@ -108,24 +56,13 @@ def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CO
     for row in (default_row(variants), *_best_of_each(four_bits)):
         if row is not None and row not in rows:
             rows.append(row)
-    recommended = _recommended(rows, job)
-    return sorted(rows, key=lambda row: (row is not recommended, bool(row.too_large), row.to_loss))
-
-
-def default_row(rows: Iterable[Row]) -> Row | None:
-    """Return the row of the launcher's default: sharded across hosts if that was planned, and otherwise with DDP."""
-    return max((row for row in rows if row.method.is_default), key=lambda row: row.method.cached, default=None)
-
-
-def best_baseline(rows: Iterable[Row]) -> Row:
-    """Return what one would run without this package: the fastest baseline that fits, or else the smallest."""
-    baselines = [row for row in rows if row.method.baseline]
-    baselines.sort(key=lambda row: (row.method.mixes == "world", row.method.sharded, not row.plain))
-    return reduce(_better, baselines)
+    first = recommended(rows)
+    rows.sort(key=lambda row: (row is not first, row.method.changes_training, bool(row.too_large), row.to_loss))
+    return rows
 
 
 def is_suitable(row: Row, job: Job) -> bool:
-    """Return whether one of this package's methods may be recommended for a job.
+    """Return whether one of this package's methods is worth trying for a job.
 
     It must have a measured loss, and `decent-opt run` must be able to start it. On a single host only `allreduce`
     qualifies: the others send through host memory, and its speed there is a guess.
@@ -136,32 +73,14 @@ def is_suitable(row: Row, job: Job) -> bool:
     return method.quantized or not job.single_host
 
 
-def _recommended(rows: list[Row], job: Job) -> Row:
-    """Return the default, or the baseline if that is about as fast, unless another row is clearly faster."""
-    usual = best_baseline(rows)
-    if (default := default_row(rows)) is not None:
-        usual = _better(usual, default)
-    # Another layout or cache device leaves the gradients as accurate, so it is tried before the other methods.
-    four_bits = [row for row in rows if row.method.options.get("bits") == DEFAULT_BITS]
-    if usual.method.baseline:
-        usual = reduce(_better, four_bits, usual)
-    else:
-        usual = _clearly_better(usual, reduce(_better, four_bits, usual))
-    return _clearly_better(usual, _fastest(rows, job))
-
-
-def _clearly_better(usual: Row, row: Row) -> Row:
-    return row if usual.too_large or CLEARLY_FASTER * row.to_loss < usual.to_loss else usual
-
-
-def _fastest(rows: list[Row], job: Job) -> Row:
+def fastest(rows: list[Row], job: Job) -> Row:
     """Return the simplest row that no other beats by `WORTH_IT`, among the baselines and the suitable methods."""
     suitable = [row for row in rows if is_suitable(row, job)]
     quantized = [row for row in suitable if row.method.quantized]
     quantized.sort(key=lambda row: (-row.method.options.get("bits", 0), not row.method.cached))
     local = [row for row in suitable if row.method.local_steps and not row.too_large]
     local.sort(key=lambda row: row.to_loss * (1.0 if row.method.key == "common" else TIE))
-    return reduce(_better, [*quantized, *local[:1]], best_baseline(rows))
+    return reduce(better, [*quantized, *local[:1]], best_baseline(rows))
 
 
 def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method: str) -> tuple[str, float] | None:
@@ -172,7 +91,7 @@ def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method
     """
     rows = plan(job, link, processor, sign_codec)
     own = next((row for row in rows if row.method.key == method), None)
-    best = _fastest(rows, job)
+    best = fastest(rows, job)
     if own is None or own.estimate is None or best is own or own.to_loss < WORTH_IT * best.to_loss:
         return None
     return best.method.name, own.to_loss / best.to_loss
@@ -199,10 +118,14 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     seconds = max(_with_exchange(passes, link, processor, method, group_hosts), sent / max(rate, link.rate))
     repeated = seconds if method.baseline and method.mixes == "world" else passes.step
 
-    # Nothing overlaps with the optimizer's step.
+    # Nothing overlaps with the optimizer's step. Megatron's all-gather overlaps with the next forward pass.
     gathered = _muon_bytes(run, method, group_hosts)
     sent += gathered
     seconds += gathered / rate
+    if job.uses_megatron and method.baseline and method.mixes == "world":
+        weights = job.all_gather_bytes * (1 - 1 / job.workers)
+        sent += weights
+        seconds += max(0.0, weights / min(rate, link.inside) - FORWARD * job.step / job.accumulation)
     if job.offload:  # The step is assumed to take as long as one core per GPU needs to copy what it updates.
         seconds += (2 * run.gradient_bytes + memory.moments(run)) / _shards(run, method) / CPU_COPIES
 
@@ -222,6 +145,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     if host_bytes > processor.host_memory:
         remedies.append(f"{math.ceil(host_bytes / 1e9)} GB of host memory")
     known = _evidence(run, method)
+    sends_per_micro_batch = method.sharded and job.accumulation > 1 and not job.uses_megatron
     return Row(
         method=method,
         seconds=seconds,
@@ -235,8 +159,15 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         host_bytes=host_bytes,
         cache_bytes=job.gpus_per_host * cache.nbytes,
         pcie_seconds=pcie_seconds,
-        micro_batch_wait=repeated - job.step if method.sharded and job.accumulation > 1 else 0.0,
+        micro_batch_wait=repeated - job.step if sends_per_micro_batch else 0.0,
+        steps_aside=method.is_default and _is_fast(job, link, processor),
     )
+
+
+def _is_fast(job: Job, link: Link, processor: Processor) -> bool:
+    """Return whether the launcher would find NCCL's all-gather fast enough to step aside. It does not time gloo."""
+    rate = min(link.all_reduce_rate or link.rate, link.inside)
+    return processor.is_gpu and 8 * rate / job.gpus_per_host >= FAST_BITS_PER_GPU
 
 
 def _pcie_seconds(processor: Processor, *uses: host_memory.HostUse) -> float:
@@ -299,7 +230,7 @@ def _muon_bytes(job: Job, method: Method, group_hosts: int) -> float:
 
 def _wait_for_weights(job: Job, transfer: float, latency: float) -> float:
     """Return the seconds per step that weight differences and their checksums add."""
-    if job.engine == "zero2":  # it gathers inside the optimizer's step
+    if job.replicates_weights:  # ZeRO-2 gathers inside the optimizer's step, and Megatron waits for the sizes
         return transfer + 3 * latency
     first_forward = FORWARD * job.step / job.accumulation
     checks = 2 * job.accumulation + 1
@@ -370,7 +301,7 @@ def _inside_bytes(job: Job, method: Method) -> float:
         return 0.0
     others = (job.gpus_per_host - 1) / job.gpus_per_host
     if method.cached:
-        return others * (job.all_gather_bytes + job.reductions * job.scattered_bytes)
+        return others * (job.all_gather_bytes + job.reductions * job.reduced_bytes)
     return others * (job.fsdp_bytes if method.sharded else 2 * job.gradient_bytes)
 
 
@@ -407,19 +338,5 @@ def _best_of_each(rows: Iterable[Row]) -> list[Row]:
     for row in rows:
         method = row.method
         key = method.name if row.plain or method.caches_on_host else method.kind, method.cached
-        best[key] = _better(best.get(key, row), row)
+        best[key] = better(best.get(key, row), row)
     return list(best.values())
-
-
-def _better(simpler: Row, row: Row) -> Row:
-    return row if _replaces(row, simpler) else simpler
-
-
-def _replaces(row: Row, simpler: Row) -> bool:
-    """Return whether a row is enough of an improvement over a simpler one."""
-    for worse, other in ((row.too_large, simpler.too_large), (row.estimate is None, simpler.estimate is None)):
-        if bool(worse) != bool(other):
-            return bool(other)
-    if row.too_large:
-        return row.needs < simpler.needs
-    return row.to_loss * WORTH_IT < simpler.to_loss

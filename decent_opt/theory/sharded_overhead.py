@@ -1,7 +1,8 @@
 """The GPU memory traffic and the launches that the sharded collectives add to one GPU's optimizer step.
 
-The formulas agree with the counts of `python -m benchmarks.gpu_cost sharded` for FSDP2 and ZeRO-3. ZeRO-2 was not
-counted, and is assumed to launch as much as FSDP2. NCCL's memory traffic is left out, because the plain job has it too.
+The formulas agree with the counts of `python -m benchmarks.gpu_cost sharded` for FSDP2 and ZeRO-3. ZeRO-2 and
+Megatron were not counted, and are assumed to launch as much as FSDP2, which Megatron does for one micro-batch only.
+NCCL's memory traffic is left out, because the plain job has it too.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def traffic(job: Job, lossless: bool, caches_on_host: bool) -> float:
     weights = job.hosts * job.all_gather_bytes
     if job.engine == "zero3":  # It copies its shard into each output, and checksums all shards before each pass.
         weights += 2 * job.all_gather_bytes + job.accumulation * job.gathered_bytes
-    elif job.engine != "zero2":  # FSDP2's shards are packed and cast for that checksum.
+    elif not job.replicates_weights:  # FSDP2's shards are packed and cast for that checksum.
         weights += job.accumulation * (job.weight_bytes + 2 * job.gathered_bytes)
     reduced = host_memory.held(job, lossless=True)
     gradients = job.reductions * (2 * reduced + others * (reduced + 2 * host_memory.held(job, lossless)))
@@ -43,7 +44,8 @@ def launches(job: Job) -> float:
     """Return the number of kernels and copies."""
     layers = 32 * (job.parameters / 8e9) ** 0.42  # through the 32 and 80 layers of the counted models
     per_micro_batch, per_step = ZERO3_LAUNCHES if job.engine == "zero3" else FSDP2_LAUNCHES
-    return float(layers * job.hosts * (job.accumulation * per_micro_batch + per_step))
+    micro_batches = 1 if job.uses_megatron else job.accumulation
+    return float(layers * job.hosts * (micro_batches * per_micro_batch + per_step))
 
 
 def cpu_seconds(job: Job) -> float:

@@ -74,7 +74,8 @@ class Job:
         adapters: The number of LoRA parameters, which are float32 as in PEFT. With 0, the whole model is trained.
         accumulation: The micro-batches per optimizer step.
         single_host: Whether all GPUs are in one machine. Each then counts as a host, and the link is the machine's bus.
-        engine: How the script shards the model: "fsdp2", "zero3" or "zero2". With None, it may use DDP or FSDP2.
+        engine: How the script shards the model: "fsdp2", "zero3", "zero2", or "megatron" for Megatron-Core's
+            distributed optimizer. With None, it may use DDP or FSDP2.
         offload: Whether the optimizer's state is in host memory, and its step runs on the CPU.
         shard_group_size: The ranks that shard one of several replicas, a multiple of `gpus_per_host`; None for a host.
         learning_rate: The mean learning rate on AdamW's scale, or None if it is unknown.
@@ -83,6 +84,7 @@ class Job:
         lora_rank: The adapters' rank, or 0 if it is unknown. It needs `width`.
         width: The model's hidden size, or 0 if it is unknown.
         gradient_checkpointing: Whether the backward pass recomputes each layer's activations.
+        active_parameters: The parameters that a token passes through in a mixture of experts; 0 for a dense model.
     """
 
     workers: int
@@ -108,6 +110,7 @@ class Job:
     lora_rank: int = 0
     width: float = 0.0
     gradient_checkpointing: bool = True
+    active_parameters: float = 0.0
 
     @property
     def must_shard(self) -> bool:
@@ -118,6 +121,16 @@ class Job:
     def uses_zero(self) -> bool:
         """Whether DeepSpeed shards the model."""
         return self.engine in ("zero2", "zero3")
+
+    @property
+    def uses_megatron(self) -> bool:
+        """Whether Megatron-Core's distributed optimizer shards the optimizer's state."""
+        return self.engine == "megatron"
+
+    @property
+    def replicates_weights(self) -> bool:
+        """Whether the engine keeps all weights on every GPU, and all-gathers the trained ones once per step."""
+        return self.engine in ("zero2", "megatron")
 
     @property
     def trained(self) -> float:
@@ -162,9 +175,15 @@ class Job:
         return (FLOAT32 if self.precision == "fp32" else BFLOAT16) * self.trained
 
     @property
+    def reduced_bytes(self) -> float:
+        """The bytes of one reduce-scatter of all gradients. Megatron's gradient buffer is float32."""
+        return self.nbytes if self.uses_megatron else self.scattered_bytes
+
+    @property
     def reductions(self) -> int:
         """How often a sharded model reduces gradients per step. The Trainer accumulates FSDP2's unsharded."""
-        return 1 if self.trainer and not self.uses_zero else self.accumulation
+        is_deferred = self.uses_megatron or (self.trainer and not self.uses_zero)
+        return 1 if is_deferred else self.accumulation
 
     @property
     def reused_bytes(self) -> float:
@@ -174,8 +193,8 @@ class Job:
 
     @property
     def all_gather_bytes(self) -> float:
-        """The bytes of a sharded model's all-gathers per step. ZeRO-2 gathers only the trained weights, once."""
-        if self.engine == "zero2":
+        """The bytes of a sharded model's all-gathers per step."""
+        if self.replicates_weights:
             return self.scattered_bytes
         per_micro_batch = 2 * self.gathered_bytes - self.reused_bytes
         if self.uses_zero and self.adapters and self.gradient_checkpointing:
@@ -187,7 +206,7 @@ class Job:
     def fsdp_bytes(self) -> float:
         """The bytes of a sharded model's all-gathers and reduce-scatters per step."""
         halves = 2 if self.engine == "zero2" else 1  # it all-reduces its buckets, even with `reduce_scatter`
-        return self.all_gather_bytes + halves * self.reductions * self.scattered_bytes
+        return self.all_gather_bytes + halves * self.reductions * self.reduced_bytes
 
     @property
     def hosts(self) -> int:

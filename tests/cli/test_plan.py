@@ -47,12 +47,15 @@ def asked(line: str) -> tuple[str, dict[str, Any]]:
     headline = wrapped(found["recommendation"])
     assert text.startswith(f"{headline}\n")
     assert text.count("4 bits (default)") == sum(row["default"] for row in found["rows"])
-    assert 3 <= len(re.findall(r"^\d+  +[a-zA-Z]", text, re.MULTILINE)) <= 5
+    assert len(text.splitlines()) <= 34  # one screen
+    assert found["rows"][0]["default"] or found["rows"][0]["config"] is None
+    assert not found["rows"][0]["changes_training"]
+    assert "equal loss" not in text and "can be off by 30%" in text
     assert max(map(len, (text + everything).splitlines())) <= 100
     assert not re.search("common model|signs|allowed", text + everything)
-    assert "estimate" in found["recommendation"]
     if found["command"] is not None:
         assert text.removeprefix(headline).splitlines()[1].strip() == found["command"].splitlines()[0]
+        assert ("--compare" in found["command"]) == (found["verdict"] == "undecided")
         launched(found["command"])
     return text, found | {"by_name": {row["method"]: row for row in found["rows"]}}
 
@@ -72,18 +75,88 @@ def launched(line: str) -> tuple[DecentConfig | None, str, str]:
     return config, torchrun.nnodes, torchrun.nproc_per_node
 
 
+def first_change(rows: list[dict[str, Any]]) -> int:
+    """Return the number of the best row that changes the training."""
+    return next(place for place, row in enumerate(rows, 1) if row["changes_training"])
+
+
 LLAMA = "--parameters 8B --gpu h100 --tokens 1M --hosts 2 --gpus-per-host 8 --bandwidth 10gbit"
 TWO_PCS = "--parameters 1.5B --gpu rtx4090 --tokens 64K --hosts 2 --bandwidth 1gbit"
 ONE_HOST = "--parameters 1.5B --tokens 64K --hosts 1 --gpus-per-host 8"
 
 
-def test_a_slower_network_makes_onebit_worth_its_costs() -> None:
-    text, found = asked(LLAMA.replace("10gbit", "4gbit"))
-    assert re.fullmatch(r"Use onebit: an estimated [45](\.\d)?x faster than plain HSDP\.", found["recommendation"])
-    assert launched(found["command"]) == (DecentConfig(algorithm="onebit"), "2", "8")
-    assert "must use FSDP2" in text
-    assert re.search(r"as fast as the default.* GB more memory per GPU.*replicas that differ", found["tradeoff"])
-    assert found["tradeoff"] in " ".join(text.split())
+FINE_TUNING = f"{LLAMA} --pretrained --engine zero3"
+
+
+@pytest.mark.parametrize("hosts", [2, 4])
+def test_an_ordinary_fine_tuning_gets_the_default_although_local_steps_are_faster(hosts: int) -> None:
+    text, found = asked(f"{FINE_TUNING} --tokens 128K --steps 500 --hosts {hosts}")
+    gains = re.fullmatch(
+        r"Use the default: an estimated (\S+)x as fast as plain ZeRO-3, and (\S+)x as fast as plain HSDP\.",
+        found["recommendation"],
+    )
+    assert gains is not None and (found["own_baseline"], found["baseline"]) == ("FSDP/ZeRO-3", "HSDP")
+    seconds = found["rows"][0]["seconds_per_step"]
+    for gain, name in zip(gains.groups(), ("FSDP/ZeRO-3", "HSDP"), strict=True):
+        assert float(gain) == pytest.approx(found["by_name"][name]["seconds_per_step"] / seconds, rel=0.05)  # 2 digits
+    assert min(row["seconds_per_step"] for row in found["rows"]) < seconds / 2
+    above, _, below = text.partition("Methods that change the training")
+    assert all(name in below and name not in above for name in ("cpd", "onebit", "2 bits"))
+
+
+def test_a_method_that_changes_the_training_shows_the_size_of_its_evidence() -> None:
+    text, _ = asked(FINE_TUNING)
+    assert re.search(r"^\d+ +cpd +[\d.]+ +[\d.]+ GB +22\.7M +4 +240 +\S+ to \+0\.061$", text, re.MULTILINE)
+    text, _ = asked(f"{FINE_TUNING} --tokens 128K --steps 500")
+    assert re.search(r"onebit, period 2 .* 416K +4 +400 +\+0\.056\n +at period 4", text)
+
+
+@pytest.mark.parametrize("line", [LLAMA, FINE_TUNING])
+def test_a_gain_within_the_error_is_left_to_compare(line: str) -> None:
+    text, found = asked(f"{line} --bandwidth 100gbit")
+    assert re.match(r"The estimate cannot decide: .* 1\.\d+x .* plain HSDP, .* error of 30%", found["recommendation"])
+    assert found["command"].startswith("decent-opt run --compare ")
+    assert "time plain HSDP in a run of its own" in " ".join(text.split())
+
+
+@pytest.mark.parametrize(
+    ("network", "steps_aside"),
+    [("400gbit", False), ("600gbit", True), ("600gbit --network tcp", False), ("3200gbit --network infiniband", True)],
+)
+def test_the_plan_is_plain_where_the_launcher_steps_aside(network: str, steps_aside: bool) -> None:
+    """The model fits only if it is sharded over all hosts."""
+    _, found = asked(f"{LARGE} --engine zero3 --bandwidth {network}")
+    headline = "Use plain ZeRO-3: `decent-opt run` steps aside from 60 Gbit/s per GPU"
+    assert found["recommendation"].startswith(headline if steps_aside else "Use the default")
+
+
+def test_any_row_has_a_command_or_says_why_not() -> None:
+    rows = asked(LLAMA)[1]["rows"]
+    places = {row["method"]: place for place, row in enumerate(rows, 1)}
+    onebit, hook = (
+        runner.invoke(app, ["plan", *LLAMA.split(), f"--row={places[name]}"]).output
+        for name in ("onebit", "DDP, PowerSGD rank 4")
+    )
+    assert "\nonebit:\n  decent-opt run --config onebit -- torchrun" in onebit
+    assert hook.endswith("needs a change to your script, and has no command.\n")
+
+
+def test_megatron_is_compared_with_its_own_layouts() -> None:
+    text, found = asked(f"{LLAMA} --engine Megatron-Core")
+    assert re.match("Use the default: .* plain Megatron, and .* with one instance per host", found["recommendation"])
+    assert found["command"].startswith("decent-opt run -- ") and "use_distributed_optimizer" in text
+    assert {row["layout"] for row in found["rows"]} == {"state shards"}
+    assert json.loads(planned("--json", engine="megatron").stdout)["job"]["precision"] == "bf16-mixed"
+    assert "--offload" not in asked(f"{LARGE} --engine megatron")[0]
+
+
+def test_compute_follows_the_active_parameters_and_traffic_the_total() -> None:
+    dense = asked(f"{FINE_TUNING} --activations 0")[1]
+    text, sparse = asked(f"{FINE_TUNING} --activations 0 --active-parameters 1B")
+    assert "8B parameters (1B active)" in text
+    assert sparse["job"]["step"] == pytest.approx(dense["job"]["step"] / 8)
+    for key in ("bytes_per_step", "gpu_memory_bytes"):
+        assert sparse["by_name"]["HSDP"][key] == dense["by_name"]["HSDP"][key]
 
 
 def test_llama_8b_on_two_hosts_with_8_h100_at_10_gbit() -> None:
@@ -100,10 +173,8 @@ def test_llama_8b_on_two_hosts_with_8_h100_at_10_gbit() -> None:
 
 
 def test_bf16_with_8_bit_adam_on_two_pcs_at_1_gbit() -> None:
-    text, found = asked(f"{TWO_PCS} --precision bf16 --optimizer adamw8bit")
-    assert re.fullmatch(
-        r"Use the default \(allreduce, 4 bits\): an estimated 2\.\dx faster than plain DDP\.", found["recommendation"]
-    )
+    _, found = asked(f"{TWO_PCS} --precision bf16 --optimizer adamw8bit")
+    assert re.fullmatch(r"Use the default: an estimated 2\.\dx as fast as plain DDP\.", found["recommendation"])
     config, *sizes = launched(found["command"])
     assert config is not None and (config.algorithm, config.bits, sizes) == ("allreduce", 4, ["2", "1"])
     ddp = found["by_name"]["DDP"]
@@ -111,19 +182,18 @@ def test_bf16_with_8_bit_adam_on_two_pcs_at_1_gbit() -> None:
     assert ddp["gpu_memory_bytes"] == pytest.approx(8 * 1.5e9 + found["job"]["activations"])
     assert ddp["bytes_per_step"] == 2 * 1.5e9
     assert "DDP, bf16 hook" not in found["by_name"]  # the gradients are bf16 already
-    assert "cannot correct 8-bit Adam's moments" in " ".join(text.split())
 
 
-def test_local_steps_are_not_recommended_with_8_bit_adam_even_if_they_fit() -> None:
+def test_local_steps_are_not_offered_with_8_bit_adam_even_if_they_fit() -> None:
     line = f"{TWO_PCS} --precision bf16 --memory 80gb"
-    assert asked(line)[1]["answer"] == "onebit"
-    assert asked(f"{line} --optimizer adamw8bit")[1]["answer"] == "allreduce, 4 bits"
+    assert "onebit" in asked(line)[0]
+    assert "onebit" not in asked(f"{line} --optimizer adamw8bit")[0]
+    assert "cannot correct 8-bit Adam's moments" in " ".join(planned("--all", optimizer="adamw8bit").output.split())
 
 
 def test_lora_on_two_pcs_at_1_gbit() -> None:
     _, found = asked(f"{TWO_PCS} --precision bf16 --lora 16")
-    assert found["recommendation"].startswith("Use the default (allreduce, 4 bits): an estimated 1.0")
-    assert found["command"].startswith("decent-opt run -- torchrun")
+    assert found["verdict"] == "undecided"
     job, ddp = found["job"], found["by_name"]["DDP"]
     assert job["adapters"] == pytest.approx(18_464_768, rel=0.05)  # PEFT's count for Qwen2.5-1.5B
     assert job["step"] == pytest.approx(4 * 1.5e9 * 64e3 / (2 * 0.4 * 165e12))
@@ -134,9 +204,11 @@ def test_lora_on_two_pcs_at_1_gbit() -> None:
 
 
 def test_8_gpus_in_one_host() -> None:
-    _, pcie = asked(f"{ONE_HOST} --gpu l40s")
-    assert pcie["recommendation"].startswith("Use the default (allreduce, 4 bits): an estimated 1.")
-    assert pcie["command"] == "decent-opt run -- torchrun --standalone --nproc-per-node 8 train.py"
+    text, pcie = asked(f"{ONE_HOST} --gpu l40s")
+    assert "steps aside" in pcie["recommendation"] and "Compression is still an estimated" in text
+    slow_bus = asked(f"{ONE_HOST} --gpu l40s --inside 30gbit")[1]
+    assert slow_bus["command"] == "decent-opt run -- torchrun --standalone --nproc-per-node 8 train.py"
+    assert "has nothing to compress" in asked(f"{ONE_HOST} --gpu l40s --engine fsdp2")[0]
     assert pcie["by_name"]["DDP"]["bytes_per_step"] == 2 * 7 / 8 * 4 * 1.5e9
     _, nvlink = asked(f"{ONE_HOST} --gpu a100")
     assert nvlink["recommendation"].startswith("Use plain DDP: ")
@@ -155,7 +227,7 @@ def test_a_model_that_needs_all_hosts_gets_the_default(line: str, memory: float,
     assert best["default"] and best["layout"] == "fully sharded" and best["gpu_memory_bytes"] < memory
     least, most = best["bytes_per_step_between"]
     assert least < best["bytes_per_step"] < most
-    assert "of memory for the cache" in text and "PCIe" in text
+    assert "of memory for the cache" in " ".join(text.split()) and "PCIe" in text
     # The Trainer's unsharded FSDP2 gradients do not fit, and a plain FSDP2 loop must state its accumulation.
     assert f"over all GPUs with {'ZeRO-3' if trainer else 'FSDP2'}" in text
     assert launched(found["command"])[0].micro_batches == (None if trainer else found["job"]["accumulation"])
@@ -163,21 +235,17 @@ def test_a_model_that_needs_all_hosts_gets_the_default(line: str, memory: float,
 
 def test_if_only_fsdp_fits_it_is_recommended_with_a_warning_and_a_way_to_do_better() -> None:
     text, _ = asked(f"{LARGE} --host-memory 200gb")
-    assert text.startswith("Use plain FSDP/ZeRO-3: the methods estimated to be faster do not fit in memory.")
+    assert text.startswith("Use plain FSDP2: the default is estimated not to fit in memory.")
     assert "Warning: the GPUs would idle 99% of the time" in text
     assert "would fit with 245 GB of host memory" in text
 
 
-def test_the_default_is_preferred_to_a_slightly_faster_method() -> None:
-    _, found = asked(LLAMA)
-    best, second = found["rows"][:2]
-    assert best["default"] and second["time_to_loss_over_ddp"] < best["time_to_loss_over_ddp"]
-    assert found["tradeoff"] is None and found["warning"] is None
-
-
-def test_muon_is_answered_with_one_replica_per_host() -> None:
-    config = launched(asked(f"{LLAMA} --optimizer muon")[1]["command"])[0]
-    assert (config.algorithm, config.bits, config.shard_group_size) == ("allreduce", 4, "host")
+def test_a_faster_layout_is_mentioned_below_the_default() -> None:
+    assert asked(LLAMA)[1]["tradeoff"] is None
+    text, found = asked(f"{LLAMA} --optimizer muon")
+    assert found["verdict"] == "default" and found["tradeoff"] in " ".join(text.split())
+    assert found["tradeoff"].startswith("Row 2 trains like the default, but shards the model differently")
+    assert found["rows"][1]["config"] == {"algorithm": "allreduce", "bits": 4, "shard_group_size": "host"}
 
 
 def test_bandwidth_spellings() -> None:
@@ -216,8 +284,7 @@ def test_every_command_selects_its_method_and_fits_the_screen(trainer: bool) -> 
                 assert config is not None and (config.host_size == "auto") == (method.mixes == "hosts")
 
 
-def test_a_slow_link_is_answered_with_onebit_and_all_methods_are_in_the_json() -> None:
-    assert planned().output.startswith("Use onebit: ")
+def test_all_methods_are_in_the_json() -> None:
     kinds = {m.name if m.key == "ddp" else m.kind for m in methods(Job(4, 5e6, 0.275, optimizer="sgd"))}
     listed = [row["method"] for row in json.loads(planned("--json").stdout)["rows"]]
     assert len(listed) == len(kinds) + 1
@@ -226,17 +293,12 @@ def test_a_slow_link_is_answered_with_onebit_and_all_methods_are_in_the_json() -
 
 @pytest.mark.parametrize(
     ("bandwidth", "answer"),
-    [
-        ("1gbit", "cpd (period 4)"),
-        ("3gbit", "onebit"),
-        ("10gbit", "allreduce (4 bits) with one replica per host: "),
-        ("100gbit", "plain HSDP"),
-    ],
+    [("1gbit", "the default"), ("10gbit", "the default"), ("100gbit", "plain HSDP")],
 )
 def test_a_cluster_gets_an_answer_that_fits(bandwidth: str, answer: str) -> None:
     output = planned("--all", **HOSTS, bandwidth=bandwidth, workers=None).output
     assert output.startswith(f"Use {answer}")
-    assert re.search(r"^1 .* host shards", output, re.MULTILINE)
+    assert re.search(r"^1 .* (host shards|fully sharded)", output, re.MULTILINE)
     assert "would fit with the model sharded (FSDP2, ZeRO-3) on 2 GPUs per host" in output
 
 
@@ -244,7 +306,7 @@ def test_a_cluster_gets_an_answer_that_fits(bandwidth: str, answer: str) -> None
 def test_the_quantized_all_reduce_is_written_for_the_launcher(more: list[str], parameters: str, tmp_path: Path) -> None:
     job = {**HOSTS, "parameters": parameters, "bandwidth": "10gbit", "workers": None}
     output = planned(*more, f"--write={tmp_path / 'run.yaml'}", **job).output
-    assert output.startswith(("Use allreduce (4 bits)", "Use the default"))
+    assert output.startswith(("Use the default", "The estimate cannot decide"))
     assert f"decent-opt run --config {tmp_path / 'run.yaml'} -- " in output
     config = DecentConfig.load(tmp_path / "run.yaml")
     assert (config.algorithm, config.bits) == ("allreduce", 4)
@@ -252,7 +314,7 @@ def test_the_quantized_all_reduce_is_written_for_the_launcher(more: list[str], p
 
 def test_an_extrapolated_loss_comes_with_the_advice_to_check_it() -> None:
     output = planned(**HOSTS, bandwidth="1gbit", workers=None, steps="50k").output
-    assert "first compare its loss for 5000 steps" in output
+    assert "compare it with plain training's for 5000 steps" in output
 
 
 def test_large_numbers_have_no_exponent() -> None:
@@ -261,7 +323,7 @@ def test_large_numbers_have_no_exponent() -> None:
 
 
 def test_the_manual_shows_what_its_command_prints() -> None:
-    page = (ROOT / "docs" / "choose.md").read_text("utf-8")
+    page = (ROOT / "docs" / "plan.md").read_text("utf-8")
     found = re.search(r"^decent-opt (plan .+?)\n```\n\n```text\n(.+?)```", page, re.MULTILINE | re.DOTALL)
     assert found is not None
     printed = runner.invoke(app, shlex.split(found[1])).output.splitlines()
@@ -275,11 +337,11 @@ def test_trainer_advice_lists_supported_methods(parameters: str, tmp_path: Path)
     rows = json.loads(planned("--trainer", "--json", **job).stdout)["rows"]
     assert all(row["workers"] == "gpus" for row in rows if "LocalAdamW" in row["method"])
     assert {row["method"] for row in rows if not row["config"]} == {"DDP", "HSDP", "FSDP/ZeRO-3"}
-    result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", **job).output
-    assert result.startswith(("Use onebit", "Use cpd")) and f"decent-opt run --config {tmp_path}" in result
+    result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", f"--row={first_change(rows)}", **job).output
+    assert f"decent-opt run --config {tmp_path}" in result
     config = DecentConfig.load(tmp_path / "run.yaml")
     if parameters == "7B":
-        assert "must use FSDP2" in result
+        assert "must use FSDP2" in planned("--trainer", f"--row={first_change(rows)}", **job).output
         assert not config.shard_state
     else:
         assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")
@@ -294,7 +356,7 @@ def test_plot_marks_ddp_break_even(tmp_path: Path) -> None:
     assert said is not None and file.read_text("utf-8").startswith("<?xml")
     gbit = float(said[1])
     for factor, ddp in ((0.5, False), (1.3, True)):
-        assert ("decent-opt run" not in planned(bandwidth=f"{1000 * gbit * factor:.0f}mbit").output) == ddp
+        assert (json.loads(planned("--json", bandwidth=f"{gbit * factor}gbit").stdout)["verdict"] == "plain") == ddp
 
 
 @pytest.mark.parametrize("changed", [{"bandwidth": "100gbit"}, {"bandwidth": "local"}, {"parameters": "1000"}])
@@ -305,9 +367,10 @@ def test_plain_ddp_is_recommended_explicitly(changed: dict[str, str]) -> None:
 def test_json_has_the_rows_in_order() -> None:
     found = json.loads(planned("--json").stdout)
     assert found["answer"] == found["rows"][0]["method"]
-    assert found["rows"][0]["config"]["algorithm"] == "onebit"
-    times = [row["time_to_loss_over_ddp"] for row in found["rows"] if row["nearest_run"] or row["method"] == "DDP"]
-    assert times == sorted(times) and 1.0 in times
+    assert found["rows"][0]["default"]
+    measured = [row for row in found["rows"][1:] if row["time_to_loss_over_ddp"]]
+    order = [(row["changes_training"], row["time_to_loss_over_ddp"]) for row in measured]
+    assert order == sorted(order) and (False, 1.0) in order
 
 
 @pytest.mark.parametrize("name", ["run.yaml", "run.json"])
@@ -329,7 +392,9 @@ def test_every_row_of_ours_is_a_valid_configuration(workers: int) -> None:
 
 def test_the_written_file_comes_with_the_call_that_matches_its_layout(tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
-    said = planned("--write", str(file), **HOSTS, bandwidth="1gbit", workers=None).output
+    job = {**HOSTS, "bandwidth": "1gbit", "workers": None}
+    place = first_change(json.loads(planned("--json", **job).stdout)["rows"])
+    said = planned("--write", str(file), f"--row={place}", **job).output
     assert "Call decentralize(model, optimizer, mesh=mesh), and" in said
     assert f"DECENT_OPT_CONFIG={file} torchrun" in said
 
@@ -375,6 +440,10 @@ def test_another_row_can_be_written_and_a_file_is_never_overwritten(tmp_path: Pa
         ({"optimizer": "muon", "engine": "zero2"}, "--engine must be fsdp2 or left out with --optimizer muon"),
         ({"shard-group-size": "3"}, "--shard-group-size must be a multiple of 1 and a proper divisor of 4, got 3"),
         ({"shard-group-size": "2", "bandwidth": "local"}, "--shard-group-size must be left out with one host"),
+        ({"engine": "megatron", "optimizer": "muon"}, "--engine must be fsdp2 or left out with --optimizer muon"),
+        ({"engine": "megatron", "shard-group-size": "2"}, "--engine must be fsdp2, zero3, zero2 or left out with"),
+        ({"active-parameters": "6M"}, "--active-parameters must be a number from 1 to the model's 5000000 parameters"),
+        ({"active-parameters": "1M", "lora": "8"}, "--model must be given with --lora on a mixture of experts"),
         ({"learning-rate": "0"}, "--learning-rate must be a number from"),
         ({"bandwidth": None}, "--bandwidth must be given with several hosts"),
         ({"latency": "2h"}, "--latency must be a time from 0 to 60 seconds"),

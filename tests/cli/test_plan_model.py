@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from typer.testing import CliRunner
 
 from decent_opt.cli import app, plan_model
@@ -51,9 +52,97 @@ def test_tied_weights_count_once(tmp_path: Path) -> None:
     assert shape.embeddings == (50257 + 1024) * 768
 
 
-def test_a_token_passes_through_only_some_experts(tmp_path: Path) -> None:
-    shape = read_shape(folder_with({"model_type": "mixtral"}, tmp_path))
-    assert (shape.parameters, shape.active) == pytest.approx((46.7e9, 12.9e9), rel=0.005)  # Mixtral 8x7B
+QWEN3_30B = {
+    "model_type": "qwen3_moe",
+    "hidden_size": 2048,
+    "num_hidden_layers": 48,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 4,
+    "head_dim": 128,
+    "moe_intermediate_size": 768,
+    "num_experts": 128,
+    "num_experts_per_tok": 8,
+    "vocab_size": 151936,
+}
+SMALL = {
+    "hidden_size": 256,
+    "intermediate_size": 512,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 4,
+    "num_experts_per_tok": 2,
+}
+SMALL_EXPERT = 3 * 256 * 96
+SHARED_EXPERTS = {"moe_intermediate_size": 96, "n_routed_experts": 16, "n_shared_experts": 2, "n_group": 2}
+
+# A configuration, and its idle parameters: layers with experts x experts that a token skips x the size of one.
+MODELS = {
+    "dense": (LLAMA_8B, 0),
+    "tied embeddings": (LLAMA_8B | {"num_hidden_layers": 2, "tie_word_embeddings": True}, 0),
+    "Qwen3-30B-A3B": (QWEN3_30B, 48 * 120 * 3 * 2048 * 768),
+    "Mixtral-8x7B": ({"model_type": "mixtral"}, 32 * 6 * 3 * 4096 * 14336),
+    "gated shared expert": (
+        {"model_type": "qwen2_moe", **SMALL, "moe_intermediate_size": 96, "num_experts": 16},
+        4 * 14 * SMALL_EXPERT,
+    ),
+    "shared experts after a dense layer": (
+        {"model_type": "deepseek_v3", **SMALL, **SHARED_EXPERTS, "first_k_dense_replace": 1, "topk_group": 1},
+        3 * 14 * SMALL_EXPERT,
+    ),
+    "experts with biases": (
+        {"model_type": "gpt_oss", **SMALL, "num_local_experts": 8},
+        4 * 6 * (3 * 256 * 512 + 2 * 512 + 256),
+    ),
+    "granite": ({"model_type": "granitemoe", **SMALL, "num_local_experts": 8}, 4 * 6 * 3 * 256 * 512),
+    "multimodal": (
+        {
+            "model_type": "qwen3_vl_moe",
+            "architectures": ["Qwen3VLMoeForConditionalGeneration"],
+            "text_config": {**SMALL, "moe_intermediate_size": 96, "num_experts": 16},
+            "vision_config": {"depth": 2},
+        },
+        4 * 14 * SMALL_EXPERT,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_the_counts_are_those_of_transformers_and_peft(name: str, tmp_path: Path) -> None:
+    peft = pytest.importorskip("peft")
+    settings, idle = MODELS[name]
+    if settings["model_type"] not in transformers.CONFIG_MAPPING:
+        pytest.skip("the installed transformers is older than this architecture")
+    folder = folder_with(settings, tmp_path)
+    auto = transformers.AutoModelForImageTextToText if "text_config" in settings else transformers.AutoModelForCausalLM
+    with torch.device("meta"):
+        model = auto.from_config(transformers.AutoConfig.from_pretrained(folder))
+        parameters = model.num_parameters()
+        lora = peft.LoraConfig(task_type="CAUSAL_LM", r=16, target_modules="all-linear")
+        adapters, _ = peft.get_peft_model(model, lora).get_nb_trainable_parameters()
+    shape = read_shape(folder, with_lora=True)
+    assert (shape.parameters, shape.active, 16 * shape.lora_per_rank) == (parameters, parameters - idle, adapters)
+
+
+@pytest.mark.parametrize(("name", "adapters"), [("dense", 41_943_040), ("Qwen3-30B-A3B", 996_556_800)])
+def test_without_peft_the_adapters_follow_from_the_layers(
+    name: str, adapters: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(plan_model, "find_spec", lambda package: None if package == "peft" else True)
+    shape = read_shape(folder_with(MODELS[name][0], tmp_path), with_lora=True)
+    assert 16 * shape.lora_per_rank == pytest.approx(adapters, rel=0.02)  # PEFT 0.22's; transformers 4 fuses no experts
+
+
+def test_the_adapters_of_experts_rule_out_ddp(tmp_path: Path) -> None:
+    line = "--lora 16 --trainer --tokens 128K --gpu h100 --hosts 2 --gpus-per-host 8 --bandwidth 10gbit --json"
+    found = json.loads(
+        CliRunner().invoke(app, ["plan", "--model", folder_with(QWEN3_30B, tmp_path), *line.split()]).stdout
+    )
+    job = found["job"]
+    assert (job["parameters"], job["active_parameters"]) == pytest.approx((30.5e9, 3.35e9), rel=0.002)
+    assert job["step"] == pytest.approx(4 * job["active_parameters"] * 128e3 / (16 * 0.4 * 989e12))
+    ddp = next(row for row in found["rows"] if row["method"] == "DDP")
+    assert ddp["gpu_memory_bytes"] == pytest.approx(2 * job["parameters"] + 20 * job["adapters"] + job["activations"])
+    assert ddp["would_fit"] and found["rows"][0]["sharded"]
 
 
 def test_a_repositorys_code_is_never_run(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from decent_opt.theory.methods import (
     quantized_key,
 )
 from decent_opt.theory.overhead import LAUNCH_SECONDS, counted
-from decent_opt.theory.plan import Row, memory_per_gpu, plan
+from decent_opt.theory.plan import Row, fastest, memory_per_gpu, plan
 from decent_opt.theory.time import FORWARD, Job, Link, Processor, seconds_per_step
 from decent_opt.topology import make_topology
 
@@ -51,15 +51,19 @@ def test_ddp_is_recommended_without_worthwhile_gain(job: Job, link: Link) -> Non
     assert plan(job, link, Processor())[0].method.name == DDP
 
 
-def test_slow_link_ranks_onebit_first_and_dense_gradients_last() -> None:
+def test_on_a_slow_link_onebit_is_fastest_and_dense_gradients_are_slowest() -> None:
     rows = [row for row in plan(SMALL, Link.nominal(1e8, 1e-3), Processor()) if row.method.key != "blocks"]
-    assert rows[0].method.key in ("signs", "common")
+    assert rows[0].method.is_default
+    assert fastest(rows, SMALL).method.key in ("signs", "common")
+    rows.sort(key=lambda row: row.to_loss)
     assert [row.method.name for row in rows if row.estimate][-2:] == [DDP, FSDP]
 
 
 @pytest.mark.parametrize(("gbit", "plain"), [(1, False), (10, False), (100, True)])
 def test_7b_on_64_gpus(gbit: float, plain: bool) -> None:
-    best, *others = plan(LARGE, cluster(gbit), GPU)
+    rows = plan(LARGE, cluster(gbit), GPU)
+    best = fastest(rows, LARGE)
+    others = sorted(rows, key=lambda row: (bool(row.too_large), row.to_loss))
     assert best.plain == plain
     assert best.method.sharded and not best.too_large  # no GPU holds it whole
     # The quantized all-reduce can win by its loss although its step is longer, so the bound is for the other methods.
@@ -189,7 +193,8 @@ def test_the_planned_memory_of_onebit_is_its_counted_peak(precision: str) -> Non
 
 
 def quantized_row(job: Job, link: Link) -> Row:
-    return next(row for row in plan(job, link, GPU) if row.method.quantized and not row.method.cached)
+    rows = [row for row in plan(job, link, GPU) if row.method.quantized and not row.method.cached]
+    return min(rows, key=lambda row: row.to_loss)
 
 
 @pytest.mark.parametrize(("gbit", "bits"), [(1, 2), (100, 4)])

@@ -10,9 +10,9 @@ import pytest
 
 from decent_opt.algorithms.sharded.held import MAX_MICRO_BATCHES
 from decent_opt.theory import host_memory, memory, sharded_overhead
-from decent_opt.theory.methods import FSDP, SHARDED_DDP, ZERO2
+from decent_opt.theory.methods import FSDP, LOSSLESS, MEGATRON, MEGATRON_INSTANCES, SHARDED_DDP, ZERO2
 from decent_opt.theory.plan import Row, inside_host, plan
-from decent_opt.theory.time import Job, Link, Processor
+from decent_opt.theory.time import FORWARD, Job, Link, Processor
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"
 JOB = Job(16, 7e9, 5.5, 8, precision="bf16-mixed", engine="fsdp2")
@@ -157,3 +157,33 @@ def test_a_network_that_hides_gradients_does_not_hide_plain_muon() -> None:
     link = Link.nominal(100e9, 1e-5, inside=235e9, rdma=True)
     assert plan(JOB, link, GPU)[0].method.baseline
     assert plan(replace(JOB, optimizer="muon"), link, GPU)[0].method.quantized
+
+
+@pytest.mark.parametrize(("precision", "whole", "sharded"), [("bf16-mixed", 6, 12), ("bf16", 6, 12), ("fp32", 8, 8)])
+def test_megatron_shards_only_master_weights_and_moments(precision: str, whole: int, sharded: int) -> None:
+    rows = rows_of(engine="megatron", precision=precision, activations=1e9)
+    assert rows[MEGATRON].needs == pytest.approx((whole + sharded / 16) * 7e9 + 1e9)
+    assert rows[MEGATRON_INSTANCES].needs == pytest.approx((whole + sharded / 8) * 7e9 + 1e9)
+
+
+@pytest.mark.parametrize("accumulation", [1, 200])
+def test_megatron_sends_once_per_step(accumulation: int) -> None:
+    rows = rows_of(engine="megatron", accumulation=accumulation, pretrained=True)
+    assert rows[MEGATRON].sent == pytest.approx(15 / 16 * (4 + 2) * 7e9)  # float32 gradients and bf16 weights, in rings
+    assert rows[MEGATRON_INSTANCES].sent == pytest.approx(4 * 7e9)  # an all-reduce between two hosts
+    assert rows[f"{LOSSLESS}, host cache"].method.exchange.sent == pytest.approx(4 * 7e9 / 2)
+    default = rows[DEFAULT]
+    assert default.method.exchange.sent == pytest.approx(4.127 / 8 * 7e9 / 2)
+    assert default.sent_between is not None
+    least, most = (8 * sent / 7e9 for sent in default.sent_between)
+    assert least < 2.73 < most  # the bits per parameter that were measured on two emulated hosts
+    assert default.cache_bytes == pytest.approx(2 * 7e9 / 2)  # a host's own weights, and no held gradients
+    assert "micro_batches" not in default.method.options
+    assert not any(row.method.local_steps or "shard_group_size" in row.method.options for row in rows.values())
+
+
+def test_megatron_overlaps_its_collectives_only_with_one_micro_batch() -> None:
+    row = rows_of(engine="megatron", accumulation=10)[MEGATRON]
+    last_backward = (1 - FORWARD) * JOB.step / 10
+    first_forward = FORWARD * JOB.step / 10
+    assert row.seconds == pytest.approx(JOB.step + row.sent / LINK.rate - last_backward - first_forward, abs=0.01)

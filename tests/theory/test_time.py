@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from decent_opt.theory.methods import DDP, SIGN_CODEC, methods
-from decent_opt.theory.plan import WORTH_IT, Row, plan
+from decent_opt.theory.plan import WORTH_IT, Row, fastest, plan
 from decent_opt.theory.time import (
     CPU_COPIES,
     Exchange,
@@ -126,7 +126,7 @@ def test_benchmarks_seconds_per_step() -> None:
         assert seconds_per_step(job, link, PROCESSOR, exchange) == pytest.approx(cell["seconds"], rel=0.25), cell
 
 
-def test_the_first_choice_is_the_measured_winner() -> None:
+def test_the_fastest_estimate_is_the_measured_winner() -> None:
     """Of the kinds of methods that were measured; with the losses that the planner knows."""
     jobs: dict[tuple[float, ...], list[dict[str, Any]]] = {}
     for cell in cells():
@@ -139,7 +139,7 @@ def test_the_first_choice_is_the_measured_winner() -> None:
         winner = min(to_loss, key=lambda name: to_loss[name])
         if to_loss[winner] * WORTH_IT >= to_loss[DDP]:
             winner = DDP
-        right += rows[0].method.name == winner
+        right += fastest(rows, conditions(job[0])[0]).method.name == winner
     assert len(jobs) >= 12
     assert right >= 10
 
