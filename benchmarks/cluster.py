@@ -29,6 +29,7 @@ import typer
 
 SUBNET = "10.77.0."
 QUEUE = 1 << 20  # queue size of a switch port, in bytes
+HOST_QUEUE = 4 << 20  # large, since TCP itself keeps this queue short
 UNITS = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "us": 1.0, "ms": 1e3, "s": 1e6}
 
 
@@ -139,7 +140,7 @@ class Cluster:
             shell(f"ip -n {inside} link set lo up")
             shell(f"ip -n {inside} link set eth0 mtu 1500 txqueuelen 2000 up")
             shell(f"ip -n {inside} addr add {self.address(host)}/24 dev eth0")
-            self._limit(inside, "eth0", 4 << 20)  # a large limit, since TCP itself keeps this queue short
+            self._limit(inside, "eth0", HOST_QUEUE)
             if netem:
                 where = "parent 1:1" if self.rate else "root"
                 shell(f"tc -n {inside} qdisc add dev eth0 {where} netem delay {self.delay}us limit 100000")
@@ -158,6 +159,12 @@ class Cluster:
     def link(self, host: int, up: bool) -> None:
         """Disconnect or reconnect a host's link."""
         shell(f"ip -n {self.namespace(host)} link set eth0 {'up' if up else 'down'}")
+
+    def apply_rate(self) -> None:
+        """Give the links of the running cluster this rate. The cluster must have no delay."""
+        for host in range(self.hosts):
+            self._limit(self.namespace(host), "eth0", HOST_QUEUE)
+            self._limit(f"{self.name}-bridge", f"p{host}", QUEUE)
 
     def environment(self, host: int, port: int = 29500) -> dict[str, str]:
         """Return the variables for torch.distributed's `env://` initialization, with one rank per host."""
@@ -205,7 +212,7 @@ class Cluster:
         if self.rate:
             burst = max(16384, self.rate // 8 // 500)  # 2 ms keeps the rate accurate with few timer events
             shaper = f"tbf rate {self.rate}bit burst {burst} limit {max(queue, 2 * burst)}"
-            shell(f"tc -n {namespace} qdisc add dev {device} root handle 1: {shaper}")
+            shell(f"tc -n {namespace} qdisc replace dev {device} root handle 1: {shaper}")
 
     def _has_netem(self) -> bool:
         probe = f"{self.name}-probe"

@@ -1,7 +1,7 @@
 """Fine-tune SmolLM2-135M with one TRL script on two emulated hosts, with and without `decent-opt run`.
 
     python -m benchmarks.sft                                 print the stored results of all studies
-    python -m benchmarks.sft full --output runs/sft.jsonl    measure one of them on this machine
+    python -m benchmarks.sft lora --output runs/sft.jsonl    measure one of them on this machine
 
 Each job appends a row to the output, and jobs that are there are not measured again. Measuring needs root, iproute2,
 the model from Hugging Face, and a machine that does nothing else. docs/benchmarks.md explains the tables.

@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import tempfile
-from dataclasses import dataclass
-from itertools import pairwise
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -19,12 +18,9 @@ from benchmarks.speed import cluster_of
 
 HOSTS = 2
 PLAIN = "plain"
-CONFIGS = {
-    "lossless": "lossless",
-    "4 bits": None,
-    "2 bits": '{"bits": 2}',
-    "one replica per host": '{"shard_group_size": "host"}',
-}
+DEFAULT = "4 bits"
+FAST_MBIT = 1000
+SLOW_MBIT = 100
 EVAL_ROWS = 64
 SECONDS_PER_STEP = 600  # after which a job is given up
 # Like CUDA's caching allocator, glibc then reuses large blocks. Page faults would otherwise dominate a step.
@@ -36,24 +32,33 @@ class Job:
     """The settings of a run, which identify its stored row.
 
     Attributes:
-        layout: "ZeRO-3", "ZeRO++ hpZ", "FSDP2" or "HSDP".
-        method: `PLAIN` to run without decent-opt, or a key of `CONFIGS`.
+        layout: "ZeRO-3", "FSDP2" or "HSDP".
+        method: `PLAIN` to run without decent-opt, or `DEFAULT`.
         lora_rank: 0 for full fine-tuning.
         tokens: The tokens of one rank's micro-batch.
+        untimed_steps: The first steps, at `FAST_MBIT`. Two allocate the optimizer's state and record ZeRO-3's order
+            of parameters.
+        fast_steps: The timed steps that follow.
+        slow_steps: The last steps, which are timed at `SLOW_MBIT`.
         evaluates: Whether to measure the held-out loss before and after training.
     """
 
     layout: str
     method: str = PLAIN
-    mbit: int = 1000
     lora_rank: int = 0
     lr: float = 2e-5
     ranks_per_host: int = 2
     micro_batches: int = 4
     tokens: int = 32
-    steps: int = 5
+    untimed_steps: int = 2
+    fast_steps: int = 5
+    slow_steps: int = 0
     evaluates: bool = False
     model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+    @property
+    def steps(self) -> int:
+        return self.untimed_steps + self.fast_steps + self.slow_steps
 
 
 def measure(job: Job) -> jsonl.Row:
@@ -66,16 +71,21 @@ def measure(job: Job) -> jsonl.Row:
 
     build.library()  # Each rank would otherwise compile the kernels.
     # No latency, because emulating it can take CPU time for every packet, which would penalize the baselines.
-    with tempfile.TemporaryDirectory() as name, cluster_of(HOSTS, job.mbit, has_latency=False) as cluster:
+    with tempfile.TemporaryDirectory() as name, cluster_of(HOSTS, FAST_MBIT, has_latency=False) as cluster:
         folder = Path(name)
         about_model = write_model_and_data(job, folder)
         (folder / "sft.yaml").write_text(yaml.safe_dump(trl_config(job)), "utf-8")
+        slowdown = {
+            "after_step": job.untimed_steps + job.fast_steps,
+            "cluster": asdict(replace(cluster, rate=SLOW_MBIT * 10**6)),
+        }
+        (folder / "slowdown.json").write_text(json.dumps(slowdown), "utf-8")
         hosts = [_start(job, cluster, host, folder) for host in range(HOSTS)]
         limit = SECONDS_PER_STEP * job.steps
         if not torchrun.succeed(hosts, limit):
             raise SystemExit(f"sft: {job} has failed, or has taken longer than {limit} s")
         ranks = [json.loads((folder / f"rank{rank}.json").read_text("utf-8")) for rank in range(job.ranks_per_host)]
-    return about_model | _summarize(ranks)
+    return about_model | _summarize(job, ranks)
 
 
 def write_model_and_data(job: Job, folder: Path) -> jsonl.Row:
@@ -119,19 +129,18 @@ def trl_config(job: Job) -> dict[str, Any]:
         config |= {"use_peft": True, "lora_r": job.lora_rank, "lora_target_modules": ["all-linear"]}
     if job.evaluates:
         config |= {"eval_on_start": True, "eval_strategy": "steps", "eval_steps": job.steps}
-    if job.layout.startswith("ZeRO"):
-        return config | {"deepspeed": _deepspeed_config(job)}
+    if job.layout == "ZeRO-3":
+        return config | {"deepspeed": _deepspeed_config()}
     return config | {"fsdp": True, "fsdp_config": {"version": 2}}
 
 
-def _deepspeed_config(job: Job) -> dict[str, Any]:
+def _deepspeed_config() -> dict[str, Any]:
     """Return the ZeRO-3 config of the transformers documentation, without offloading."""
     zero = {
         "stage": 3,
         "reduce_bucket_size": "auto",
         "stage3_prefetch_bucket_size": "auto",
         "stage3_param_persistence_threshold": "auto",
-        "zero_hpz_partition_size": job.ranks_per_host if job.layout == "ZeRO++ hpZ" else 1,
     }
     return {
         "train_batch_size": "auto",
@@ -147,8 +156,7 @@ def _start(job: Job, cluster: Cluster, host: int, folder: Path) -> subprocess.Po
     """Start a host's command. Only the launcher in front differs between the methods."""
     prefix = ["chrt", "--batch", "0"]  # gloo's threads would otherwise preempt the ranks, which share their cores.
     if job.method != PLAIN:
-        options = ["--config", config] if (config := CONFIGS[job.method]) else []
-        prefix += [*torchrun.LAUNCHER, *options, "--"]
+        prefix += [*torchrun.LAUNCHER, "--"]
     variables = {
         "GLIBC_TUNABLES": MALLOC,
         "HF_HOME": str(folder / f"cache{host}"),
@@ -163,18 +171,29 @@ def _start(job: Job, cluster: Cluster, host: int, folder: Path) -> subprocess.Po
     return torchrun.start(cluster, host, folder, prefix, arguments, **variables)
 
 
-def _summarize(ranks: list[jsonl.Row]) -> jsonl.Row:
+def _summarize(job: Job, ranks: list[jsonl.Row]) -> jsonl.Row:
     """Combine the files of the first host's ranks. Traffic is that of the host, and memory that of rank 0."""
+    first_timed = job.untimed_steps + 1
+    first_slow = first_timed + job.fast_steps
+    untimed = range(3, first_timed)
+    fast = range(first_timed, first_slow)
+    slow = range(first_slow, job.steps + 1)
 
-    def per_step(rank: jsonl.Row, name: str) -> list[float]:
-        return [after[name] - before[name] for before, after in pairwise(rank["counters"])]
+    def per_step(rank: jsonl.Row, name: str, steps: range) -> list[float]:
+        after_step = dict(enumerate(rank["counters"], start=1))
+        return [round(after_step[step][name] - after_step[step - 1][name], 2) for step in steps]
 
     first = ranks[0]
     return {
-        "seconds": [round(seconds, 2) for seconds in per_step(first, "seconds")],
-        "bytes": round(mean(per_step(first, "sent"))),
-        "ring_bytes": round(sum(mean(per_step(rank, "ring")) for rank in ranks)),
-        "weight_bytes": round(sum(mean(per_step(rank, "weights")) for rank in ranks)),
+        "untimed_seconds": per_step(first, "seconds", untimed),
+        "seconds": per_step(first, "seconds", fast),
+        "slow_seconds": per_step(first, "seconds", slow),
+        "bytes": round(mean(per_step(first, "sent", fast))),
+        "slow_bytes": per_step(first, "sent", slow),
+        "ring_bytes": round(sum(mean(per_step(rank, "ring", fast)) for rank in ranks)),
+        "weight_bytes": round(sum(mean(per_step(rank, "weights", fast)) for rank in ranks)),
+        "startup_bytes": first["counters"][0]["sent"],
+        "is_strict": first["counters"][job.untimed_steps - 1]["is_strict"],
         "losses": [round(loss, 4) for loss in first["losses"]],
-        **{name: first[name] for name in ("eval_losses", "startup_bytes", "trained", "memory", "cache")},
+        **{name: first[name] for name in ("eval_losses", "trained", "memory", "cache")},
     }

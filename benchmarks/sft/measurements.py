@@ -1,4 +1,7 @@
-"""A Trainer callback that writes a rank's times, bytes, memory and losses to ./rank<number>.json."""
+"""A Trainer callback that writes a rank's times, bytes, memory and losses to ./rank<number>.json.
+
+It also slows the network down as ./slowdown.json says, so that one run is timed at two bandwidths.
+"""
 
 from __future__ import annotations
 
@@ -12,25 +15,27 @@ import torch
 from torch import nn
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
-from benchmarks.cluster import sent_by_this_host
+from benchmarks.cluster import Cluster, sent_by_this_host
 from benchmarks.sft.ring import RingTraffic
 from decent_opt.algorithms.sharded.all_gather import CachedAllGather
+from decent_opt.algorithms.sharded.fast_path import STRICT_STEPS
 from decent_opt.algorithms.sharded.memory import pools
 
-UNTIMED_STEPS = 2  # They fill the cache, allocate the optimizer's state and record ZeRO-3's order of parameters.
+MEMORY_STEP = 2  # The cache and the optimizer's state exist by then, and no job times this step.
 
 
 class Measurements(TrainerCallback):
-    """Reads the counters at the end of each step from the last untimed one on, and the memory in that step."""
+    """Reads the counters at the end of each step, and the memory in `MEMORY_STEP`."""
 
     def __init__(self, ring: RingTraffic) -> None:
         self._ring = ring
+        self._slowdown = json.loads(Path("slowdown.json").read_text("utf-8"))
         self._all_gathers: list[CachedAllGather] = []
         self._counters: list[dict[str, float]] = []
         self._results: dict[str, Any] = {}
 
     def on_optimizer_step(self, args: Any, state: TrainerState, control: Any, model: nn.Module, **kwargs: Any) -> None:
-        if state.global_step + 1 != UNTIMED_STEPS:
+        if state.global_step + 1 != MEMORY_STEP:
             return
         self._all_gathers = [value for value in gc.get_objects() if type(value) is CachedAllGather]
         trained = [param for param in model.parameters() if param.requires_grad]
@@ -40,13 +45,17 @@ class Measurements(TrainerCallback):
         self._results["cache"] = cache
 
     def on_step_end(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
-        sent = sent_by_this_host()
-        self._results.setdefault("startup_bytes", sent)
-        if state.global_step >= UNTIMED_STEPS:
-            weights = sum(all_gather.sent_bytes for all_gather in self._all_gathers)
-            self._counters.append(
-                {"seconds": time.perf_counter(), "sent": sent, "ring": self._ring.nbytes, "weights": weights}
-            )
+        if state.is_world_process_zero and state.global_step == self._slowdown["after_step"]:
+            Cluster(**self._slowdown["cluster"]).apply_rate()
+        paths = [all_gather.fast_path for all_gather in self._all_gathers]
+        counters = {
+            "seconds": time.perf_counter(),
+            "sent": sent_by_this_host(),
+            "ring": self._ring.nbytes,
+            "weights": sum(all_gather.sent_bytes for all_gather in self._all_gathers),
+            "is_strict": any(path.has_edits or path.updates < STRICT_STEPS for path in paths),
+        }
+        self._counters.append(counters)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: Any, **kwargs: Any) -> None:
         self._results["counters"] = self._counters

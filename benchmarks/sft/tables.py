@@ -15,19 +15,19 @@ def table(study: str, rows: Sequence[jsonl.Row]) -> str:
     """Return the table of a study."""
     found = [jsonl.find(rows, asdict(job)) for job in STUDIES[study]]
     if study == "headline":
-        return _markdown([_headline(*pair) for pair in zip(found[::2], found[1::2], strict=True)])
+        return _markdown([_headline(row) for row in found])
     if study == "loss":
         return _markdown([_loss(row, plain=found[0]) for row in found])
     return _markdown([_details(row) for row in found])
 
 
-def _headline(slow: jsonl.Row, fast: jsonl.Row) -> dict[str, str]:
+def _headline(row: jsonl.Row) -> dict[str, str]:
     return {
-        "Setup": _setup(fast),
-        **_traffic(fast),
-        "Step, 100 Mbit/s": f"{median(slow['seconds']):.0f} s",
-        "Step, 1 Gbit/s": f"{median(fast['seconds']):.0f} s",
-        "Model memory per rank (MB)": _memory(fast),
+        "Setup": _setup(row),
+        **_traffic(row),
+        "Step, 100 Mbit/s": f"{median(row['slow_seconds']):.0f} s",
+        "Step, 1 Gbit/s": f"{median(row['seconds']):.0f} s",
+        "Model memory per rank (MB)": _memory(row),
     }
 
 
@@ -51,12 +51,11 @@ def _loss(row: jsonl.Row, plain: jsonl.Row) -> dict[str, str]:
         "Loss after": f"{after:.4f}",
         "vs. plain": "" if row is plain else f"{after / plain['eval_losses'][-1] - 1:+.2%}",
         "Bits per weight": _weight_bits(row),
-        "Learning rate / weight RMS": f"{row['lr'] / row['weight_rms']:.5f}",
     }
 
 
 def _setup(row: jsonl.Row) -> str:
-    return row["layout"] if row["method"] == PLAIN else f"{row['layout']} + **decent-opt**, {row['method']}"
+    return row["layout"] if row["method"] == PLAIN else f"{row['layout']} + **decent-opt**"
 
 
 def _traffic(row: jsonl.Row) -> dict[str, str]:

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks import jsonl
 from benchmarks.cluster import why_not
-from benchmarks.sft.job import HOSTS, PLAIN, Job, measure
+from benchmarks.sft.job import DEFAULT, HOSTS, PLAIN, SLOW_MBIT, Job, measure
 from benchmarks.sft.studies import RESULTS, STUDIES
 from benchmarks.sft.tables import table
 from benchmarks.speed import ROOT
@@ -19,14 +19,8 @@ from decent_opt.theory.plan import plan
 
 WIDTH = 576
 VOCABULARY = 49152
-PLANNED_AS = {
-    PLAIN: FSDP,
-    "lossless": "allreduce, lossless, host cache",
-    "4 bits": "allreduce, 4 bits, host cache",
-    "2 bits": "allreduce, 2 bits, host cache",
-    "one replica per host": "allreduce, 4 bits",
-}
-PLANNED = [job for study in ("full", "lora", "loss") for job in STUDIES[study] if job.layout != "ZeRO++ hpZ"]
+PLANNED_AS = {PLAIN: FSDP, DEFAULT: "allreduce, 4 bits, host cache"}
+JOBS = [job for jobs in STUDIES.values() for job in jobs]
 
 
 @pytest.mark.parametrize("study", STUDIES)
@@ -35,7 +29,12 @@ def test_the_manual_shows_the_stored_results(study: str) -> None:
     assert table(study, jsonl.read(RESULTS)) in page.read_text("utf-8")
 
 
-@pytest.mark.parametrize("job", PLANNED, ids=lambda job: f"{job.layout}-{job.method}-r{job.lora_rank}-{job.steps}")
+def test_the_timed_steps_follow_the_strict_ones() -> None:
+    rows = [row for row in jsonl.read(RESULTS) if row["method"] == DEFAULT and not row["evaluates"]]
+    assert [row["is_strict"] for row in rows] == [False] * 4
+
+
+@pytest.mark.parametrize("job", JOBS, ids=lambda job: f"{job.layout}-{job.method}-r{job.lora_rank}-{job.steps}")
 def test_the_planner_predicts_the_bytes_within_15_percent(job: Job) -> None:
     stored = jsonl.find(jsonl.read(RESULTS), asdict(job))
     described = time.Job(
@@ -83,14 +82,15 @@ def test_the_counters_match_the_size_of_a_small_model(tmp_path: Path) -> None:
     if (reason := why_not()) is not None:
         pytest.skip(reason)
     save_small_model(tmp_path)
-    job = Job("HSDP", steps=3, model=str(tmp_path))
+    job = Job("HSDP", fast_steps=1, slow_steps=1, model=str(tmp_path))
     plain = measure(job)
-    ours = measure(replace(job, layout="ZeRO-3", method="4 bits"))
+    ours = measure(replace(job, layout="ZeRO-3", method=DEFAULT))
     parameters = plain["parameters"]
     # The tolerances cover TRL's metrics, packet headers and small buffers.
     assert plain["ring_bytes"] == pytest.approx(2 * parameters, rel=0.001)
     assert plain["bytes"] == pytest.approx(plain["ring_bytes"], rel=0.05)
     assert plain["memory"] == pytest.approx(16 * parameters / job.ranks_per_host, rel=0.01)
+    assert plain["slow_seconds"][0] > 0.9 * 8 * plain["bytes"] / (SLOW_MBIT * 1e6)  # The limiter allows short bursts.
     assert ours["losses"][0] == plain["losses"][0]
     gradient_bits = 8 * (ours["bytes"] - ours["weight_bytes"]) / (parameters / HOSTS)
     assert 4 < gradient_bits < 6  # Scales and checksums weigh more in a small model.

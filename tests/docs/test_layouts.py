@@ -97,6 +97,7 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
         "integrations/test_engine_contract.py::test_megatron_accepts_only_the_default_method",
     ),
     "Pipeline stages": (OWN_SCRIPT, "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do"),
+    "[verl]": ("programs/test_verl.py::test_training_matches_the_plain_run_with_fewer_bytes", None),
     "QLoRA": (
         OWN_QUANTIZED,
         "integrations/hugging_face/test_qlora.py::test_adapters_train_and_quantized_weights_are_unchanged",

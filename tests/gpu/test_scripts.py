@@ -86,7 +86,7 @@ def test_the_trainer_evaluates_saves_and_resumes(tmp_path):
 @long
 @pytest.mark.parametrize("layout", ["ZeRO-3", "FSDP2"])
 def test_the_benchmarks_trl_script_fine_tunes_smollm2(tmp_path, layout):
-    job = Job(layout, ranks_per_host=1, micro_batches=2, tokens=8, steps=3)  # TRL's Triton kernels are interpreted.
+    job = Job(layout, ranks_per_host=1, micro_batches=2, tokens=8, fast_steps=1)  # TRL's kernels are interpreted.
     download = f"import transformers as t; t.AutoTokenizer.from_pretrained({job.model!r}); "
     download += f"t.AutoModelForCausalLM.from_pretrained({job.model!r})"
     if subprocess.run([sys.executable, "-c", download], env=os.environ | {"HF_HUB_OFFLINE": "0"}).returncode:
