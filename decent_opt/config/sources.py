@@ -24,6 +24,9 @@ VARIABLE = "DECENT_OPT_CONFIG"
 OFF = "off"  # In place of the launcher's options, it turns decent-opt off. See `switches.why_off`.
 ALGORITHMS = ("allreduce", "onebit", "pd", "cpd", "blocks")  # Each of these names is a configuration by itself.
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
+_STRING = r'"[^"\\]*(?:\\.[^"\\]*)*"?'  # Unclosed strings and comments match too, which keeps the search linear.
+_STRING_OR_COMMENT = re.compile(rf"{_STRING}|(?://|#)[^\r\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)
+_STRING_OR_TRAILING_COMMA = re.compile(rf"{_STRING}|,(?=\s*[}}\]])")
 LARGEST = 2**26  # the maximum file size in bytes; the matrices of a thousand workers take a third of it
 
 
@@ -87,7 +90,7 @@ def _parse_json(field: str, name: str, text: str) -> Mapping[Any, Any]:
         return dict(pairs)
 
     try:
-        value = json.loads(text, object_pairs_hook=options)
+        value = json.loads(_without_extensions(text), object_pairs_hook=options)
     except json.JSONDecodeError as error:
         reason = f"{error.msg[:1].lower()}{error.msg[1:]} in line {error.lineno}, column {error.colno}"
     except (ValueError, RecursionError):  # an integer with thousands of digits, or very deep nesting
@@ -95,6 +98,15 @@ def _parse_json(field: str, name: str, text: str) -> Mapping[Any, Any]:
     else:
         return _as_mapping(field, name, text, value, keys)
     raise ConfigError(f"{field} must be valid JSON, got {name}: {reason}{syntax_hint(text)}")
+
+
+def _without_extensions(text: str) -> str:
+    """Blank out comments and trailing commas, which DeepSpeed's JSON allows. Errors keep their line and column."""
+
+    def blank(found: re.Match[str]) -> str:
+        return found[0] if found[0].startswith('"') else re.sub(r"\S", " ", found[0])
+
+    return _STRING_OR_TRAILING_COMMA.sub(blank, _STRING_OR_COMMENT.sub(blank, text))
 
 
 def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:

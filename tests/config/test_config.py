@@ -251,7 +251,11 @@ FILES: list[tuple[str, str | bytes | None, str]] = [  # name, content, end of th
     ("run.toml", "period = 4", "config must be a .json, .yaml or .yml file, got {path}"),
     ("run", "period: 4", "config must be a .json, .yaml or .yml file, got {path}"),
     ("a.json", "", "config must be valid JSON, got {name}: expecting value in line 1, column 1"),
-    ("a.json", '{"period": 4,}', "config must be valid JSON, got {name}: "),
+    (
+        "a.json",
+        '{"period": 4,,}',
+        "config must be valid JSON, got {name}: expecting property name",
+    ),
     ("a.json", "[" * 100_000, "config must be valid JSON, got {name}: a number is too long or the nesting is too deep"),
     ("a.json", '{"period": 1' + "0" * 5000 + "}", "a number is too long or the nesting is too deep"),
     ("a.json", "[1, 2]", "config must contain a mapping of options at the top level, got [1, 2] in {name}"),
@@ -659,3 +663,9 @@ def test_the_command_checks_a_file(tmp_path: Path) -> None:
     result = runner.invoke(app, ["check", str(path)])
     assert result.exit_code == 2 and result.stderr.startswith("decent-opt: period must be ")
     assert str(path) in result.stderr and not result.stdout
+
+
+def test_json_may_have_comments_and_trailing_commas(tmp_path: Path) -> None:
+    text = '// "run"\n{"algorithm": "cpd", /* a, */ "dense": ["a//b,]", "#c/*",], # last\n}'
+    (tmp_path / "a.json").write_text(text, "utf-8")
+    assert list(DecentConfig.load(tmp_path / "a.json").dense) == ["a//b,]", "#c/*"]
