@@ -9,6 +9,7 @@ no finding as it is, and one of a file's scenarios must have a race if any one `
 from functools import partial
 
 import torch
+from torch.distributed.fsdp import FullyShardedDataParallel
 
 from decent_opt import Decentralized
 from decent_opt.buckets.host_copy import HostCopy, to_device, wait_for_copies
@@ -16,7 +17,7 @@ from decent_opt.communication import connect
 from decent_opt.communication.background import Background
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
-from tests.gpu.frameworks import ddp, launched, network, train, zero
+from tests.gpu.frameworks import batches, ddp, launched, network, train, zero
 
 
 def ddp_allreduce():
@@ -81,6 +82,22 @@ def backlog_of_fsdp1():
     gradients[0].zero_()  # The next gradient can take its memory.
 
 
+def early_gradient_access_in_fsdp1():
+    """Completing a gradient writes the tensor that the script has kept and just read, and is then read itself."""
+
+    def loop():
+        model = FullyShardedDataParallel(network(), device_id=0, use_orig_params=True)
+        kept = []
+        for x in batches(next(model.parameters()))[0]:
+            model(x).square().mean().backward()
+            for gradient in kept:
+                gradient.sum()
+            kept = [parameter.grad for parameter in model.parameters() if parameter.grad is not None]
+        torch.cat(kept)
+
+    launched(loop, micro_batches=3)
+
+
 SCENARIOS = {
     "decent_opt/algorithms/sharded/cache.py": [sharded_zero3],
     "decent_opt/buckets/host_copy.py": [onebit_sync, copies_of_dropped_tensors],
@@ -89,4 +106,5 @@ SCENARIOS = {
     "integrations/_internal/ddp/block_routes.py": [ddp_blocks_in_bf16],
     "integrations/_internal/deepspeed/gradient_shards.py": [replicated_zero3_in_fp16],
     "integrations/_internal/fsdp1/backlog.py": [backlog_of_fsdp1],
+    "integrations/_internal/fsdp1/incomplete.py": [early_gradient_access_in_fsdp1],
 }
