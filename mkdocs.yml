@@ -49,31 +49,36 @@ plugins:
 nav:
   - Overview: README.md
   - Quickstart: docs/quickstart.md
+  - docs/compare.md
+  - docs/plan.md
   - Frameworks:
+      - FSDP and ZeRO: docs/sharding.md
       - DDP: docs/ddp.md
       - Trainer, TRL and Accelerate: docs/trainer.md
-      - Third-party programs: docs/programs.md
-      - FSDP2 and DeepSpeed: docs/sharding.md
+      - docs/programs.md
       - docs/megatron.md
-      - verl, Ray and weight exports: docs/rl.md
-      - Horovod: docs/horovod.md
-  - Guides:
-      - Does it help?: docs/compare.md
-      - Choosing a method: docs/choose.md
+      - verl and Ray: docs/rl.md
+      - docs/horovod.md
+  - Operation:
       - docs/multi-node.md
-      - docs/checkpoint.md
-      - docs/elastic.md
-      - docs/recipes.md
-      - docs/troubleshooting.md
-  - Background:
-      - docs/how-it-works.md
-      - docs/papers.md
-      - docs/benchmarks.md
-  - Options and support:
       - docs/configuration.md
       - docs/support.md
-      - docs/patches.md
+      - docs/troubleshooting.md
       - SECURITY.md
+  - Background:
+      - docs/how-it-works.md
+      - docs/benchmarks.md
+  - Other methods:
+      - docs/choose.md
+      - docs/papers.md
+      - docs/onebit.md
+      - docs/local-steps.md
+      - docs/checkpoint.md
+      - docs/replicas.md
+      - docs/elastic.md
+  - In your own code:
+      - docs/python-api.md
+      - docs/recipes.md
   - Development:
       - docs/architecture.md
       - CONTRIBUTING.md

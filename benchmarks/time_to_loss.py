@@ -113,7 +113,7 @@ def table(results: Results) -> list[str]:
     """Return the manual's table: final losses, step times, and times to the target with their speedups over DDP."""
     links = LINKS.values()
     header = ["Method", "Final loss vs. DDP", "MB per step"]
-    header += [f"Step, {link}" for link in links] + [f"Time to DDP's loss, {link}" for link in links]
+    header += [f"Step, {link}" for link in links] + [f"Time to target, {link}" for link in links]
     lines = [f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
     times = {key: time_to(target_loss(results), result.curve) for key, result in results.items()}
     for method, label in LABELS.items():

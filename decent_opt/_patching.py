@@ -1,6 +1,6 @@
 """The table of all attributes that decent-opt replaces in other packages, and the functions that replace them.
 
-Only listed attributes of modules and classes can be patched. `doctor --patches` and docs/patches.md show the table.
+Only listed attributes of modules and classes can be patched. `doctor --patches` shows the table.
 Methods that are replaced on a single object, such as an engine, are not listed, because they affect no other object.
 """
 

@@ -34,7 +34,8 @@ def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--config",
         help="a method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON text; "
-        "overrides all other sources option by option; off runs the job unchanged; default: the 4-bit all-reduce",
+        "overrides all other sources option by option; off runs the job unchanged; default: 4-bit gradients, "
+        "and cached weights if the model is sharded",
     )
     parser.add_argument(
         "--compare",

@@ -63,7 +63,7 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
             After `load_state`, these options override the saved ones.
 
     Raises:
-        ConfigError: If a setting is not supported. The message names an alternative, and docs/support.md lists them.
+        ConfigError: If a setting is not supported. The message names an alternative, and docs/python-api.md lists them.
         ConfigError, Disagreement: See `Decentralized`.
     """
     refuse_to_meet("Accelerate")

@@ -2,6 +2,17 @@
 
 Frameworks are recognized through `sys.modules`: one that the program has not imported cannot be in use, and importing
 it here would make `import decent_opt` slow or fail.
+
+With local steps, each integration chooses the tensors to exchange, and disables the framework's own synchronization:
+
+    DDP, Trainer, Accelerate   the parameters, under the equivalent of a permanent `no_sync`
+    FSDP2                      plain tensors that share memory with the DTensors; FSDP2 is told that it has no replicas
+    DeepSpeed                  the float32 master weights or their shard; stage 0 gets an engine flag, and ZeRO reduces
+                               only within a shard group
+    Horovod                    the parameters; Horovod's optimizer is not used
+
+The period counts optimizer steps, never micro-batches or hook calls. An integration that handles a `GradScaler` must
+not step torch's non-fused optimizers while `found_inf` is set.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ class DecentTrainerMixin(_Base):
         args, kwargs: Passed on to the Trainer.
 
     Raises:
-        ConfigError: If a setting is not supported. The message names an alternative, and docs/support.md lists them.
+        ConfigError: If a setting is not supported. The message names an alternative, and docs/python-api.md lists them.
     """
 
     decent_default_algorithm: ClassVar[str | None] = None

@@ -28,14 +28,6 @@ def table_rows() -> list[tuple[str, str]]:
     return [(f"{owner}: {', '.join(names.split())}", reason) for owner, names, reason in rows]
 
 
-def test_manual_matches_table() -> None:
-    from decent_opt._patching import PATCHES
-
-    page = (ROOT / "docs/patches.md").read_text("utf-8").replace("`", "")
-    assert re.findall(r"^\| (\S+: .*) \| (.*) \|$", page, re.MULTILINE) == table_rows()
-    assert re.findall(r"^## (.*)\n\n\|", page, re.MULTILINE) == list(PATCHES)
-
-
 def test_doctor_matches_table() -> None:
     from decent_opt.cli import app
 
@@ -163,12 +155,14 @@ def apply_and_revert() -> None:
     before = snapshot()
     from decent_opt._patching import PATCHES, replaced, revert_patches
 
+    # tests/programs and the tests of the exports cover the patches of these packages. Only Ray's workers patch os.
+    left_out = {"ray", "verl", "trl", "os"} | (set() if HAS_HOROVOD else {"horovod"})
     *permanent, temporary = (
         {
             (resolve_name(owner), name)
             for owner, names, _ in rows
             for name in names.split()
-            if HAS_HOROVOD or not owner.startswith("horovod")
+            if owner.partition(".")[0] not in left_out
         }
         for rows in PATCHES.values()
     )

@@ -8,6 +8,19 @@ The worker (`worker/worker.py`) decides when something happens, and the algorith
     finish_round               before anything that needs the result of an overlapped round
     flush_state, on_load       before the optimizer's state is saved, and after it was loaded
     regroup                    after workers were lost or have joined
+
+Every algorithm follows these rules:
+
+* A round has two phases. The first encodes and sends the messages, and the second waits for them and applies them.
+  Training may continue in between. Blocking PD-SGDM rounds process one bucket at a time to limit memory.
+* Each bucket is one uint8 message per peer, with a header that the receiver checks (`buckets/message.py`).
+* State is stored where torch expects it, under keys that start with `decent_`: options and counters in `param_groups`,
+  and tensors in `optimizer.state[param]`.
+* State tensors are created no earlier than the first step. `torch.distributed.checkpoint` initializes an optimizer only
+  if its state is empty, so it would otherwise drop the base optimizer's moments. Reducer state and SGD's momentum
+  correction appear only with the first round, which keeps CPD-SGDM checkpoints loadable.
+* Messages in flight are never lost. `state_dict`, copying and closing wait for them and keep the pending correction, so
+  one rank can save on its own.
 """
 
 from __future__ import annotations

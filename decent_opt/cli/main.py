@@ -15,7 +15,7 @@ from decent_opt.errors import ConfigError
 
 app = typer.Typer(
     name="decent-opt",
-    help="Decentralized, communication-efficient training for PyTorch.",
+    help="Speed up distributed PyTorch training on slow networks.",
     add_completion=False,
     pretty_exceptions_show_locals=False,
 )
@@ -47,7 +47,7 @@ def main(
         typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit."),
     ] = False,
 ) -> None:
-    """Decentralized, communication-efficient training for PyTorch."""
+    """Speed up distributed PyTorch training on slow networks."""
     if context.invoked_subcommand is None:
         typer.echo(context.get_help())
 

@@ -20,7 +20,7 @@ def run(
             metavar="CONFIG",
             help="A method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON "
             "text. It overrides the script, DeepSpeed's JSON and DECENT_OPT_CONFIG, option by option. With off, the "
-            "job runs unchanged. Default: the 4-bit all-reduce.",
+            "job runs unchanged. Default: 4-bit gradients, and cached weights if the model is sharded.",
             show_default=False,
         ),
     ] = None,

@@ -168,7 +168,7 @@ class LocalStep:
             self._warned_uncorrected = True
             logger.warning(
                 "averaged_moment cannot correct the second moment of every parameter of %s, because %s. The final "
-                "loss may be higher than with averaged gradients (see docs/how-it-works.md).",
+                "loss may be higher than with averaged gradients (see docs/onebit.md).",
                 type(base).__name__,
                 reason,
             )

@@ -6,7 +6,7 @@ By default, a lost peer raises `PeerLost` on every rank. With `on_peer_loss="con
     2. They create a new transport, and a topology for their number.
     3. They continue from their exact average (`Algorithm.regroup`).
 
-`docs/troubleshooting.md` describes this for users. Islands, which can also join a run, implement `ElasticGroup` in
+`docs/local-steps.md` describes this for users. Islands, which can also join a run, implement `ElasticGroup` in
 `islands/`.
 """
 

@@ -4,6 +4,16 @@ An optimizer step consists of `before_step`, the base optimizer's own step (`loc
 counts the step and, when a round is due, lets the algorithm run it (`algorithms/base.py`). `Decentralized` calls them
 via `run_step`, and `GossipState` from an optimizer's step hooks. Hyperparameters and counters live in the parameter
 groups (`state/param_groups.py`).
+
+Every training step counts: a rank that skips its update after an overflow still joins the round. A step that only
+initializes state does not count. Islands change membership together, before a step, when collective calls such as
+`averaged()`, in which a new island cannot take part, have finished.
+
+Overlapped rounds run on a background thread (`communication/message_thread.py`), which on a CPU also encodes the 1-bit
+messages. Code that changes parameters between steps must therefore call `wait_until_read` first, and may read the
+global model and the public copies only after `finish_round`. The thread never changes the base optimizer's state,
+because users may hold those tensors. Values that the CPU needs from a GPU are copied asynchronously and read in the
+next round.
 """
 
 from __future__ import annotations

@@ -42,6 +42,6 @@ def test_tables_and_plot(tmp_path: Path) -> None:
 
 
 def test_the_manual_shows_the_stored_results() -> None:
-    manual = (jsonl.RESULTS.parents[1] / "docs" / "benchmarks.md").read_text("utf-8")
+    manual = (jsonl.RESULTS.parents[1] / "docs" / "onebit.md").read_text("utf-8")
     losses, speeds = (jsonl.read(jsonl.RESULTS / f"{name}.jsonl") for name in ("real_models", "time_to_loss"))
     assert "\n".join(time_to_loss.table(time_to_loss.combine(losses, speeds))) in manual

@@ -50,10 +50,6 @@ class Saves(WithLoss):
         torch.save(self.state_dict(), f"{folder}.pt")
 
 
-def work(rank: int) -> int:
-    return rank
-
-
 def stand_ins(rank: int, text: str) -> dict[str, Any]:
     """What a program takes for granted."""
     model: nn.Module = Saves()
@@ -64,7 +60,7 @@ def stand_ins(rank: int, text: str) -> dict[str, Any]:
     parameters = list(model.parameters())
     return {
         "torch": torch, "DistributedDataParallel": DistributedDataParallel, "decentralize": decentralize,
-        **{name: getattr(decent_opt, name) for name in decent_opt.__all__}, "checkpoint": checkpoint, "work": work,
+        **{name: getattr(decent_opt, name) for name in decent_opt.__all__}, "checkpoint": checkpoint,
         "rank": rank, "step": 1000,
         "model": model, "ddp_model": ddp_model, "optimizer": optimizer, "gradient": torch.randn(4096),
         "features": torch.randn(8, 3), "labels": torch.ones(8),

@@ -34,9 +34,6 @@ from tests.recipes.launching import read_flags
 
 # What a block has in it -> why it does not run here. It is compiled all the same, and what it imports from us exists.
 ELSEWHERE = {
-    "FullyShardedDataParallelPlugin(": "needs accelerators; tests/integrations/hugging_face/test_accelerate_fsdp.py",
-    "get_model_state_dict(": "needs shards; tests/integrations/fsdp/test_gossip.py",
-    "ShardedBlocks(": "needs shards; tests/integrations/fsdp/test_blocks.py",
     "deepspeed.zero.Init(": "needs DeepSpeed's own pool of ranks; tests/integrations/deepspeed/test_startup.py",
     "DecentSFTTrainer(": "needs data and a tokenizer; tests/integrations/hugging_face/test_trl.py, test_trainer.py",
     "AutoPeftModel": "loads what a training has saved; tests/recipes/test_lora.py",
@@ -59,7 +56,6 @@ ELSEWHERE = {
 HERE_IT_IS = {
     "host_groups(8)": "host_groups(1)",
     "# later": "torch.distributed.barrier()  #",
-    "run_ranks(work, 8": "run_ranks(work, 2",
     "[[0.5, 0.5, 0.0], [0.5, 0.0, 0.5], [0.0, 0.5, 0.5]]": "[[0.5, 0.5], [0.5, 0.5]]",
     "wheel_graph(3)": "path_graph(2)",
     "torch.distributed.destroy_process_group()": "",  # other tests use the group
@@ -144,14 +140,18 @@ def test_config_block_is_valid(block: Block) -> None:
 
 
 def test_every_option_is_documented() -> None:
-    page = (ROOT / "docs" / "configuration.md").read_text("utf-8")
-    assert all(f"`{name}`" in page for name in DecentConfig.model_fields)
+    pages = ("configuration.md", "replicas.md", "local-steps.md", "papers.md")
+    text = "".join((ROOT / "docs" / page).read_text("utf-8") for page in pages)
+    assert [name for name in DecentConfig.model_fields if f"`{name}`" not in text] == []
 
 
 # -- commands ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("place", "line"), COMMANDS, ids=lambda text: text[:60])
+LAUNCHES = [(name, line) for name, recipe in RECIPES.items() for line in recipe.launches]  # of `decent-opt recipes`
+
+
+@pytest.mark.parametrize(("place", "line"), COMMANDS + LAUNCHES, ids=lambda text: text[:60])
 def test_a_command_exists_and_takes_these_flags(
     place: str, line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

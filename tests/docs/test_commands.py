@@ -28,7 +28,7 @@ def launch(line: str, folder: Path) -> str:
     return run(["sh", "-c", f"GLOO_SOCKET_IFNAME=lo {line} 2>&1"], folder)
 
 
-@pytest.mark.parametrize("line", quick([quickstart.LAUNCHED], [quickstart.PLAIN, quickstart.LAUNCHED]))
+@pytest.mark.parametrize("line", quick([quickstart.LAUNCHED], quickstart.LINES))
 def test_the_quickstart_prints_what_it_shows(line: str, tmp_path: Path) -> None:
     quickstart.check_command(line, tmp_path, lambda command: run(command, tmp_path))
 

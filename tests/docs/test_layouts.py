@@ -34,7 +34,6 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
         "integrations/ddp/test_quantized.py::test_hosts_are_detected",
         "integrations/ddp/test_hosts.py::test_two_hosts_match_reference",
     ),
-    "DDP with [`shard_state`": (None, "integrations/ddp/test_shard_state.py::test_matches_unsharded_state"),
     "DDP with `ZeroRedundancyOptimizer`": (
         "integrations/launcher/test_run.py::test_a_ddp_script_gets_the_quantized_hook",
         None,
@@ -60,7 +59,7 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
         FSDP_QUANTIZED,
         "integrations/fsdp/test_layouts.py::test_a_model_over_replicas_and_shards_trains_as_one",
     ),
-    "FSDP2 with Muon": (
+    "FSDP2 with [Muon]": (
         "integrations/fsdp/test_allreduce.py::test_replicas_stay_bit_identical_and_train_like_hsdp",
         "integrations/fsdp/test_muon.py::test_shards_train_as_whole_replicas",
     ),
@@ -120,7 +119,7 @@ def test_every_row_has_a_test() -> None:
 
 @pytest.mark.parametrize(("model", "gpus", "parameters"), [("7B", 8, 7e9), ("70B", 32, 70e9)])
 def test_memory_is_what_the_planner_says(model: str, gpus: int, parameters: float) -> None:
-    (line,) = re.findall(rf"^\| {model} \| {gpus} \| (.+) \|$", section("sharding.md", "Memory"), re.MULTILINE)
+    (line,) = re.findall(rf"^\| {model} \| {gpus} \| (.+) \|$", section("local-steps.md", "Memory"), re.MULTILINE)
     job = Job(2 * gpus, parameters, 1.0, gpus)
     held = job.nbytes / gpus
     exchanges = [memory.common(held, replicas, adam=True) for replicas in (2, 8)]
@@ -132,5 +131,5 @@ def test_memory_is_what_the_planner_says(model: str, gpus: int, parameters: floa
 def test_memory_with_the_state_in_shards() -> None:
     parameters = 1e9
     sharded, whole = (8 / gpus + memory.common(4 * parameters / gpus, 2, adam=True) / parameters for gpus in (8, 1))
-    text = section("ddp.md", "Sharded optimizer state")
+    text = section("local-steps.md", "Sharded optimizer state")
     assert f"{sharded:.1f} bytes of state per parameter instead of {whole:.1f}" in text

@@ -120,9 +120,8 @@ class Environment:
         write(torchrun, f'#!/bin/sh\nexec "{self.python}" -m torch.distributed.run "$@"\n')
         torchrun.chmod(0o755)
         path = f"PATH={self.python.parent}{os.pathsep}{os.defpath}"
-        quickstart.check_command(
-            quickstart.LAUNCHED, self.folder, lambda words: run("env", path, *words, cwd=self.folder)
-        )
+        for line in (quickstart.LAUNCHED, quickstart.COMPARED):
+            quickstart.check_command(line, self.folder, lambda words: run("env", path, *words, cwd=self.folder))
 
     def train(self, imported_from: Path | None = None) -> None:
         run(self.python, TRAINING_SCRIPT, imported_from or self.site_packages, cwd=self.folder)

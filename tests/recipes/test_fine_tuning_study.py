@@ -14,15 +14,14 @@ from decent_opt.recipes import image_classification, text_classification
 pytestmark = pytest.mark.long  # these check a benchmark script, not the package
 
 ROOT = Path(__file__).resolve().parents[2]
-METHODS = {"DDP": "ddp", "PD, ring, p=8": "pd", "CPD sign, ring, p=8": "cpd", "one worker alone": "ddp"}
+METHODS = {"DDP": "ddp", "PD, ring, p=8": "pd", "CPD sign, ring, p=8": "cpd"}
 
 
 @pytest.mark.parametrize(("task", "recipe"), [("text", text_classification), ("images", image_classification)])
 def test_the_tables_follow_from_runs_of_the_defaults(task: str, recipe: ModuleType) -> None:
     runs = json.loads((ROOT / "benchmarks" / "results" / f"fine_tuning_{task}.json").read_text("utf-8"))
-    page = (ROOT / "docs" / "benchmarks.md").read_text("utf-8")
-    table = page.partition(f"`python benchmarks/fine_tuning.py {task}`")[2]
-    lines = [line for line in table.splitlines() if line.startswith("|")][2:6]
+    page = (ROOT / "docs" / "papers.md").read_text("utf-8")
+    lines = [line for line in page.splitlines() if line.startswith(f"| {task} |")]
     accuracies = {name: [run["accuracy"] for run in runs if run["method"] == name] for name in METHODS}
     for line, (name, method) in zip(lines, METHODS.items(), strict=True):
         mine = [run for run in runs if run["method"] == name]

@@ -147,7 +147,7 @@ def test_from_the_fewest_steps_on_n_workers_are_as_good_as_n_times_the_samples()
     assert not constant([average(n, edge - 6, 4) for n in SIZES])
 
 
-# docs/papers.md, a ring of 8: period, gamma; lr / (1 - momentum) as it is proved, by the formula, and measured.
+# A ring of 8: period, gamma; lr / (1 - momentum) as it is proved, by the formula, and measured.
 TABLE = [
     (1, None, 3.0e-4, 1.2e-2, 3.2e-2),
     (4, None, 1.8e-5, 2.2e-3, 5.4e-3),
@@ -161,7 +161,7 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("period", "gamma", "proved", "formula", "measured"), TABLE)
-def test_the_table_of_the_manual(
+def test_the_limits_on_a_ring_of_8(
     period: int, gamma: float | None, proved: float, formula: float, measured: float
 ) -> None:
     about, delta = speedup(8, "ring", momentum=0.9, gamma=gamma), None if gamma is None else 2 / math.pi

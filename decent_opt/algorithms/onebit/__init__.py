@@ -1,1 +1,1 @@
-"""1-bit sync, the default: workers send compressed differences to a global model. Start at `algorithm.py`."""
+"""1-bit sync: workers send compressed differences to a global model. Start at `algorithm.py`."""

@@ -1,4 +1,4 @@
-"""The diff in docs/ddp.md runs before and after the change, and sends one bit per parameter at every step."""
+"""The diff in docs/local-steps.md runs before and after the change, and sends one bit per parameter at every step."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from decent_opt.testing import RankPool
 from tests.integrations.ddp.small_ddp import WithLoss, batch, flat
 from tests.integrations.hugging_face.environment import DOCS, side
 
-PAGE = (DOCS / "ddp.md").read_text("utf-8")
+PAGE = (DOCS / "local-steps.md").read_text("utf-8")
 STEPS = 12
 
 

@@ -1,4 +1,4 @@
-"""DeepSpeed in the docs: the diffs of sharding.md run, and the settings in support.md raise with their advice."""
+"""DeepSpeed in the docs: the diffs of local-steps.md run, and the settings in python-api.md raise with their advice."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.integrations.hugging_face.environment import diff_of, side, table
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
-ROWS = [(first, advice[0]) for first, advice in table("support.md", "DeepSpeed").items()]
+ROWS = [(first, advice[0]) for first, advice in table("python-api.md", "DeepSpeed settings").items()]
 
 
 # -- the diffs -----------------------------------------------------------------------------------------------------
@@ -29,7 +29,7 @@ ROWS = [(first, advice[0]) for first, advice in table("support.md", "DeepSpeed")
 
 def follow(rank: int, sign: str, folder: str) -> tuple[Tensor, int]:
     """Run the program before ("-") or after ("+") the diff; the weights, and rounds."""
-    settings, program = (side(diff_of("sharding.md", "1-bit sync with DeepSpeed", index), sign) for index in (0, 1))
+    settings, program = (side(diff_of("local-steps.md", "DeepSpeed", index), sign) for index in (0, 1))
     small.ready()
     Path(folder, f"{rank}.json").write_text(settings, "utf-8")
     scope: dict[str, Any] = {"model": small.net(), "batches": range(9), "loss": lambda e, i: small.loss(e, rank, i)}

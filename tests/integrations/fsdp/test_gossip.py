@@ -506,7 +506,7 @@ def test_unsupported_setup_raises_on_every_rank(ranks: RankPool, case: str) -> N
         assert REFUSED[case] in answer
 
 
-# The start of each row of the FSDP2 table in docs/support.md -> the case that triggers it.
+# The start of each row of the FSDP2 table in docs/python-api.md -> the case that triggers it.
 ROWS: dict[str, str] = {
     "local steps: one replica": "no mesh",
     "a mesh that is unnamed": "names",
@@ -524,7 +524,9 @@ ROWS: dict[str, str] = {
 
 @pytest.mark.long
 def test_table_lists_unsupported_setups_and_alternatives(ranks: RankPool) -> None:
-    for (beginning, case), (row, advice) in zip(ROWS.items(), table("support.md", "FSDP2").items(), strict=True):
+    for (beginning, case), (row, advice) in zip(
+        ROWS.items(), table("python-api.md", "FSDP2 settings").items(), strict=True
+    ):
         assert row.startswith(beginning)
         for answer in ranks.run(refused, 4, (case,)):
             # A rank that hears of another one's error is told which it was.
@@ -562,7 +564,7 @@ class Layered(nn.Module):
         return Output((self.last(y) - x.mean(1, keepdim=True)).square().mean())
 
 
-def program(rank: int, heading: str) -> tuple[list[float], int]:
+def program(rank: int, algorithm: str) -> tuple[list[float], int]:
     """The program of the docs, before and after its diff, on the same data."""
     losses: list[float] = []
     for sign in "-+":
@@ -571,14 +573,15 @@ def program(rank: int, heading: str) -> tuple[list[float], int]:
             "hosts": HOSTS, "gpus": PER_HOST, "data": [rows(rank, step) for step in range(20)],
             "evaluate": lambda model: losses.append(model(rows(99, 0, 32)).loss.item()),
         }  # fmt: skip
-        exec(side(diff_of("sharding.md", heading), sign).replace('"cuda"', '"cpu"'), names)
+        text = side(diff_of("local-steps.md", "FSDP2"), sign)
+        exec(text.replace('"cuda"', '"cpu"').replace("onebit", algorithm), names)
     names["optimizer"].close()
     return losses, names["optimizer"].decent_round
 
 
 @pytest.mark.long
 def test_the_program_of_the_docs_trains_before_and_after_its_diff(ranks: RankPool) -> None:
-    results = ranks.run(program, 4, ("1-bit sync with FSDP2",))
+    results = ranks.run(program, 4, ("onebit",))
     (before, after), rounds = results[0]
     assert rounds == 20  # one at every step
     assert after == pytest.approx(before, rel=0.1)  # twenty small steps from the same start
@@ -587,7 +590,7 @@ def test_the_program_of_the_docs_trains_before_and_after_its_diff(ranks: RankPoo
 
 @pytest.mark.long
 def test_the_quantized_program_of_the_docs_trains_like_hsdp(ranks: RankPool) -> None:
-    results = ranks.run(program, 4, ("Quantized all-reduce with FSDP2",))
+    results = ranks.run(program, 4, ("allreduce",))
     (before, after), _ = results[0]
     assert after == pytest.approx(before, rel=1e-6)  # matrices this small are sent unquantized
     assert results == [results[0]] * 4

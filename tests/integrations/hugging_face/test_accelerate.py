@@ -126,14 +126,14 @@ def example(rank: int, folder: str) -> tuple[float, float, int]:
         names: dict[str, Any] = {"net": net, "points": Points(40 * dist.get_world_size()).points}
         with launched():
             torch.manual_seed(1)
-            program = side(diff_of("trainer.md", "Accelerate"), sign).replace('"out"', repr(folder))
-            exec(compile(program, "docs/trainer.md", "exec"), names)
+            program = side(diff_of("python-api.md", "Accelerate"), sign).replace('"out"', repr(folder))
+            exec(compile(program, "docs/python-api.md", "exec"), names)
         losses.append(float(names["loss"]))
     return losses[0], losses[1], names["optimizer"].optimizer.decent_round
 
 
 def test_a_plain_loop_changes_by_at_most_three_lines_and_trains(ranks: RankPool, tmp_path: Path) -> None:
-    assert sum(line.startswith("+") for line in diff_of("trainer.md", "Accelerate")) <= 3
+    assert sum(line.startswith("+") for line in diff_of("python-api.md", "Accelerate")) <= 3
     results = ranks.run(example, 2, (str(tmp_path),))
     for before, after, rounds in results:
         assert rounds == 2
@@ -370,7 +370,7 @@ def refusals() -> dict[str, Refusal]:
 
     return {
         "several CPU processes that Accelerate does not detect": lambda _: on(num_processes=1),
-        "Megatron-LM or XLA": lambda _: on(distributed_type=DistributedType.MEGATRON_LM),
+        "the Megatron-LM plugin or XLA": lambda _: on(distributed_type=DistributedType.MEGATRON_LM),
         "tensor, context or sequence parallelism": lambda _: on(
             parallelism_config=ParallelismConfig(tp_size=dist.get_world_size())
         ),
@@ -401,7 +401,7 @@ def refused(rank: int, folder: str) -> dict[str, str]:
 def test_unsupported_setup_raises_with_advice(ranks: RankPool, tmp_path: Path) -> None:
     messages, others = ranks.run(refused, 2, (str(tmp_path),))
     assert messages == others
-    advice = table("support.md", "Accelerate")
+    advice = table("python-api.md", "Accelerate settings")
     assert list(messages) == list(advice)
     for name, message in messages.items():
         assert all(part in message for part in advice[name]), (name, message)

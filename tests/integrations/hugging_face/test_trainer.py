@@ -431,14 +431,14 @@ def program(rank: int, folder: str) -> tuple[float, float, int, int]:
         given = [*flags.split(), *(["--decent_opt", json.dumps({"period": PERIOD})] if sign == "+" else [])]
         names: dict[str, Any] = {"flags": given, "model": gpt2(), "texts": Texts(64)}
         with launched():
-            exec(compile(side(diff_of("trainer.md", "Trainer"), sign), "docs/trainer.md", "exec"), names)
+            exec(compile(side(diff_of("python-api.md", "Trainer"), sign), "docs/python-api.md", "exec"), names)
         losses.append(names["loss"])
     inner = names["trainer"].optimizer.optimizer
     return *losses, inner.param_groups[0]["period"], inner.decent_round
 
 
 def test_the_trainer_example_changes_by_at_most_three_lines_and_trains(ranks: RankPool, tmp_path: Path) -> None:
-    diff = diff_of("trainer.md", "Trainer")
+    diff = diff_of("python-api.md", "Trainer")
     assert max(sum(line.startswith(sign) for line in diff) for sign in "+-") <= 3
     results = ranks.run(program, 2, (str(tmp_path),))
     for before, after, period, rounds in results:
@@ -641,7 +641,7 @@ def refused(rank: int, folder: str) -> dict[str, str]:
 def test_unsupported_setup_raises_with_advice(ranks: RankPool, tmp_path: Path) -> None:
     messages, others = ranks.run(refused, 2, (str(tmp_path),))
     assert messages == others
-    advice = table("support.md", "Trainer")
+    advice = table("python-api.md", "Trainer settings")
     if not NEW:
         del advice["local steps: `enable_jit_checkpoint`"]
     assert list(messages) == list(advice)
