@@ -56,7 +56,7 @@ def run(
     decent-opt run -- horovodrun -np 8 python train.py
     decent-opt run -- llamafactory-cli train sft.yaml
     decent-opt run --config '{"bits": 2}' -- deepspeed train.py
-    decent-opt run --config onebit -- srun python train.py
+    decent-opt run -- srun python train.py
     """  # noqa: D301, E501 (the help keeps line breaks, and \b keeps the examples apart)
     from decent_opt.integrations._internal.launcher.flags import Flags
     from decent_opt.integrations._internal.launcher.start import run_command

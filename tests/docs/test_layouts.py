@@ -1,4 +1,4 @@
-"""Every tested cell of the support matrix names its test, and the memory figures match the planner."""
+"""Every row of the support matrix names its test, and the memory figures match the planner."""
 
 from __future__ import annotations
 
@@ -13,9 +13,7 @@ from tests.integrations.hugging_face.environment import section
 
 TESTS_FOLDER = Path(__file__).resolve().parents[1]
 
-FSDP_REFUSALS = "integrations/fsdp/test_gossip.py::test_unsupported_setup_raises_on_every_rank"
 FSDP_QUANTIZED = "integrations/fsdp/test_allreduce.py::test_gradients_are_identical_across_replicas"
-DEEPSPEED_REFUSALS = "integrations/deepspeed/test_docs.py::test_documented_unsupported_settings_raise_with_advice"
 DEEPSPEED_QUANTIZED = "integrations/deepspeed/test_allreduce.py::test_replicas_apply_the_same_clipped_mean_gradient"
 OWN_TRAINER = "integrations/hugging_face/test_own_layout.py::test_the_update_matches_the_plain_trainer"
 OWN_ACCELERATE = "integrations/hugging_face/test_own_layout.py::test_the_update_matches_plain_accelerate"
@@ -24,97 +22,54 @@ OWN_DEEPSPEED = "integrations/deepspeed/test_own_layout.py::test_the_update_matc
 OWN_REDUCTION = "integrations/deepspeed/test_own_layout.py::test_an_engine_that_keeps_its_own_reduction"
 OWN_SCRIPT = "integrations/launcher/test_own_layout.py::test_the_update_matches_the_plain_script"
 
-# The start of each row -> its tests with the quantized all-reduce and with local steps. Every "yes" needs one.
-TESTS: dict[str, tuple[str | None, str | None]] = {
-    "[DDP]": (
-        "integrations/ddp/test_quantized.py::test_all_ranks_get_the_same_gradient",
-        "integrations/ddp/test_gossip.py::test_complete_graph_at_period_one_and_the_warmup_equal_ddp",
-    ),
-    "DDP with [several GPUs": (
-        "integrations/ddp/test_quantized.py::test_hosts_are_detected",
-        "integrations/ddp/test_hosts.py::test_two_hosts_match_reference",
-    ),
+# The start of each row -> its test.
+TESTS = {
+    "[DDP]": "integrations/ddp/test_quantized.py::test_all_ranks_get_the_same_gradient",
+    "DDP with [several GPUs": "integrations/ddp/test_quantized.py::test_hosts_are_detected",
     "DDP with `ZeroRedundancyOptimizer`": (
-        "integrations/launcher/test_run.py::test_a_ddp_script_gets_the_quantized_hook",
-        None,
+        "integrations/launcher/test_run.py::test_a_ddp_script_gets_the_quantized_hook"
     ),
-    "[Trainer]": (
-        "integrations/hugging_face/test_trainer_allreduce.py::test_matches_plain_trainer_with_hook",
-        "integrations/hugging_face/test_trainer.py::test_the_trainer_equals_the_loopback_run",
-    ),
+    "[Trainer]": "integrations/hugging_face/test_trainer_allreduce.py::test_matches_plain_trainer_with_hook",
     "[Accelerate]": (
-        "integrations/hugging_face/test_accelerate_allreduce.py::test_matches_plain_accelerate_with_hook_and_shares_its_checkpoints",
-        "integrations/hugging_face/test_accelerate.py::test_the_loop_equals_the_loopback_run",
+        "integrations/hugging_face/test_accelerate_allreduce.py::test_matches_plain_accelerate_with_hook_and_shares_its_checkpoints"
     ),
-    "Trainer with `distributed_config`": (OWN_TRAINER, None),
-    "Trainer with DeepSpeed's": (OWN_TRAINER, None),
-    "Accelerate with FSDP2 and `tp_size`": (OWN_ACCELERATE, None),
-    "Accelerate with FSDP2 and `cp_size`": (OWN_ACCELERATE, None),
-    "Accelerate with `mixed_precision": (OWN_QUANTIZED, None),
-    "[Horovod]": (
-        "horovod/test_quantized.py::test_all_ranks_get_the_same_estimate_of_the_mean",
-        "horovod/test_gossip.py::test_pd_matches_reference",
-    ),
-    "[FSDP2]": (
-        FSDP_QUANTIZED,
-        "integrations/fsdp/test_layouts.py::test_a_model_over_replicas_and_shards_trains_as_one",
-    ),
-    "FSDP2 with [Muon]": (
-        "integrations/fsdp/test_allreduce.py::test_replicas_stay_bit_identical_and_train_like_hsdp",
-        "integrations/fsdp/test_muon.py::test_shards_train_as_whole_replicas",
-    ),
-    "FSDP2 with tensor": (
-        "integrations/fsdp/test_allreduce.py::test_tensor_parallelism_inside_a_replica",
-        "integrations/fsdp/test_layouts.py::test_tensor_parallelism_inside_a_replica",
-    ),
-    "FSDP2 with expert": (
-        "integrations/fsdp/test_allreduce.py::test_a_module_that_is_sharded_over_all_ranks",
-        "integrations/fsdp/test_experts.py::test_globally_sharded_parameters_are_left_to_fsdp2",
-    ),
-    "FSDP2 with CPU offloading": (FSDP_QUANTIZED, FSDP_REFUSALS),
-    "FSDP2 with one replica": (
-        "integrations/fsdp/test_across_hosts.py::test_decentralize_accepts_a_model_sharded",
-        "integrations/fsdp/test_layouts.py::test_missing_replicas_error_suggests_mesh",
-    ),
-    "FSDP2's `replicate`": (OWN_SCRIPT, None),
-    "[FSDP1]": ("integrations/fsdp1/test_scripts.py::test_lossless_training_equals_the_plain_script", FSDP_REFUSALS),
-    "[DeepSpeed]": (DEEPSPEED_QUANTIZED, "integrations/deepspeed/test_gossip.py::test_four_ranks_match_reference"),
-    "ZeRO with CPU offloading": (
-        DEEPSPEED_QUANTIZED,
-        "integrations/deepspeed/test_gossip.py::test_offloading_to_host_memory_changes_nothing",
-    ),
-    "ZeRO-3 with NVMe": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
-    "DeepSpeed with a custom": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
-    "DeepSpeed pipelines": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
-    "DeepSpeed with fp16": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
-    "DeepSpeed's universal": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
-    "DeepSpeed's `expert_parallel`": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
-    "ZenFlow": (OWN_REDUCTION, DEEPSPEED_REFUSALS),
-    "DeepCompile": (OWN_REDUCTION, DEEPSPEED_REFUSALS),
-    "[Megatron-Core]": (
-        "gpu/test_megatron.py::test_training_matches_the_plain_run",
-        "integrations/test_engine_contract.py::test_megatron_accepts_only_the_default_method",
-    ),
-    "Pipeline stages": (OWN_SCRIPT, "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do"),
-    "[verl]": ("programs/test_verl.py::test_training_matches_the_plain_run_with_fewer_bytes", None),
-    "QLoRA": (
-        OWN_QUANTIZED,
-        "integrations/hugging_face/test_qlora.py::test_adapters_train_and_quantized_weights_are_unchanged",
-    ),
+    "Trainer with `distributed_config`": OWN_TRAINER,
+    "Trainer with DeepSpeed's": OWN_TRAINER,
+    "Accelerate with FSDP2 and `tp_size`": OWN_ACCELERATE,
+    "Accelerate with FSDP2 and `cp_size`": OWN_ACCELERATE,
+    "Accelerate with `mixed_precision": OWN_QUANTIZED,
+    "[Horovod]": "horovod/test_quantized.py::test_all_ranks_get_the_same_estimate_of_the_mean",
+    "[FSDP2]": FSDP_QUANTIZED,
+    "FSDP2 with [Muon]": "integrations/fsdp/test_allreduce.py::test_replicas_stay_bit_identical_and_train_like_hsdp",
+    "FSDP2 with tensor": "integrations/fsdp/test_allreduce.py::test_tensor_parallelism_inside_a_replica",
+    "FSDP2 with expert": "integrations/fsdp/test_allreduce.py::test_a_module_that_is_sharded_over_all_ranks",
+    "FSDP2 with CPU offloading": FSDP_QUANTIZED,
+    "FSDP2's `replicate`": OWN_SCRIPT,
+    "[FSDP1]": "integrations/fsdp1/test_scripts.py::test_lossless_training_equals_the_plain_script",
+    "[DeepSpeed]": DEEPSPEED_QUANTIZED,
+    "ZeRO with CPU offloading": DEEPSPEED_QUANTIZED,
+    "ZeRO-3 with NVMe": OWN_DEEPSPEED,
+    "DeepSpeed with a custom": OWN_DEEPSPEED,
+    "DeepSpeed pipelines": OWN_DEEPSPEED,
+    "DeepSpeed with fp16": OWN_DEEPSPEED,
+    "DeepSpeed's universal": OWN_DEEPSPEED,
+    "DeepSpeed's `expert_parallel`": OWN_DEEPSPEED,
+    "ZenFlow": OWN_REDUCTION,
+    "DeepCompile": OWN_REDUCTION,
+    "[Megatron-Core]": "gpu/test_megatron.py::test_training_matches_the_plain_run",
+    "Pipeline stages": OWN_SCRIPT,
+    "[verl]": "programs/test_verl.py::test_training_matches_the_plain_run_with_fewer_bytes",
+    "QLoRA": OWN_QUANTIZED,
 }
 
 
 def test_every_row_has_a_test() -> None:
     lines = section("support.md", "Support matrix").splitlines()
-    rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("|")][2:]
-    for (row, *cells), (beginning, places) in zip(rows, TESTS.items(), strict=True):
-        assert row.startswith(beginning)
-        assert any(places), row
-        for cell, place in zip(cells[:2], places, strict=True):
-            assert cell in (("yes", "no") if place else ("no", "untested")), row
-            if place:
-                file, name = place.split("::")
-                assert f"def {name}" in (TESTS_FOLDER / file).read_text("utf-8"), place
+    rows = [line for line in lines if line.startswith("|")][2:]
+    for row, (beginning, place) in zip(rows, TESTS.items(), strict=True):
+        assert row.startswith(f"| {beginning}")
+        file, name = place.split("::")
+        assert f"def {name}" in (TESTS_FOLDER / file).read_text("utf-8"), place
 
 
 @pytest.mark.parametrize(("model", "gpus", "parameters"), [("7B", 8, 7e9), ("70B", 32, 70e9)])
