@@ -11,6 +11,7 @@ import reprlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cache
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +25,11 @@ VARIABLE = "DECENT_OPT_CONFIG"
 OFF = "off"  # In place of the launcher's options, it turns decent-opt off. See `switches.why_off`.
 ALGORITHMS = ("allreduce", "onebit", "pd", "cpd", "blocks")  # Each of these names is a configuration by itself.
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
-_STRING = r'"[^"\\]*(?:\\.[^"\\]*)*"?'  # Unclosed strings and comments match too, which keeps the search linear.
-_STRING_OR_COMMENT = re.compile(rf"{_STRING}|(?://|#)[^\r\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)
+_STRING = r'"[^"]*"?'  # Unclosed strings and comments match too, which keeps the search linear.
+_STRING_OR_COMMENT = re.compile(rf"{_STRING}|//[^\r\n]*|#[^\r\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)
 _STRING_OR_TRAILING_COMMA = re.compile(rf"{_STRING}|,(?=\s*[}}\]])")
+_MOST_MATCHES = 100_000  # Options have far fewer. A large file of another kind would take minutes to fail.
+_BLANKS = bytes(byte if byte in b"\r\n" else ord(" ") for byte in range(256))
 LARGEST = 2**26  # the maximum file size in bytes; the matrices of a thousand workers take a third of it
 
 
@@ -102,11 +105,20 @@ def _parse_json(field: str, name: str, text: str) -> Mapping[Any, Any]:
 
 def _without_extensions(text: str) -> str:
     """Blank out comments and trailing commas, which DeepSpeed's JSON allows. Errors keep their line and column."""
+    return _blanked(_STRING_OR_TRAILING_COMMA, _blanked(_STRING_OR_COMMENT, text))
 
-    def blank(found: re.Match[str]) -> str:
-        return found[0] if found[0].startswith('"') else re.sub(r"\S", " ", found[0])
 
-    return _STRING_OR_TRAILING_COMMA.sub(blank, _STRING_OR_COMMENT.sub(blank, text))
+def _blanked(pattern: re.Pattern[str], text: str) -> str:
+    """Replace the matches that are not strings by spaces, but keep their line breaks."""
+    # A pattern that skips escapes itself would keep state for each of them.
+    without_escapes = text.replace("\\\\", "__").replace('\\"', "__")
+    pieces = []
+    end = 0
+    for found in islice(pattern.finditer(without_escapes), _MOST_MATCHES):
+        if not found[0].startswith('"'):
+            pieces += [text[end : found.start()], found[0].encode("ascii", "replace").translate(_BLANKS).decode()]
+            end = found.end()
+    return "".join([*pieces, text[end:]])
 
 
 def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -669,3 +670,17 @@ def test_json_may_have_comments_and_trailing_commas(tmp_path: Path) -> None:
     text = '// "run"\n{"algorithm": "cpd", /* a, */ "dense": ["a//b,]", "#c/*",], # last\n}'
     (tmp_path / "a.json").write_text(text, "utf-8")
     assert list(DecentConfig.load(tmp_path / "a.json").dense) == ["a//b,]", "#c/*"]
+
+
+def test_json_comments_may_contain_any_character_and_follow_escapes() -> None:
+    text = '{"algorithm": "cpd", // 10\xa0Gbit/s\u3000\\"\n"dense": ["a\\\\", "b\\"#"] /* \u2028 */}'
+    assert list(DecentConfig.load(text).dense) == ["a\\", 'b"#']
+
+
+@pytest.mark.parametrize("unit", ['""', "/**/", "\\"])
+def test_large_json_of_another_kind_is_rejected_quickly(unit: str) -> None:
+    text = '{"' + '"' * (unit != "\\") + unit * (2**25 // len(unit))
+    began = time.process_time()
+    with pytest.raises(ConfigError, match="must be valid JSON"):
+        DecentConfig.load(text)
+    assert time.process_time() - began < 5
