@@ -14,7 +14,7 @@ import typer
 
 from decent_opt.cli import quantities as ask
 from decent_opt.cli.plan_file import write_row
-from decent_opt.cli.plan_model import read_shape
+from decent_opt.cli.plan_model import has_peft, read_shape
 from decent_opt.cli.plan_names import normalized, read_choice, read_gpu
 from decent_opt.cli.plan_output import as_data, show, show_command, wrapped
 from decent_opt.cli.quantities import Quantity
@@ -224,10 +224,13 @@ def plan(
             width=shape.width,
             gradient_checkpointing=not no_recompute,
             active_parameters=shape.active if shape.active < shape.parameters else 0.0,
+            micro_batch_tokens=0.0 if tokens is None else micro_tokens,
         )
         job = read_choice("optimizer", optimizer, Optimizer).applied_to(job)
         _check_combination(job, on_gpu)
         assumptions = [] if step is not None else [f"Compute time assumes {UTILIZATION:.0%} of the GPU's peak FLOP/s."]
+        if lora is not None and not (model is not None and has_peft()):
+            assumptions.append("The adapters' size is estimated; --model counts it if PEFT is installed.")
         if activations is not None:
             job = replace(job, activations=ask.ACTIVATIONS.read(activations))
         elif model is not None or card is not None:
@@ -249,11 +252,13 @@ def plan(
         count = len(rows)
         places = Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True)
         place = 1 if row is None else int(places.read(row))
-        written = [] if write is None else [write_row(rows[place - 1], write, trainer or job.uses_zero)]
+        written = []
         if picture is not None:
             from decent_opt.cli.plan_plot import draw  # imports matplotlib
 
             written.append(draw(replace(job, single_host=False), link_of, processor, picture))
+        if write is not None:  # last, because a file that is left behind would make the corrected command fail
+            written.append(write_row(rows[place - 1], write, trainer or job.uses_zero))
     except ConfigError as error:
         typer.echo(wrapped(f"decent-opt: {error}"), err=True)
         raise typer.Exit(2) from None
@@ -263,7 +268,7 @@ def plan(
         hint = [] if show_all else [f"--all shows all {count} rows, and --row N the command of one."]
         show(rows, job, processor.memory, show_all, [*assumptions, *hint])
         if row is not None and write is None:
-            show_command(rows[place - 1], job)
+            show_command(rows[place - 1], rows, job)
     for sentence in written:
         typer.echo(sentence, err=as_json)
 

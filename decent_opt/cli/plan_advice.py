@@ -27,6 +27,8 @@ from decent_opt.theory.time import Job
 from decent_opt.theory.workload import ModelShape
 
 MOSTLY_IDLE = 0.5  # of a step
+PLAIN_STEPS = 7  # that `--compare` runs
+SLOW_COMPARISON = 600  # seconds
 TRIAL = 10  # a trial run has this many times fewer steps than the whole run
 
 
@@ -46,12 +48,12 @@ def answer(rows: Sequence[Row], job: Job) -> str:
             f"The estimate cannot decide: the default is {speed} as fast as {plain}, which is within the planner's "
             f"error of {ERROR:.0%}. Measure it:"
         )
-    return f"Use {plain}: {_why_plain(rows)}."
+    return f"Use {spoken(best.method, job)}: {_why_plain(rows, job)}."
 
 
-def _why_plain(rows: Sequence[Row]) -> str:
+def _why_plain(rows: Sequence[Row], job: Job) -> str:
     default = default_row(rows)
-    if default is None:
+    if default is None or (job.single_host and default.too_large and rows[0].method.sharded):
         return "a model that is sharded inside one host has nothing to compress"
     if default.steps_aside:
         return f"`decent-opt run` steps aside from {FAST_BITS_PER_GPU / 1e9:g} Gbit/s per GPU, which this link reaches"
@@ -59,6 +61,8 @@ def _why_plain(rows: Sequence[Row]) -> str:
         return f"it is estimated to wait for the network less than {WORTH_IT - 1:.0%} of the time"
     if default.too_large:
         return "the default is estimated not to fit in memory"
+    if not is_clearly_faster(rows[0], default):
+        return f"neither the default nor another layout is faster by more than the planner's error of {ERROR:.0%}"
     return f"an estimated {speedup(rows[0], default)} as fast as the default"
 
 
@@ -83,6 +87,33 @@ def other_gain(rows: Sequence[Row], job: Job) -> str:
         f"{spoken(own.method, job)}. `decent-opt run --compare` measures only that gain, so time "
         f"{spoken(best_baseline(rows).method, job)} in a run of its own."
     )
+
+
+def micro_batch_caveat(rows: Sequence[Row], job: Job) -> str:
+    """Return the micro-batches behind a stated gain over an engine whose traffic grows with their number, or ""."""
+    own = own_baseline(rows)
+    is_stated = verdict(rows) is Verdict.DEFAULT or bool(other_gain(rows, job))
+    if not is_stated or not own.method.sharded or job.uses_megatron:
+        return ""
+    assumes = f"The gain over {spoken(own.method, job)} assumes"
+    if not job.micro_batch_tokens:
+        return f"{assumes} no gradient accumulation. `decent-opt plan --tokens` accounts for it."
+    if not own.micro_batch_wait:
+        return ""
+    return (
+        f"{assumes} {job.accumulation} micro-batches of {job.micro_batch_tokens:.0f} tokens per GPU, each of which "
+        "repeats its traffic between hosts. Larger ones shrink the gain, so pass your --micro-batch."
+    )
+
+
+def comparison_cost(rows: Sequence[Row], job: Job) -> str:
+    """Return how long the plain steps of `--compare` take if the plan suggests it and they are slow, or else ""."""
+    own = own_baseline(rows)
+    seconds = PLAIN_STEPS * own.seconds
+    if seconds < SLOW_COMPARISON or not (verdict(rows) is Verdict.UNDECIDED or other_gain(rows, job)):
+        return ""
+    duration = f"{rounded(seconds / 60)} minutes" if seconds < 7200 else f"{rounded(seconds / 3600)} hours"
+    return f"The {PLAIN_STEPS} plain steps of --compare take an estimated {duration}."
 
 
 def other_layout(rows: Sequence[Row]) -> Row | None:
@@ -119,7 +150,7 @@ def speedup(row: Row, other: Row) -> str:
 
 def times(ratio: float) -> str:
     """Return a ratio as text, with the digits that matter near 1."""
-    return f"{ratio:.2f}x" if ratio < 2 else f"{rounded(ratio)}x"
+    return f"{ratio:.2f}x" if 0.1 <= ratio < 2 else f"{rounded(ratio)}x"
 
 
 def ways_to_fit(rows: Sequence[Row], job: Job, memory: float) -> str:
@@ -157,8 +188,10 @@ def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
             changes = {"--engine zero3": replace(job, engine="zero3")} | changes
     for flags, changed in changes.items():
         same = (row.method.key, row.method.mixes)
-        method = next((method for method in methods(changed) if (method.key, method.mixes) == same), row.method)
-        needs = memory_per_gpu(changed, method)
+        candidates = [method for method in methods(changed) if (method.key, method.mixes) == same][:1]
+        if row.method.baseline:  # Nothing fits, so any plain layout will do.
+            candidates = [method for method in methods(changed) if method.baseline]
+        needs = min(memory_per_gpu(changed, method) for method in candidates or [row.method])
         if needs <= memory:
             ways.append(f"{flags} ({in_bytes(needs)})")
     return ways

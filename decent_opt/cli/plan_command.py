@@ -18,11 +18,12 @@ BASELINE_SETUP = {
 ENGINES = {None: "FSDP2", "fsdp2": "FSDP2", "zero3": "ZeRO-3", "zero2": "ZeRO-2", "megatron": "Megatron"}
 
 
-def command(method: Method, job: Job, compare: bool = False) -> str:
+def command(method: Method, job: Job, compare: bool = False, always: bool = False) -> str:
     """Return the shell command that starts `train.py` with a baseline or with a method that the launcher supports.
 
     Args:
         compare: Whether the launcher also times plain steps.
+        always: Whether to name the method, so that the launcher does not step aside on a fast network.
     """
     if job.single_host:
         torchrun = f"torchrun --standalone --nproc-per-node {job.workers} train.py"
@@ -33,7 +34,7 @@ def command(method: Method, job: Job, compare: bool = False) -> str:
         )
     if method.baseline:
         return torchrun
-    launcher = f"decent-opt run {'--compare ' * compare}{_config_flag(method)}--"
+    launcher = f"decent-opt run {'--compare ' * compare}{_config_flag(method, always)}--"
     if len(launcher) + len(torchrun.splitlines()[0]) < WIDTH - 2:
         return f"{launcher} {torchrun}"
     # Only JSON text is long enough to be wrapped, and it may contain line breaks.
@@ -44,15 +45,18 @@ def command(method: Method, job: Job, compare: bool = False) -> str:
     return "\n".join([*lines, f"{last} \\", f"    {torchrun}"])
 
 
-def _config_flag(method: Method) -> str:
+def _config_flag(method: Method, always: bool) -> str:
     """Return the shortest `--config` that selects a method, followed by a space; nothing for the default."""
     if method.quantized:  # the launcher's default, which detects hosts itself
         implied: dict[str, object] = {"algorithm": "allreduce", "host_size": "auto"}
         if method.mixes != "shards":  # `shard_group_size` alone names no method
             implied["bits"] = DEFAULT_BITS
         needed = {name: value for name, value in method.options.items() if implied.get(name) != value}
-        return f"--config '{json.dumps(needed)}' " if needed else ""
-    options = method.options | ({"host_size": "auto"} if method.mixes == "hosts" else {})
+        options = {"algorithm": "allreduce"} | needed if always else needed
+    else:
+        options = method.options | ({"host_size": "auto"} if method.mixes == "hosts" else {})
+    if not options:
+        return ""
     if options.keys() == {"algorithm"}:
         return f"--config {options['algorithm']} "
     return f"--config '{json.dumps(options)}' "
@@ -66,8 +70,10 @@ def setup(method: Method, job: Job | None = None) -> str:
         return BASELINE_SETUP.get(method.name, "Your script must set use_distributed_optimizer.")
     engine = "FSDP2" if job is None or method.name == SHARDED_DDP else ENGINES[job.engine]
     if method.mixes == "world":
-        hint = " With the Trainer, plan with --trainer." if "micro_batches" in method.options else ""
-        return f"Your script must shard the model over all GPUs with {engine}.{hint}"
+        text = f"Your script must shard the model over all GPUs with {engine}."
+        if "micro_batches" in method.options:
+            text += " Set micro_batches to its gradient accumulation steps; with the Trainer, plan with --trainer."
+        return text
     text = BASELINE_SETUP.get(method.name, f"Your script must use {engine}; each shard group gets one replica.")
     if engine != "FSDP2" or (job is not None and job.trainer):
         return text

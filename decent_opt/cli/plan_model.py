@@ -18,7 +18,7 @@ ALTERNATIVE = "Or pass the model's size instead, such as --parameters 8B."
 
 # What configurations call the number of routed experts in a layer, and the number that a token is routed to.
 EXPERT_COUNTS = ("num_local_experts", "num_experts", "n_routed_experts", "moe_num_experts")
-CHOSEN_COUNTS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k")
+CHOSEN_COUNTS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", "moe_top_k")
 
 
 def read_shape(name: str, with_lora: bool = False) -> ModelShape:
@@ -40,11 +40,16 @@ def read_shape(name: str, with_lora: bool = False) -> ModelShape:
         config = AutoConfig.from_pretrained(name, trust_remote_code=False)
         model = _empty_model(config)
         shape = _shape_of(model)
-        if with_lora and find_spec("peft") is not None:
+        if with_lora and has_peft():
             shape = replace(shape, lora_per_rank=_adapters_of_peft(model))
         return shape
     except Exception as error:  # each architecture validates its configuration with exceptions of its own
         raise ConfigError(f"--model {short_repr(name)} {_problem(error)} {ALTERNATIVE}") from None
+
+
+def has_peft() -> bool:
+    """Return whether PEFT is installed to count adapters. Without it, they are estimated."""
+    return find_spec("peft") is not None
 
 
 def _problem(error: Exception) -> str:
@@ -151,5 +156,6 @@ def _is_fused(parameter: torch.Tensor, experts: int) -> bool:
 
 def _first_of(config: Any, names: tuple[str, ...]) -> int:
     """Return the first of these settings that is a positive integer, or else 0."""
-    values = (getattr(config, name, None) for name in names)
+    places = (config, getattr(config, "ffn_config", None))  # DBRX nests them.
+    values = (getattr(place, name, None) for place in places for name in names)
     return next((value for value in values if isinstance(value, int) and value > 0), 0)

@@ -14,8 +14,10 @@ from rich.table import Table
 from decent_opt.cli.plan_advice import (
     answer,
     comparison,
+    comparison_cost,
     host_costs,
     idle_warning,
+    micro_batch_caveat,
     other_gain,
     spoken,
     tradeoff,
@@ -47,8 +49,9 @@ def show(
     _say(answer(rows, job))
     if (line := _recommended_command(rows, job)) is not None:
         typer.echo(textwrap.indent(line, "  "))
+        _say(other_gain(rows, job), comparison_cost(rows, job), micro_batch_caveat(rows, job))
         _say(setup(best.method, job), host_costs(best))
-        _say(other_gain(rows, job), tradeoff(rows))
+        _say(tradeoff(rows))
         _say(idle_warning(best))
         _say(comparison(best, job))
     _say(ways_to_fit(rows, job, memory))
@@ -60,15 +63,22 @@ def show(
         _show_details(rows)
 
 
-def show_command(row: Row, job: Job) -> None:
+def show_command(row: Row, rows: Sequence[Row], job: Job) -> None:
     """Print how to start one row."""
     method = row.method
     typer.echo()
-    if method.local_adamw or not (method.options or method.baseline):
+    if (line := _command_of(row, rows, job)) is None:
         _say(f"{method.name} needs a change to your script, and has no command.")
         return
-    typer.echo(f"{method.name}:\n{textwrap.indent(command(method, job), '  ')}")
+    typer.echo(f"{method.name}:\n{textwrap.indent(line, '  ')}")
     _say(setup(method, job), f"It would fit only with {row.too_large}." if row.too_large else "")
+
+
+def _command_of(row: Row, rows: Sequence[Row], job: Job) -> str | None:
+    method = row.method
+    if method.local_adamw or not (method.options or method.baseline):
+        return None
+    return command(method, job, always=any(other.steps_aside for other in rows))
 
 
 def _recommended_command(rows: Sequence[Row], job: Job) -> str | None:
@@ -82,10 +92,10 @@ def _legend(rows: Sequence[Row], job: Job) -> list[str]:
     baseline = best_baseline(rows)
     default = default_row(rows)
     error = f"Step times are estimates that can be off by {ERROR:.0%}"
-    if own.method.sharded:
+    if own.method.sharded or baseline.method.sharded:
         error += ", or more, because those of sharded models are unverified"
     gain = f"Speedup is over {spoken(baseline.method, job)}"
-    if baseline is not own:
+    if baseline is not own and not own.too_large:
         gain += f", the best plain layout; the run report and --compare use {spoken(own.method, job)}"
     legend = [f"{error}.", f"{gain}."]
     if default is not None and default.steps_aside:
@@ -171,6 +181,7 @@ def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
         "baseline": best_baseline(rows).method.name,
         "own_baseline": own_baseline(rows).method.name,
         "tradeoff": tradeoff(rows) or None,
+        "caveat": micro_batch_caveat(rows, job) or None,
         "warning": idle_warning(rows[0]) or None,
         "job": vars(job),
         "rows": [
@@ -195,6 +206,7 @@ def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
                 "nearest_run": vars(row.estimate.nearest) if row.estimate and row.estimate.nearest else None,
                 "distance": row.estimate.distance if row.estimate else None,
                 "config": row.method.options or None,
+                "command": _command_of(row, rows, job),
             }
             for row in rows
         ],

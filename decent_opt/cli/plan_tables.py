@@ -72,7 +72,7 @@ def _tested(row: Row, job: Job) -> list[str]:
     found = [study for study in found if study.optimizer == job.optimizer] or found
     largest = max(found, key=lambda study: (study.parameters, study.steps, study.workers))
     gaps = sorted(study.loss_gap for study in found)
-    gap = " to ".join(dict.fromkeys(f"{gap:+.3f}" for gap in (gaps[0], gaps[-1])))
+    gap = " to ".join(dict.fromkeys(f"{gap:+.3f}".replace("-0.000", "+0.000") for gap in (gaps[0], gaps[-1])))
     if largest.period != method.period:
         gap += f"\nat period {largest.period}"
     return [parameter_count(largest.parameters), f"{largest.workers}", f"{largest.steps}", gap]

@@ -311,15 +311,15 @@ def what_would_fit(job: Job, limit: float, method: Method) -> str:
     if room <= 0:
         return "a smaller micro-batch, or gradient checkpointing"
     if method.sharded:
-        return _enough_shards(_as_run(job, method), limit, method)
+        return _enough_shards(_as_run(job, method), limit, method, job.gpus_per_host)
     needed = memory_per_gpu(job, method) - job.activations
     if method.options or method.key == "ddp":
         return f"the model sharded (FSDP2, ZeRO-3) on {math.ceil(needed / room)} GPUs per host"
     return "a larger GPU, because this hook needs the whole model on each"
 
 
-def _enough_shards(job: Job, limit: float, method: Method) -> str:
-    """Return, as a phrase, over how many GPUs a replica must be sharded to fit."""
+def _enough_shards(job: Job, limit: float, method: Method, per_host: int) -> str:
+    """Return, as a phrase, over how many GPUs in whole hosts a replica must be sharded to fit."""
     own = method.memory + _temporary_memory(job, method)
 
     def fits(gpus: int) -> bool:
@@ -329,6 +329,7 @@ def _enough_shards(job: Job, limit: float, method: Method) -> str:
     gpus = bisect_left(range(MOST_GPUS), True, lo=_shards(job, method) + 1, key=fits)
     if gpus >= MOST_GPUS:
         return "a larger GPU"
+    gpus = per_host * math.ceil(gpus / per_host)
     return f"{gpus} GPUs" if method.mixes == "world" else f"{gpus} GPUs per shard group"
 
 

@@ -103,7 +103,13 @@ def recommended(rows: Sequence[Row]) -> Row:
     default = default_row(rows)
     if default is not None and verdict(rows) in (Verdict.DEFAULT, Verdict.UNDECIDED):
         return default
-    return best_baseline(rows)
+    best = best_baseline(rows)
+    own = own_baseline(rows)
+    if own.method.sharded and any(not row.method.sharded for row in rows):  # The job names no engine to keep.
+        return best
+    rivals = [best] if default is None or default.too_large or default.steps_aside else [best, default]
+    # Another layout needs a change to the script, which a gain within the error does not justify.
+    return best if own.too_large or any(is_clearly_faster(rival, own) for rival in rivals) else own
 
 
 def is_clearly_faster(row: Row, other: Row) -> bool:

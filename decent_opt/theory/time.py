@@ -85,6 +85,7 @@ class Job:
         width: The model's hidden size, or 0 if it is unknown.
         gradient_checkpointing: Whether the backward pass recomputes each layer's activations.
         active_parameters: The parameters that a token passes through in a mixture of experts; 0 for a dense model.
+        micro_batch_tokens: The tokens per GPU and forward pass, or 0 if they are unknown.
     """
 
     workers: int
@@ -111,6 +112,7 @@ class Job:
     width: float = 0.0
     gradient_checkpointing: bool = True
     active_parameters: float = 0.0
+    micro_batch_tokens: float = 0.0
 
     @property
     def must_shard(self) -> bool:

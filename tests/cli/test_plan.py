@@ -544,3 +544,64 @@ def test_lora_keeps_the_frozen_weights_in_bf16_by_default() -> None:
     planned_run = json.loads(CliRunner().invoke(app, ["plan", *flags.split()]).stdout)
     assert planned_run["job"]["precision"] == "bf16"
     assert planned_run["rows"][0]["seconds_per_step"] < 20
+
+
+def text_of(line: str) -> str:
+    """Return the plan for hosts with 8 H100, on one line."""
+    words = ["plan", "--gpu", "h100", "--gpus-per-host", "8", *line.split()]
+    return " ".join(runner.invoke(app, words, catch_exceptions=False).output.split())
+
+
+TWO_HOSTS = "--parameters 8B --hosts 2 --tokens 1M"
+
+
+@pytest.mark.parametrize(
+    ("line", "sentence"),
+    [
+        ("--tokens 1M --engine zero3", "plain ZeRO-3 assumes 31 micro-batches of 2016 tokens per GPU"),
+        ("--step 5 --engine zero3", "plain ZeRO-3 assumes no gradient accumulation"),
+        ("--tokens 1M --engine fsdp2", "Set micro_batches to its gradient accumulation steps"),
+    ],
+)
+def test_the_assumed_micro_batches_are_stated_above_the_table(line: str, sentence: str) -> None:
+    assert sentence in text_of(f"--parameters 8B --hosts 2 --bandwidth 10G {line}").partition("s/step")[0]
+
+
+def test_a_gain_that_does_not_depend_on_micro_batches_has_no_caveat() -> None:
+    assert json.loads(text_of(f"{TWO_HOSTS} --bandwidth 10G --engine megatron --json"))["caveat"] is None
+
+
+def test_a_slow_comparison_comes_with_its_duration() -> None:
+    text = text_of("--parameters 8B --hosts 2 --tokens 128K --lora 16 --engine zero3 --bandwidth 1G")
+    assert "The 7 plain steps of --compare take an estimated 3.2 hours" in text
+    assert "0.00x" not in text and "-0.000" not in text
+
+
+def test_the_scripts_engine_is_kept_unless_another_layout_is_clearly_faster() -> None:
+    line = f"{TWO_HOSTS} --engine zero3"
+    assert text_of(f"{line} --bandwidth 3200G --micro-batch 16K").startswith("Use plain ZeRO-3")
+    assert text_of(f"{line} --bandwidth 800G").startswith("Use plain HSDP")
+
+
+def test_a_rows_command_compresses_where_the_launcher_would_step_aside() -> None:
+    line = f"{TWO_HOSTS} --engine zero3 --bandwidth 800G"
+    rows = json.loads(text_of(f"{line} --json"))["rows"]
+    place, default = next((place, row) for place, row in enumerate(rows, 1) if row["default"])
+    assert default["command"].startswith("decent-opt run --config allreduce --")
+    assert "decent-opt run --config allreduce --" in text_of(f"{line} --row {place}")
+
+
+def test_ways_to_fit_include_zero3_and_count_whole_hosts() -> None:
+    text = text_of("--parameters 70B --hosts 4 --tokens 1M --engine zero2 --bandwidth 10G")
+    assert "It would fit with 24 GPUs per shard group, or with --engine zero3" in text
+
+
+def test_a_model_that_is_sharded_in_one_host_is_not_compared_with_ddp() -> None:
+    text = text_of("--parameters 8B --hosts 1 --tokens 1M")
+    assert text.startswith("Use plain FSDP2: a model that is sharded inside one host has nothing to compress")
+    assert "plain DDP" not in text and "sharded models are unverified" in text
+
+
+def test_a_rejected_picture_leaves_no_configuration_behind(tmp_path: Path) -> None:
+    assert planned(write=str(tmp_path / "a.json"), picture=str(tmp_path / "a.gif")).exit_code == 2
+    assert not list(tmp_path.iterdir())

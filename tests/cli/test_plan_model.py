@@ -190,3 +190,18 @@ def test_missing_transformers_is_explained(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(plan_model, "find_spec", lambda name: None)
     with pytest.raises(ConfigError, match="pip install transformers"):
         read_shape("a/b")
+
+
+def test_nested_settings_of_experts_are_found(tmp_path: Path) -> None:
+    experts = {"ffn_hidden_size": 512, "moe_num_experts": 16, "moe_top_k": 4}
+    attention = {"kv_n_heads": 4, "rope_theta": 1e4}
+    config = {"model_type": "dbrx", "d_model": 256, "n_heads": 4, "n_layers": 2}
+    shape = read_shape(folder_with(config | {"ffn_config": experts, "attn_config": attention}, tmp_path))
+    assert shape.parameters - shape.active == 2 * 12 * 3 * 256 * 512
+
+
+def test_adapters_are_marked_as_estimated_without_peft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plan_model, "find_spec", lambda name: None if name == "peft" else name)
+    line = "--lora 16 --step 1 --hosts 2 --bandwidth 1gbit"
+    printed = CliRunner().invoke(app, ["plan", "--model", folder_with(LLAMA_8B, tmp_path), *line.split()]).output
+    assert "The adapters' size is estimated" in " ".join(printed.split())
