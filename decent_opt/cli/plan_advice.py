@@ -9,6 +9,7 @@ from decent_opt.cli.plan_command import ENGINES
 from decent_opt.cli.tables import rounded
 from decent_opt.cli.topology_report import in_bytes
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
+from decent_opt.integrations._internal.launcher.comparison import PLAIN_STEPS
 from decent_opt.theory import message_sizes
 from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, Method, methods
 from decent_opt.theory.plan import memory_per_gpu
@@ -27,7 +28,6 @@ from decent_opt.theory.time import Job
 from decent_opt.theory.workload import ModelShape
 
 MOSTLY_IDLE = 0.5  # of a step
-PLAIN_STEPS = 7  # that `--compare` runs
 SLOW_COMPARISON = 600  # seconds
 TRIAL = 10  # a trial run has this many times fewer steps than the whole run
 

@@ -8,6 +8,7 @@ import unicodedata
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
+_MOST_LINES = 10_000  # that are searched for a hint
 _LONGEST = 60  # characters of a value that is worth repeating
 # Web pages and word processors put these in place of ASCII: other spaces, zero-width marks, quotes and the colon.
 _LOOKALIKE = re.compile(r"[\xa0\u2000-\u200f\u202f\u2060\u3000\ufeff\u2018\u2019\u201c\u201d\uff1a]")
@@ -16,7 +17,7 @@ _BAD_SEPARATOR = re.compile(r"(\w+)(?::\S| *=)")
 
 def syntax_hint(text: str) -> str:
     """Name the likely reason why JSON or YAML text is not a mapping. The parsers often blame a later line."""
-    for number, line in enumerate(text.split("\n"), 1):
+    for number, line in enumerate(text.split("\n", _MOST_LINES)[:_MOST_LINES], 1):
         if found := _LOOKALIKE.search(line.partition("#")[0]):
             character = f"{unicodedata.name(found[0]).lower()} (U+{ord(found[0]):04X})"
             return f"; replace the {character} in line {number}, column {found.start() + 1}"

@@ -34,6 +34,7 @@ from decent_opt.monitoring.metrics_file import write_event
 
 TIMED_STEPS = 5  # of each kind
 _SETTLING_STEPS = 2  # after a change: the step in which it happens, and one that connects and allocates
+PLAIN_STEPS = _SETTLING_STEPS + TIMED_STEPS
 
 
 class Comparison:
