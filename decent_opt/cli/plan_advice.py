@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -203,17 +204,18 @@ def comparison(best: Row, job: Job) -> str:
         return ""
     steps = max(1, job.steps // TRIAL)
     trial = "1 step" if steps == 1 else f"{steps} steps"
-    return f"Its loss was tested only on small jobs: first compare it with plain training's for {trial}."
+    return f"Its loss was tested only on small jobs: first compare it with `--config lossless` for {trial}."
 
 
-def host_costs(row: Row) -> str:
+def host_costs(row: Row, job: Job) -> str:
     """Return a row's host memory and PCIe time, or "" if it uses neither."""
     if not row.host_bytes:
         return ""
     text = f"Each host needs {in_bytes(row.host_bytes)} of memory"
     if row.cache_bytes:
         share = "for the cache" if row.cache_bytes == row.host_bytes else f"({in_bytes(row.cache_bytes)} for the cache)"
-        text += f" {share}; set cache_gb (per rank) if the cache exceeds half of what is free"
+        per_rank = math.ceil(row.cache_bytes / job.gpus_per_host / 1e9)
+        text += f" {share}. Unless twice the cache is free, raise its limit with the option cache_gb={per_rank}"
     return f"{text}. PCIe copies take {rounded(row.pcie_seconds)} s per step." if row.pcie_seconds else f"{text}."
 
 

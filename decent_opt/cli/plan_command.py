@@ -78,7 +78,7 @@ def setup(method: Method, job: Job | None = None) -> str:
     if engine != "FSDP2" or (job is not None and job.trainer):
         return text
     if method.local_steps:
-        return f"{text} Without the Trainer or Accelerate, it calls `decentralize` instead: docs/sharding.md."
+        return f"{text} Without the Trainer or Accelerate, it calls `decentralize` instead: docs/local-steps.md."
     if job is not None and job.accumulation > 1:
         return f"{text} Call set_requires_all_reduce(False) for all micro-batches but the last."
     return text

@@ -50,7 +50,7 @@ def show(
     if (line := _recommended_command(rows, job)) is not None:
         typer.echo(textwrap.indent(line, "  "))
         _say(other_gain(rows, job), comparison_cost(rows, job), micro_batch_caveat(rows, job))
-        _say(setup(best.method, job), host_costs(best))
+        _say(setup(best.method, job), host_costs(best, job))
         _say(tradeoff(rows))
         _say(idle_warning(best))
         _say(comparison(best, job))

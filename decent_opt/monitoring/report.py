@@ -121,6 +121,7 @@ class RunReport:
         self._is_early_done = False
         self._is_advised = False
         self._has_noted_traffic = False
+        self._has_paused = False
         self._compiled_steps = 0
         self._exchanges = 0  # of gradients, since the last step
         self._is_new = True
@@ -249,6 +250,7 @@ class RunReport:
         Until `resume`, neither time nor the host's traffic is counted, and no warning says that gradients are not
         compressed. A step is counted only if it exchanged gradients before the pause.
         """
+        self._has_paused = True
         self._measurement.pause()
         announcements.note_paused(self)
 
@@ -438,6 +440,8 @@ class RunReport:
     def _summarize(self, when: str) -> None:
         summary = self._summary()
         self._summarized_at = self._steps
+        if self._has_paused:
+            when += ", without the plain ones"
         line = f"{format_count(self._steps, 'step')} {when}: {self._describe_bytes(self._total)}"
         times = describe_times(self._measurement, summary, baseline(self.engine), is_lower_bound=self.plain_sends_more)
         self.note("; ".join([line, *times]))

@@ -228,6 +228,7 @@ def test_a_model_that_needs_all_hosts_gets_the_default(line: str, memory: float,
     least, most = best["bytes_per_step_between"]
     assert least < best["bytes_per_step"] < most
     assert "of memory for the cache" in " ".join(text.split()) and "PCIe" in text
+    assert "cache_gb=" in text
     # The Trainer's unsharded FSDP2 gradients do not fit, and a plain FSDP2 loop must state its accumulation.
     assert f"over all GPUs with {'ZeRO-3' if trainer else 'FSDP2'}" in text
     assert launched(found["command"])[0].micro_batches == (None if trainer else found["job"]["accumulation"])

@@ -27,10 +27,12 @@ def check_command(line: str, folder: Path, run: Callable[[list[str]], str]) -> N
     loss = r"step 40: loss (\S+)"
     assert _numbers(loss, printed) == pytest.approx(_numbers(loss, OUTPUT), abs=0.003)
     if line == LAUNCHED:
+        assert "because it is the default" in printed
         sizes = r"40 steps in total: sent (\S+) MB where plain FSDP2 sends (\S+) MB"
         assert _numbers(sizes, printed) == pytest.approx(_numbers(sizes, OUTPUT), rel=0.03)
         assert not re.search("advice|estimated speed|not compressed", printed)  # Loopback says nothing about a network.
     if line == COMPARED:
+        assert "steps in total, without the plain ones" in printed
         for engine in ("decent-opt", "plain FSDP2"):
             assert _numbers(rf"--compare: with {engine}, (\S+) s per step", printed)[0] > 0
 

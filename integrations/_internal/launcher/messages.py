@@ -9,9 +9,10 @@ import torch.distributed as dist
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
-from decent_opt.config.method import EntryPoint, resolve_method, running_name
+from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_method, running_name
 from decent_opt.config.switches import Switch
 from decent_opt.integrations._internal.attachment import Attachment
+from decent_opt.integrations._internal.fallback import is_default_method
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import is_first_rank, is_ray_worker, record_active
@@ -88,7 +89,8 @@ def tell_replaced(
     rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
     name = resolve_method(config).name if running is None else running_name(running)
     default = resolve_method(merge(source), EntryPoint.LAUNCHER)
-    announcements.introduced_by_launcher(default.reason if default.name == name == "allreduce" else None, name)
+    reason = LAUNCHER_DEFAULT if is_default_method(source) else default.reason
+    announcements.introduced_by_launcher(reason if default.name == name == "allreduce" else None, name)
     if is_first_rank():
         line = f"{what}: {among} ranks {describe_method(name, config)}{rest}"
         is_printed = config.report and announcements.is_enabled()
