@@ -11,7 +11,7 @@ from decent_opt.config.sources import VARIABLE, short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.theory.recommendation import Row
 
-# What `decentralize` needs besides the options when hosts are the workers: docs/ddp.md, docs/sharding.md.
+# What `decentralize` needs besides the options when hosts are the workers: docs/local-steps.md.
 LAYOUT_ARGUMENTS = {"ranks": [], "hosts": ["hosts=hosts"], "shards": ["mesh=mesh"]}
 
 
