@@ -24,6 +24,7 @@ from typing import Any, cast
 
 import torch.distributed as dist
 
+from decent_opt.communication.rdma import nccl_may_use_rdma, nccl_selects
 from decent_opt.communication.transport import Transport
 
 VARIABLE = "GLOO_SOCKET_IFNAME"
@@ -104,16 +105,6 @@ def nccl_interfaces() -> list[str]:
     """Return the interfaces that NCCL_SOCKET_IFNAME selects: by prefix, exactly after "=", or all others after "^"."""
     value = os.environ.get(NCCL_VARIABLE)
     return [name for name in _running_interfaces() if nccl_selects(value, name)] if value else []
-
-
-def nccl_selects(value: str, name: str, port: str | None = None) -> bool:
-    """Return whether a list in NCCL's syntax selects an interface, or a port of an adapter."""
-    excludes = value.startswith("^")
-    value = value.removeprefix("^")
-    is_exact = value.startswith("=")
-    entries = [entry.split(":") for entry in value.removeprefix("=").split(",") if entry]
-    names = tuple(first for first, *ports in entries if port is None or ports[:1] in ([], [port]))
-    return (name in names if is_exact else name.startswith(names)) != excludes
 
 
 def gloo_interface() -> str | None:
@@ -211,9 +202,3 @@ def _many_machines() -> bool:
     if first_machine() in ("localhost", "127.0.0.1", "::1"):
         return False
     return os.environ.get("LOCAL_WORLD_SIZE", "") != os.environ.get("WORLD_SIZE", "all")
-
-
-def nccl_may_use_rdma(adapters: Path = Path("/sys/class/infiniband")) -> bool:
-    """Return whether NCCL may have InfiniBand, RoCE or EFA here. gloo's network can then be much slower than NCCL's."""
-    is_disabled = os.environ.get("NCCL_IB_DISABLE") == "1" or os.environ.get("NCCL_NET", "").lower() == "socket"
-    return not is_disabled and any(adapters.glob("*"))

@@ -15,8 +15,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from decent_opt.communication.network_interface import nccl_selects
-
 _SOFTWARE_ADAPTERS = ("rxe", "siw")  # They emulate RDMA over the kernel's network stack.
 
 
@@ -55,6 +53,28 @@ def rdma_ports(root: Path = Path("/")) -> list[Port]:
     return ports
 
 
+def nccl_may_use_rdma(root: Path = Path("/")) -> bool:
+    """Return whether this host has an adapter that no variable turns off. gloo can then be much slower than NCCL.
+
+    Unlike `rdma_obstacles`, this loads no library, so a training process can call it.
+    """
+    net, _ = _setting("NCCL_NET", root)
+    if net.lower() == "socket":
+        return False
+    disabled, _ = _setting("NCCL_IB_DISABLE", root)  # EFA's plugin ignores it.
+    return any(port.kind == "EFA" or not _is_nonzero(disabled) for port in rdma_ports(root))
+
+
+def nccl_selects(value: str, name: str, port: str | None = None) -> bool:
+    """Return whether a list in NCCL's syntax selects an interface, or a port of an adapter."""
+    excludes = value.startswith("^")
+    value = value.removeprefix("^")
+    is_exact = value.startswith("=")
+    entries = [entry.split(":") for entry in value.removeprefix("=").split(",") if entry]
+    names = tuple(first for first, *ports in entries if port is None or ports[:1] in ([], [port]))
+    return (name in names if is_exact else name.startswith(names)) != excludes
+
+
 def rdma_obstacles(root: Path = Path("/")) -> list[str]:
     """Return why NCCL would use none of this host's adapters, each with its remedy. Without adapters there are none."""
     ports = rdma_ports(root)
@@ -84,7 +104,7 @@ def _obstacles(ports: list[Port], root: Path) -> Iterator[str]:
 
 def _verbs_obstacles(active: list[Port], root: Path) -> Iterator[str]:
     disabled, source = _setting("NCCL_IB_DISABLE", root)
-    if disabled.isdecimal() and int(disabled):
+    if _is_nonzero(disabled):
         yield f"NCCL_IB_DISABLE={disabled} is set in {source}. Remove it."
     chosen, source = _setting("NCCL_IB_HCA", root)
     if chosen and active and not any(nccl_selects(chosen, port.adapter, port.number) for port in active):
@@ -116,6 +136,10 @@ def _setting(name: str, root: Path) -> tuple[str, str]:
             if key == name:
                 return value, str(file)
     return "", ""
+
+
+def _is_nonzero(value: str) -> bool:
+    return value.isdecimal() and int(value) != 0
 
 
 def _can_load(library: str) -> bool:

@@ -16,7 +16,6 @@ import torch.distributed as dist
 
 from decent_opt.cli import doctor
 from decent_opt.communication import network_interface
-from decent_opt.communication.network_interface import nccl_may_use_rdma
 from decent_opt.integrations._internal.launcher import environment, start
 
 # Two interfaces of a cluster's host: eth0 leads everywhere, ib0 to 10.1.0.0/16.
@@ -176,16 +175,6 @@ def test_the_interface_reaches_the_hosts_of_deepspeeds_launcher(own: dict[str, s
     with mock.patch.dict(os.environ, forwarded | own, clear=True), mock.patch.object(environment, "apply_patches"):
         environment.activate()
         assert os.environ["GLOO_SOCKET_IFNAME"] == name
-
-
-def test_rdma_needs_an_adapter_that_nccl_may_use(monkeypatch, tmp_path):
-    monkeypatch.delenv("NCCL_NET", raising=False)
-    monkeypatch.setenv("NCCL_IB_DISABLE", "0")
-    assert not nccl_may_use_rdma(tmp_path / "absent")
-    (tmp_path / "mlx5_0").mkdir()
-    assert nccl_may_use_rdma(tmp_path)
-    monkeypatch.setenv("NCCL_IB_DISABLE", "1")
-    assert not nccl_may_use_rdma(tmp_path)
 
 
 @pytest.mark.parametrize(

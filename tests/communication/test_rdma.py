@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from decent_opt.communication import rdma
-from decent_opt.communication.rdma import rdma_obstacles, rdma_ports
+from decent_opt.communication.rdma import nccl_may_use_rdma, rdma_obstacles, rdma_ports
 
 
 @pytest.fixture(autouse=True)
@@ -95,3 +95,21 @@ def test_efa_needs_its_plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, l
     libraries.add("libnccl-net.so")
     monkeypatch.setenv("NCCL_NET_PLUGIN", "none")
     assert "NCCL_NET_PLUGIN=none" in rdma_obstacles(tmp_path)[0]
+
+
+@pytest.mark.parametrize(
+    ("driver", "setting", "expected"),
+    [
+        ("mlx5_core", "NCCL_IB_DISABLE=0", True),
+        ("mlx5_core", "NCCL_IB_DISABLE=1", False),
+        ("efa", "NCCL_IB_DISABLE=1", True),
+        ("efa", "NCCL_NET=Socket", False),
+    ],
+)
+def test_nccl_may_use_an_adapter_unless_a_variable_turns_it_off(
+    tmp_path: Path, driver: str, setting: str, expected: bool
+) -> None:
+    assert not nccl_may_use_rdma(tmp_path)
+    add_adapter(tmp_path, "adapter0", driver=driver)
+    (tmp_path / "etc/nccl.conf").write_text(f"{setting}\n", "ascii")
+    assert nccl_may_use_rdma(tmp_path) == expected

@@ -21,7 +21,7 @@ from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.sharded.collectives import Collectives
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
 from decent_opt.algorithms.sharded.layout_cache import LayoutCache
-from decent_opt.communication.network_interface import nccl_may_use_rdma
+from decent_opt.communication.rdma import nccl_may_use_rdma
 from decent_opt.integrations._internal.attachment import Attachment
 
 _PACKED_ELEMENTS = 2**25  # which bounds the copy of a bucket. A larger gradient needs none, unless it is cast.
