@@ -140,7 +140,9 @@ def test_a_paused_run_counts_neither_the_time_nor_the_steps(capsys: pytest.Captu
             run.report.end_exchange(replace(ALLREDUCE, has_gradients=False))
             run.report.end_optimizer_step()
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
-    assert lines(capsys)[1].startswith("50 steps so far: sent 50 MB where plain DDP sends 400 MB")
+    assert lines(capsys)[1].startswith(
+        "50 steps so far, without the plain ones: sent 50 MB where plain DDP sends 400 MB"
+    )
 
 
 def test_a_step_that_ends_during_a_pause_is_counted_but_not_timed(capsys: pytest.CaptureFixture[str]) -> None:
@@ -153,7 +155,7 @@ def test_a_step_that_ends_during_a_pause_is_counted_but_not_timed(capsys: pytest
     run.report.end_optimizer_step()
     run.report.finish()
     assert run.report.metrics()["decent/wait_share"] == pytest.approx(0.25)
-    assert lines(capsys)[-1].startswith("51 steps in total: sent 51 MB")
+    assert lines(capsys)[-1].startswith("51 steps in total, without the plain ones: sent 51 MB")
 
 
 @pytest.mark.parametrize("is_ddp", [False, True])
