@@ -140,7 +140,8 @@ def test_a_paused_run_counts_neither_the_time_nor_the_steps(capsys: pytest.Captu
             run.report.end_exchange(replace(ALLREDUCE, has_gradients=False))
             run.report.end_optimizer_step()
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
-    assert lines(capsys)[1].startswith(
+    summary = lines(capsys)[1]
+    assert summary.startswith("50 steps so far, without the plain ones: sent 50 MB where plain DDP sends 400 MB")
         "50 steps so far, without the plain ones: sent 50 MB where plain DDP sends 400 MB"
     )
 
