@@ -142,8 +142,6 @@ def test_a_paused_run_counts_neither_the_time_nor_the_steps(capsys: pytest.Captu
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
     summary = lines(capsys)[1]
     assert summary.startswith("50 steps so far, without the plain ones: sent 50 MB where plain DDP sends 400 MB")
-        "50 steps so far, without the plain ones: sent 50 MB where plain DDP sends 400 MB"
-    )
 
 
 def test_a_step_that_ends_during_a_pause_is_counted_but_not_timed(capsys: pytest.CaptureFixture[str]) -> None:
