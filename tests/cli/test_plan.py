@@ -315,7 +315,7 @@ def test_the_quantized_all_reduce_is_written_for_the_launcher(more: list[str], p
 
 def test_an_extrapolated_loss_comes_with_the_advice_to_check_it() -> None:
     output = planned(**HOSTS, bandwidth="1gbit", workers=None, steps="50k").output
-    assert "compare it with plain training's for 5000 steps" in output
+    assert "compare it with `--config lossless` for 5000 steps" in output
 
 
 def test_large_numbers_have_no_exponent() -> None:
