@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
+from decent_opt.integrations._internal.deepspeed.sharded import adapter
 from tests.helpers.reports import fresh_reports
 from tests.integrations.deepspeed.sharded_engines import BF16, build, deepspeed, masters
 from tests.integrations.deepspeed.training import train

@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.integrations._internal.attachment import attachment_of
-from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
+from decent_opt.integrations._internal.deepspeed.sharded import adapter
 from tests.helpers.own_layout import assert_same_on_all_ranks, compare_updates, launcher
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.sharded_engines import BF16, deepspeed
