@@ -154,9 +154,16 @@ def hybrid_engine(rank, stage, folder):
 
 
 def fp16(rank, stage, folder):
+    """The update is about one unit in the last place of the fp16 weights, so this returns that of their masters."""
+
+    def masters():
+        return torch.cat([p.detach().flatten() for p in engine.basic_optimizer.param_groups[0]["params"]])
+
     with mock.patch.object(deepspeed.get_accelerator(), "is_fp16_supported", return_value=True):
         engine = engine_of(Model(), stage, fp16={"enabled": True, "initial_scale_power": 2})
-        return update_of(engine, steps_of(engine, rank), folder)
+        start = masters()
+        update_of(engine, steps_of(engine, rank), folder)
+    return masters() - start
 
 
 def nvme(rank, stage, folder):
@@ -214,7 +221,8 @@ def run(script, *args):
 
 def compare(rank, script, stage, root):
     folders = (root / name for name in "abc")
-    compare_updates(lambda: run(script, stage, next(folders)), rounding=0.03 if script is fp16 else 1e-4)
+    # fp16 gradients have 11 significant bits, and their sums round differently in another order.
+    compare_updates(lambda: run(script, stage, next(folders)), rounding=2e-3 if script is fp16 else 1e-4)
 
 
 STAGES = {
