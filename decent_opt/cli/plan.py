@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from decent_opt.cli import quantities as ask
+from decent_opt.cli.plan_advice import unit_warning
 from decent_opt.cli.plan_file import write_row
 from decent_opt.cli.plan_model import has_peft, read_shape
 from decent_opt.cli.plan_names import normalized, read_choice, read_gpu
@@ -99,7 +100,7 @@ def plan(
         _option(MODEL, "TIME", "Measured time of an optimizer step on one host, instead of --gpu with --tokens: 0.25."),
     ] = None,
     micro_batch: Annotated[
-        str, _option(MODEL, "N", "Tokens per GPU and forward pass. Larger steps accumulate gradients.")
+        str, _option(MODEL, "N", "Tokens, not sequences, per GPU and forward pass. Larger steps accumulate gradients.")
     ] = "2048",
     precision: Annotated[
         str | None,
@@ -262,6 +263,8 @@ def plan(
     except ConfigError as error:
         typer.echo(wrapped(f"decent-opt: {error}"), err=True)
         raise typer.Exit(2) from None
+    if warning := unit_warning(micro_tokens):
+        typer.echo(wrapped(warning), err=True)
     if as_json:
         typer.echo(json.dumps(as_data(rows, job), indent=2))
     else:

@@ -13,7 +13,7 @@ from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.integrations._internal.launcher.comparison import PLAIN_STEPS
 from decent_opt.theory import message_sizes
 from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, Method, methods
-from decent_opt.theory.plan import memory_per_gpu
+from decent_opt.theory.plan import memory_per_gpu, memory_per_host
 from decent_opt.theory.recommendation import (
     ERROR,
     WORTH_IT,
@@ -29,6 +29,7 @@ from decent_opt.theory.time import Job
 from decent_opt.theory.workload import ModelShape
 
 MOSTLY_IDLE = 0.5  # of a step
+SHORT_SEQUENCE = 128  # tokens
 SLOW_COMPARISON = 600  # seconds
 TRIAL = 10  # a trial run has this many times fewer steps than the whole run
 
@@ -39,8 +40,7 @@ def answer(rows: Sequence[Row], job: Job) -> str:
     plain = spoken(best_baseline(rows).method, job)
     found = verdict(rows)
     if found is Verdict.NOTHING_FITS:
-        on_host = f" and {in_bytes(best.host_bytes)} per host" if best.host_bytes else ""
-        return f"Nothing fits: even {plain} needs an estimated {in_bytes(best.needs)} per GPU{on_host}."
+        return f"Nothing fits: even {plain} needs an estimated {_memory_needs(best.needs, best.host_bytes)}."
     if found is Verdict.DEFAULT:
         return f"Use the default: an estimated {_gains(best, rows, job)}."
     if found is Verdict.UNDECIDED:
@@ -104,6 +104,16 @@ def micro_batch_caveat(rows: Sequence[Row], job: Job) -> str:
     return (
         f"{assumes} {job.accumulation} micro-batches of {job.micro_batch_tokens:.0f} tokens per GPU, each of which "
         "repeats its traffic between hosts. Larger ones shrink the gain, so pass your --micro-batch."
+    )
+
+
+def unit_warning(micro_batch_tokens: float) -> str:
+    """Return a warning if a batch size seems to count sequences, as the frameworks' options do, or else ""."""
+    if micro_batch_tokens >= SHORT_SEQUENCE:
+        return ""
+    return (
+        f"Warning: the tokens per GPU and forward pass are only {micro_batch_tokens:.3g}. --tokens and --micro-batch "
+        "count tokens, so multiply a number of sequences by their length."
     )
 
 
@@ -192,10 +202,17 @@ def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
         candidates = [method for method in methods(changed) if (method.key, method.mixes) == same][:1]
         if row.method.baseline:  # Nothing fits, so any plain layout will do.
             candidates = [method for method in methods(changed) if method.baseline]
-        needs = min(memory_per_gpu(changed, method) for method in candidates or [row.method])
+        needs, host_bytes = min(
+            (memory_per_gpu(changed, method), memory_per_host(changed, method)) for method in candidates or [row.method]
+        )
         if needs <= memory:
-            ways.append(f"{flags} ({in_bytes(needs)})")
+            ways.append(f"{flags} ({_memory_needs(needs, host_bytes)})")
     return ways
+
+
+def _memory_needs(gpu_bytes: float, host_bytes: float) -> str:
+    on_host = f" and {in_bytes(host_bytes)} per host" if host_bytes else ""
+    return f"{in_bytes(gpu_bytes)} per GPU{on_host}"
 
 
 def comparison(best: Row, job: Job) -> str:

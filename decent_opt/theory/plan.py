@@ -107,8 +107,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         link = replace(link, inside=min(link.inside, rate))
         sent += _inside_bytes(run, method)
 
-    cache = host_memory.cache(run, method.key == LOSSLESS) if method.caches_on_host else host_memory.HostUse()
-    offloaded = host_memory.offloaded(run, _shards(run, method))
+    cache, offloaded = _host_uses(run, method)
     pcie_seconds = _pcie_seconds(processor, cache, offloaded)
     # A pass copies an offloaded layer and then gathers it. The cache's copies overlap with the host's collectives,
     # unless those also use PCIe.
@@ -138,9 +137,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         seconds += _wait_for_weights(passes, weights / rate, link.latency)
 
     needs = memory_per_gpu(job, method)
-    host_bytes = job.gpus_per_host * (cache.nbytes + offloaded.nbytes)
-    if job.single_host:
-        host_bytes *= job.hosts
+    host_bytes = memory_per_host(job, method)
     remedies = [what_would_fit(job, processor.memory, method)] if needs > processor.memory else []
     if host_bytes > processor.host_memory:
         remedies.append(f"{math.ceil(host_bytes / 1e9)} GB of host memory")
@@ -270,6 +267,18 @@ def memory_per_gpu(job: Job, method: Method) -> float:
     idle_buckets = memory.ddp_buckets(job) if method.local_steps and method.mixes == "ranks" else 0.0
     training = memory.training(group, method.sharded, method.shard_state)
     return training + method.memory + _temporary_memory(job, method) + idle_buckets
+
+
+def memory_per_host(job: Job, method: Method) -> float:
+    """Return the bytes of host memory that the cache and offloading take on each host."""
+    ranks = job.workers if job.single_host else job.gpus_per_host
+    return ranks * sum(use.nbytes for use in _host_uses(_as_run(job, method), method))
+
+
+def _host_uses(job: Job, method: Method) -> tuple[host_memory.HostUse, host_memory.HostUse]:
+    """Return one rank's use of host memory for the cache, and for offloading."""
+    cache = host_memory.cache(job, method.key == LOSSLESS) if method.caches_on_host else host_memory.HostUse()
+    return cache, host_memory.offloaded(job, _shards(job, method))
 
 
 def _temporary_memory(job: Job, method: Method) -> float:

@@ -257,10 +257,26 @@ def test_advice_when_nothing_fits() -> None:
     line = TWO_PCS.replace("1.5B", "8B")
     text, found = asked(line)
     assert text.startswith("Nothing fits: ") and found["command"] is None
-    assert "fit with 7 GPUs, or with --offload (4.56 GB), or with --precision bf16 --lora 16 (13 GB)." in text
-    assert asked(f"{line} --offload")[0].startswith("Use ")
-    for change, fits in (("--hosts 6", False), ("--hosts 7", True), ("--precision bf16 --lora 16", True)):
-        assert asked(f"{line} {change}")[0].startswith("Use ") == fits
+    # Each of the two hosts offloads half of 16 bytes per parameter.
+    offload = "--offload (4.56 GB per GPU and 64 GB per host)"
+    lora = "--precision bf16 --lora 16"
+    assert f"fit with 7 GPUs, or with {offload}, or with {lora} (13 GB per GPU)." in " ".join(text.split())
+    for change in ("--hosts 7", "--offload", "--offload --host-memory 64gb", lora):
+        assert asked(f"{line} {change}")[0].startswith("Use ")
+    for change in ("--hosts 6", "--offload --host-memory 63gb"):
+        assert asked(f"{line} {change}")[0].startswith("Nothing fits")
+
+
+@pytest.mark.parametrize("sizes", ["--tokens 1M --micro-batch 4", "--tokens 16", "--micro-batch 4"])
+def test_batch_sizes_that_seem_to_count_sequences_get_a_warning(sizes: str) -> None:
+    result = planned(*sizes.split(), "--json")
+    assert "forward pass are only 4. --tokens and --micro-batch count tokens" in " ".join(result.stderr.split())
+    assert json.loads(result.stdout)["rows"]
+
+
+def test_batch_sizes_in_tokens_get_no_warning() -> None:
+    result = planned("--tokens=1M", "--micro-batch=512")
+    assert result.exit_code == 0 and not result.stderr
 
 
 def test_a_job_without_checkpointing_keeps_activations_and_gathers_frozen_layers_less_often() -> None:
