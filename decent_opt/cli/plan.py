@@ -377,7 +377,9 @@ def _micro_batches(tokens_per_gpu: float | None, limit: float) -> tuple[int, flo
     """Return the number of micro-batches per step, and the tokens in each."""
     if tokens_per_gpu is None:
         return 1, limit
-    count = math.ceil(tokens_per_gpu / limit)
+    ratio = tokens_per_gpu / limit
+    # People write 8K for 8192 and 1M for 2**20, and that difference of up to 5% must not add a micro-batch.
+    count = round(ratio) if math.isclose(ratio, round(ratio), rel_tol=0.05) else math.ceil(ratio)
     return count, tokens_per_gpu / count
 
 

@@ -13,7 +13,7 @@ from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.integrations._internal.launcher.comparison import PLAIN_STEPS
 from decent_opt.theory import message_sizes
 from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, Method, methods
-from decent_opt.theory.plan import memory_per_gpu, memory_per_host
+from decent_opt.theory.plan import memory_per_gpu, memory_per_host, split_micro_batches, what_would_fit
 from decent_opt.theory.recommendation import (
     ERROR,
     WORTH_IT,
@@ -40,7 +40,7 @@ def answer(rows: Sequence[Row], job: Job) -> str:
     plain = spoken(best_baseline(rows).method, job)
     found = verdict(rows)
     if found is Verdict.NOTHING_FITS:
-        return f"Nothing fits: even {plain} needs an estimated {_memory_needs(best.needs, best.host_bytes)}."
+        return f"Nothing fits: {plain} needs an estimated {_memory_needs(best.needs, best.host_bytes)}."
     if found is Verdict.DEFAULT:
         return f"Use the default: an estimated {_gains(best, rows, job)}."
     if found is Verdict.UNDECIDED:
@@ -174,11 +174,11 @@ def ways_to_fit(rows: Sequence[Row], job: Job, memory: float) -> str:
         return ""
     ways = [default.too_large] if default.method.sharded else []
     ways += _cheaper_training(default, job, memory)
-    return f"The default would be faster, and would fit with {', or with '.join(ways)}." if ways else ""
+    return f"The default would fit with {', or with '.join(ways)}. Plan that job to see its speed." if ways else ""
 
 
 def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
-    """Return the options for ZeRO-3, offloading, lower precision or LoRA with which a method would fit a GPU."""
+    """Return the changes to the job, such as offloading or LoRA, with each of which a method would fit a GPU."""
     if row.needs <= memory:
         return []
     ways = []
@@ -197,16 +197,15 @@ def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
             changes = {"--offload": replace(job, offload=True)} | changes
         if job.optimizer != "muon":
             changes = {"--engine zero3": replace(job, engine="zero3")} | changes
-    for flags, changed in changes.items():
-        same = (row.method.key, row.method.mixes)
-        candidates = [method for method in methods(changed) if (method.key, method.mixes) == same][:1]
-        if row.method.baseline:  # Nothing fits, so any plain layout will do.
-            candidates = [method for method in methods(changed) if method.baseline]
-        needs, host_bytes = min(
-            (memory_per_gpu(changed, method), memory_per_host(changed, method)) for method in candidates or [row.method]
-        )
+    changes = {"half the micro-batch": split_micro_batches(job, 2)} | changes
+    same = (row.method.key, row.method.mixes)
+    for change, changed in changes.items():
+        method = next((method for method in methods(changed) if (method.key, method.mixes) == same), row.method)
+        needs = memory_per_gpu(changed, method)
         if needs <= memory:
-            ways.append(f"{flags} ({_memory_needs(needs, host_bytes)})")
+            ways.append(f"{change} ({_memory_needs(needs, memory_per_host(changed, method))})")
+        elif job.replicates_weights and not changed.replicates_weights:  # Only then do more GPUs divide the weights.
+            ways.append(f"{change} and {what_would_fit(changed, memory, method)}")
     return ways
 
 

@@ -40,9 +40,9 @@ def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CO
     """Return a row for each method's best variant, and one for the 4-bit all-reduce. The first is the recommendation.
 
     The methods that keep the training follow, and then those that change it. Each group is in the order of the time to
-    DDP's loss, with the rows that do not fit into memory last. If nothing fits, the first row is the baseline that
-    needs the least memory. Sharding across hosts is planned, at every number of bits, if the job must shard or the
-    default does not fit with DDP.
+    DDP's loss, with the rows that do not fit into memory last. If nothing fits, the first row is the fully sharded
+    baseline. Sharding across hosts is planned, at every number of bits, if the job must shard or the default does not
+    fit with DDP.
     """
     rows = [_row(job, link, processor, method) for method in methods(job, sign_codec)]
     if any(row.method.is_default and not (row.method.sharded or row.too_large) for row in rows):
@@ -318,13 +318,34 @@ def what_would_fit(job: Job, limit: float, method: Method) -> str:
     """Return, as a phrase, what a method that needs more than `limit` bytes per GPU would fit with."""
     room = limit - job.activations
     if room <= 0:
-        return "a smaller micro-batch, or gradient checkpointing"
+        return _fewer_activations(job, limit, method)
     if method.sharded:
         return _enough_shards(_as_run(job, method), limit, method, job.gpus_per_host)
     needed = memory_per_gpu(job, method) - job.activations
     if method.options or method.key == "ddp":
         return f"the model sharded (FSDP2, ZeRO-3) on {math.ceil(needed / room)} GPUs per host"
     return "a larger GPU, because this hook needs the whole model on each"
+
+
+def split_micro_batches(job: Job, parts: int) -> Job:
+    """Return the job with each micro-batch split into `parts` smaller ones."""
+    return replace(
+        job,
+        accumulation=job.accumulation * parts,
+        activations=job.activations / parts,
+        micro_batch_tokens=job.micro_batch_tokens / parts,
+    )
+
+
+def _fewer_activations(job: Job, limit: float, method: Method) -> str:
+    """Return, as a phrase, the activations that leave half of a GPU to the model, and what else the model needs."""
+    parts = math.ceil(2 * job.activations / limit)
+    means = "a smaller micro-batch" if job.gradient_checkpointing else "a smaller micro-batch or gradient checkpointing"
+    phrase = f"1/{parts} of the activations ({means})"
+    smaller = split_micro_batches(job, parts)
+    if memory_per_gpu(smaller, method) <= limit:
+        return phrase
+    return f"{phrase} and {what_would_fit(smaller, limit, method)}"
 
 
 def _enough_shards(job: Job, limit: float, method: Method, per_host: int) -> str:

@@ -131,10 +131,14 @@ def own_baseline(rows: Sequence[Row]) -> Row:
 
 
 def best_baseline(rows: Iterable[Row]) -> Row:
-    """Return what one would run without this package: the fastest baseline that fits, or else the smallest."""
+    """Return what one would run without this package: the fastest baseline that fits, or else the most sharded."""
     baselines = [row for row in rows if row.method.baseline]
     baselines.sort(key=lambda row: (row.method.mixes == "world", row.method.sharded, not row.plain))
-    return reduce(better, baselines)
+    best = reduce(better, baselines)
+    if not best.too_large:
+        return best
+    # Another layout may need slightly less per GPU, but it offloads a whole replica to every host.
+    return next((row for row in baselines if row.method.mixes == "world"), best)
 
 
 def better(simpler: Row, row: Row) -> Row:

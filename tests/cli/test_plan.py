@@ -263,8 +263,8 @@ def test_advice_when_nothing_fits() -> None:
     assert f"fit with 7 GPUs, or with {offload}, or with {lora} (13 GB per GPU)." in " ".join(text.split())
     for change in ("--hosts 7", "--offload", "--offload --host-memory 64gb", lora):
         assert asked(f"{line} {change}")[0].startswith("Use ")
-    for change in ("--hosts 6", "--offload --host-memory 63gb"):
-        assert asked(f"{line} {change}")[0].startswith("Nothing fits")
+    assert "It would fit with 7 GPUs" in asked(f"{line} --hosts 6")[0]
+    assert "It would fit with 64 GB of host memory." in asked(f"{line} --offload --host-memory 63gb")[0]
 
 
 @pytest.mark.parametrize("sizes", ["--tokens 1M --micro-batch 4", "--tokens 16", "--micro-batch 4"])
@@ -610,7 +610,41 @@ def test_a_rows_command_compresses_where_the_launcher_would_step_aside() -> None
 
 def test_ways_to_fit_include_zero3_and_count_whole_hosts() -> None:
     text = text_of("--parameters 70B --hosts 4 --tokens 1M --engine zero2 --bandwidth 10G")
-    assert "It would fit with 24 GPUs per shard group, or with --engine zero3" in text
+    assert "It would fit with a larger GPU, or with --engine zero3" in text  # ZeRO-2 has all weights on each GPU.
+    line = "--parameters 70B --tokens 1M --bandwidth 10G"
+    assert "or with --engine zero3 and 24 GPUs." in text_of(f"{line} --hosts 2 --engine zero2")
+    assert text_of(f"{line} --hosts 3 --engine zero3").startswith("Use ")
+
+
+@pytest.mark.parametrize("engine", ["fsdp2", "zero3"])
+def test_the_host_memory_of_offloading_is_that_of_the_scripts_engine(engine: str) -> None:
+    line = f"--parameters 70B --hosts 2 --tokens 1M --bandwidth 10G --engine {engine}"
+    assert re.search(r"--offload \([\d.]+ GB per GPU and 560 GB per host\)", text_of(line))  # 16 bytes per parameter
+    assert "It would fit with 560 GB of host memory." in text_of(f"{line} --offload --host-memory 256gb")
+    assert text_of(f"{line} --offload --host-memory 560gb").startswith("Use plain")
+
+
+def test_advice_on_activations_includes_what_else_the_model_needs() -> None:
+    line = f"{TWO_PCS} --parameters 8B --gpus-per-host 1"
+    advice = r"fit with 1/4 of the activations \(a smaller micro-batch\) and (\d+) GPUs"
+    gpus = int(re.search(advice, text_of(f"{line} --activations 48gb"))[1])
+    assert text_of(f"{line} --activations 12gb --hosts {gpus}").startswith("Use ")
+    assert text_of(f"{line} --activations 12gb --hosts {gpus - 1}").startswith("Nothing fits")
+
+
+def test_half_the_micro_batch_is_advised_if_it_fits() -> None:
+    line = "--parameters 1B --gpu 4090 --hosts 1 --tokens 1M --engine zero2"
+    assert "or with half the micro-batch (" in text_of(f"{line} --micro-batch 16K")
+    assert text_of(f"{line} --micro-batch 8K").startswith("Use ")
+
+
+@pytest.mark.parametrize(
+    ("tokens", "micro_batch", "count"),
+    [("131072", "8K", 1), ("128K", "8192", 1), ("1048576", "8K", 8), ("160K", "8K", 2)],
+)
+def test_decimal_and_binary_sizes_give_the_same_micro_batches(tokens: str, micro_batch: str, count: int) -> None:
+    found = json.loads(text_of(f"{TWO_HOSTS} --bandwidth 10G --tokens {tokens} --micro-batch {micro_batch} --json"))
+    assert found["job"]["accumulation"] == count
 
 
 def test_a_model_that_is_sharded_in_one_host_is_not_compared_with_ddp() -> None:

@@ -90,7 +90,10 @@ def test_suggested_layout_fits_in_memory() -> None:
     assert gpus > 4
     larger = replace(job, workers=8 * gpus, gpus_per_host=gpus)
     assert not next(r for r in plan(larger, cluster(10), Processor(memory=60e9)) if r.method.key == "common").too_large
-    assert all("checkpointing" in r.too_large for r in plan(job, cluster(10), Processor(memory=30e9)))
+    for has_checkpointing in (False, True):
+        rows = plan(replace(job, gradient_checkpointing=has_checkpointing), cluster(10), Processor(memory=30e9))
+        assert all("a smaller micro-batch" in row.too_large for row in rows)
+        assert all(("checkpointing" in row.too_large) != has_checkpointing for row in rows)
 
 
 def test_local_steps_with_adam_pay_for_their_warmup() -> None:
