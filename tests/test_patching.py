@@ -14,6 +14,8 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
+from tests.helpers.megatron_import import import_megatron
+
 ROOT = Path(__file__).parents[1]
 FRAMEWORKS = ("torch", "accelerate", "transformers", "deepspeed")
 HAS_HOROVOD = importlib.util.find_spec("horovod") is not None
@@ -140,6 +142,7 @@ def apply_all() -> None:
 
 
 def apply_and_revert() -> None:
+    import_megatron()
     for module in (
         "deepspeed",
         "megatron.core.distributed",

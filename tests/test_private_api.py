@@ -26,6 +26,7 @@ from decent_opt._private_api import HOROVOD_OPTIMIZER, TESTED, PrivateApi
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters
 from decent_opt.integrations.fsdp import quantize_all_reduce
 from decent_opt.testing import RankPool
+from tests.helpers.megatron_import import import_megatron
 from tests.helpers.sources import sources
 
 APIS = {name: api for name, api in vars(_private_api).items() if isinstance(api, PrivateApi)}
@@ -132,6 +133,8 @@ def test_the_installed_versions_have_all_declared_attributes(name: str) -> None:
         pytest.skip("the package is not installed")
     if name == "ZERO3_MUON" and importlib.import_module("deepspeed").__version__.startswith(("0.18.", "0.19.")):
         pytest.skip("needs a newer DeepSpeed")
+    if name == "MEGATRON":
+        import_megatron()
     APIS[name].check()
 
 

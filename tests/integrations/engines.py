@@ -6,7 +6,6 @@ To put an engine under `test_engine_contract.py`, subclass `Driver` and add an i
 import io
 import json
 import os
-import warnings
 from abc import ABC, abstractmethod
 from contextlib import contextmanager, nullcontext, redirect_stderr
 from copy import copy
@@ -31,6 +30,7 @@ from decent_opt.integrations._internal.launcher.install import apply_patches, is
 from decent_opt.integrations._internal.launcher.messages import announce
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations.ddp_quantized import QuantizedState
+from tests.helpers.megatron_import import import_megatron
 from tests.helpers.reports import fresh_reports
 from tests.integrations.deepspeed import small_deepspeed
 from tests.integrations.toy_adapter import ToyAdapter
@@ -323,11 +323,10 @@ class Megatron(Driver):
     settings: ClassVar = {"use_distributed_optimizer": True}
 
     def build(self, model):
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about Apex and Transformer Engine
-            from megatron.core.distributed import DistributedDataParallel, DistributedDataParallelConfig
-            from megatron.core.process_groups_config import ProcessGroupCollection
-            from megatron.core.transformer import TransformerConfig
+        import_megatron()
+        from megatron.core.distributed import DistributedDataParallel, DistributedDataParallelConfig
+        from megatron.core.process_groups_config import ProcessGroupCollection
+        from megatron.core.transformer import TransformerConfig
 
         mesh = mesh_of(dist.group.WORLD, (dist.get_world_size(), 1), self.device)
         groups = dict.fromkeys(["dp", "expt_dp"], mesh.get_group(0))
