@@ -24,7 +24,7 @@ TESTED = {
     "horovod": ("0.28.1",),
     "megatron": ("0.16.1", "0.21.0"),
     "ray": ("2.61.0",),
-    "trl": ("1.16.0",),
+    "trl": ("1.16.0", "1.21.0"),
     "verl": ("0.9.1",),
 }
 
@@ -258,11 +258,11 @@ FSDP_EXPORT = PrivateApi(
         "torch.nn": _members("Module()", "_modules _non_persistent_buffers_set _save_to_state_dict _state_dict_hooks"),
         f"{_FULLY_SHARD}._fsdp_param": (
             *_members("FSDPParam", "_sharded_local_tensor unsharded_param"),
-            *_members("FSDPParam()", "_module_info _sharded_param_data"),
+            *_members("FSDPParam()", "_module_info _sharded_param_data mp_policy"),
         ),
         f"{_FULLY_SHARD}._fsdp_param_group": (
             *_members("FSDPParamGroup", "lazy_init reshard unshard wait_for_unshard"),
-            *_members("FSDPParamGroup()", "device mp_policy"),
+            "FSDPParamGroup().device",
         ),
     },
 )

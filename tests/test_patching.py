@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import inspect
 import re
 import subprocess
 import sys
@@ -116,6 +117,22 @@ def changed_since(before: dict[object, dict[str, object]]) -> set[tuple[object, 
     }
 
 
+def accepts_all_arguments(replacement: object, original: object) -> bool:
+    """Return whether a replacement can be called with every parameter of the function that it replaces."""
+    if not (inspect.isfunction(replacement) and inspect.isfunction(original)):
+        return True
+    parameters = inspect.signature(original).parameters.values()
+    positional = [None for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
+    keywords = {p.name: None for p in parameters if p.kind is p.KEYWORD_ONLY}
+    # The wrapper that hides a function from torch.compile accepts anything, so look at the first one that is ours.
+    ours = inspect.unwrap(replacement, stop=lambda function: function.__globals__["__name__"].startswith("decent_opt"))
+    try:
+        inspect.signature(ours, follow_wrapped=False).bind_partial(*positional, **keywords)
+    except TypeError:
+        return False
+    return True
+
+
 def apply_all() -> None:
     from decent_opt.integrations._internal.deepspeed.gathered_edits import _patch_gathered_parameters
     from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import _patch_all_gathers
@@ -183,6 +200,8 @@ def apply_and_revert() -> None:
         apply_all()
         assert not (difference := changed_since(before) ^ expected), difference
         patched = snapshot()
+        for owner, name in expected:
+            assert accepts_all_arguments(patched[owner][name], before[owner].get(name)), (owner, name)
         apply_all()
         assert not changed_since(patched)
         assert (len(_global_optimizer_pre_hooks), len(_global_optimizer_post_hooks)) == (1, 2)

@@ -86,8 +86,8 @@ class _FSDP2Unit:
         return places
 
     def rounding_dtypes(self) -> set[torch.dtype]:
-        gathered = self._group.mp_policy.param_dtype
-        return {dtype for p in self._group.fsdp_params for dtype in _rounding(p.sharded_param.dtype, gathered)}
+        parameters = self._group.fsdp_params
+        return {dtype for p in parameters for dtype in _rounding(p.sharded_param.dtype, p.mp_policy.param_dtype)}
 
     def gather(self, masters: Sequence[int]) -> list[Tensor]:
         group = self._group

@@ -190,12 +190,12 @@ def _patch_trl(module: Any) -> None:
     original = module.VLLMGeneration._iter_fsdp_params
 
     @wraps(original)
-    def iterate(generation: Any, model: nn.Module) -> Any:
+    def iterate(generation: Any, model: nn.Module, *args: Any, **kwargs: Any) -> Any:
         from decent_opt.integrations._internal.fsdp.export import export_for_framework
 
         patterns = _begin_export(model, "TRL", partial(_trl_obstacle, generation, model))
         if patterns is None:
-            return original(generation, model)
+            return original(generation, model, *args, **kwargs)
         return export_for_framework(model, patterns, only_parameters=True)
 
     patch(f"{_TRL}.VLLMGeneration", _iter_fsdp_params=iterate)

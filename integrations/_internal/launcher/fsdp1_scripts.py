@@ -46,8 +46,8 @@ def patch_fsdp1(module: Any) -> None:
         record_active()  # The script may step its optimizer, or end, before the first forward pass.
 
     @untraced
-    def pre_forward(unit: Any, *args: Any) -> Any:
-        inputs = original_pre_forward(unit, *args)
+    def pre_forward(unit: Any, *args: Any, **kwargs: Any) -> Any:
+        inputs = original_pre_forward(unit, *args, **kwargs)
         if not (_has_trained.get(unit) or is_left_plain(unit)) and unit._is_root:
             trains = torch.is_grad_enabled() and any(parameter.requires_grad for parameter in unit.parameters())
             if trains or unit not in _has_trained:

@@ -35,10 +35,10 @@ def patch_scalars() -> None:
     step = ReduceLROnPlateau.step
 
     @functools.wraps(update)
-    def update_together(self: GradScaler, new_scale: Any = None) -> None:
+    def update_together(self: GradScaler, new_scale: Any = None, *args: Any, **kwargs: Any) -> None:
         if self.is_enabled() and new_scale is None:
             _share_overflow(self)
-        update(self, new_scale)
+        update(self, new_scale, *args, **kwargs)
 
     @functools.wraps(step)
     def step_together(self: ReduceLROnPlateau, metrics: Any, *args: Any, **kwargs: Any) -> None:

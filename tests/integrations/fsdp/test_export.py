@@ -5,6 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.device_mesh import init_device_mesh
 
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import attachment_of
@@ -43,6 +46,30 @@ def export_in_every_state(rank, engine, is_launched):
 @pytest.mark.parametrize("engine", [*ENGINES, "fsdp1 unsharded"])
 def test_the_export_is_the_rounded_state_dict(ranks, engine, is_launched):
     ranks.run(export_in_every_state, 4, (engine, is_launched))
+
+
+def export_with_float32_vectors(rank):
+    torch.manual_seed(0)
+    with launcher():
+        policy = fsdp.MixedPrecisionPolicy(
+            torch.bfloat16, param_dtype_override_fn=lambda p: p.dtype if p.ndim == 1 else None
+        )
+        model = nn.Sequential(nn.Linear(127, 255, bias=False), nn.LayerNorm(255))
+        fsdp.fully_shard(model, mesh=init_device_mesh("cpu", (4,)), mp_policy=policy)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+        for _ in range(2):
+            model(torch.ones(2, 127)).exp().mean().backward()
+            optimizer.step()
+            masters = {name: value.full_tensor() for name, value in model.state_dict().items()}
+            expected = masters | {"0.weight": masters["0.weight"].bfloat16()}
+            torch.testing.assert_close(dict(export_weights(model)), expected, rtol=0, atol=0)
+        assert attachment_of(model).sharded.active
+
+
+def test_each_weight_is_exported_in_its_own_dtype(ranks):
+    if not hasattr(fsdp.MixedPrecisionPolicy(), "param_dtype_override_fn"):
+        pytest.skip("needs a newer torch")
+    ranks.run(export_with_float32_vectors, 4)
 
 
 def bytes_of_exports(rank, engine):
@@ -105,7 +132,8 @@ def export_with_trl(rank, engine):
         for _ in range(4):
             train(model)
             weights = trl_export(model, engine)
-        rounded = {name: value if name.startswith("body.2.") else value.bfloat16() for name, value in expected.items()}
+        unrounded = ("body.2.", "bias")  # TRL 1.21 adds the buffers itself.
+        rounded = {name: value if name.startswith(unrounded) else value.bfloat16() for name, value in expected.items()}
         torch.testing.assert_close(weights, rounded, rtol=0, atol=0)
 
         adapted = build(engine)
