@@ -96,7 +96,18 @@ def deleted_while_holding(rank, driver):
         run.destroy()
         gc.collect()
         assert not any(pool.nbytes for pool in set(pools) - others)
-        assert attachment() is None
+        is_freed = attachment() is None
+    assert is_freed or (isinstance(driver, Zero) and plain_engine_leaks(driver))
+
+
+def plain_engine_leaks(driver):
+    """Return whether the engine outlives `destroy()` even without decent-opt, as ZeRO-3 does in DeepSpeed 0.18."""
+    run = driver.start()
+    play(run, "l m")
+    engine = weakref.ref(run.model)
+    run.destroy()
+    gc.collect()
+    return engine() is not None
 
 
 def test_memory_is_freed_with_the_model(on_ranks):

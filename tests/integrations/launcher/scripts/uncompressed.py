@@ -126,7 +126,8 @@ def trainer():
     if "deepspeed" in settings:
         import_deepspeed()
         del os.environ["ACCELERATE_USE_CPU"], options["use_cpu"]  # They would make Accelerate ignore DeepSpeed.
-        options["deepspeed"] = {**ZERO, "train_micro_batch_size_per_gpu": "auto"}
+        # Unless fp16 is disabled explicitly, transformers 4 casts the inputs to it.
+        options["deepspeed"] = {**ZERO, "train_micro_batch_size_per_gpu": "auto", "fp16": {"enabled": False}}
     arguments = TrainingArguments(output, per_device_train_batch_size=2, **options)
     if "several_gpus" in settings:
         arguments._n_gpu = 2
