@@ -45,6 +45,8 @@ def train(dimensions, calls):
     for module in (model[0], model):
         fsdp.fully_shard(module, mesh=mesh[dimensions])
     stage = PipelineStage(model, index, 2, torch.device("cpu"), group=mesh["stages"].get_group())
+    if torch.__version__.startswith("2.9."):  # Its warm-up receives an int64 into a float32, which aborts gloo.
+        stage._get_init_p2p_neighbors_ops = list
     # Scaling would access the gradients after each call.
     schedule = Schedule1F1B(stage, MICRO_BATCHES, nn.functional.mse_loss, scale_grads=calls == 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
