@@ -98,7 +98,12 @@ MODELS = {
         {
             "model_type": "qwen3_vl_moe",
             "architectures": ["Qwen3VLMoeForConditionalGeneration"],
-            "text_config": {**SMALL, "moe_intermediate_size": 96, "num_experts": 16},
+            "text_config": {
+                **SMALL,
+                "moe_intermediate_size": 96,
+                "num_experts": 16,
+                "rope_scaling": {"rope_type": "default"},  # transformers 4 requires it.
+            },
             "vision_config": {"depth": 2},
         },
         4 * 14 * SMALL_EXPERT,
@@ -123,13 +128,17 @@ def test_the_counts_are_those_of_transformers_and_peft(name: str, tmp_path: Path
     assert (shape.parameters, shape.active, 16 * shape.lora_per_rank) == (parameters, parameters - idle, adapters)
 
 
-@pytest.mark.parametrize(("name", "adapters"), [("dense", 41_943_040), ("Qwen3-30B-A3B", 996_556_800)])
+# transformers 4 fuses no experts, so it has two adapters where the others have one of twice the rank.
+QWEN3_ADAPTERS = 845_512_704 if transformers.__version__.startswith("4.") else 996_507_648
+
+
+@pytest.mark.parametrize(("name", "adapters"), [("dense", 41_943_040), ("Qwen3-30B-A3B", QWEN3_ADAPTERS)])
 def test_without_peft_the_adapters_follow_from_the_layers(
     name: str, adapters: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(plan_model, "find_spec", lambda package: None if package == "peft" else True)
     shape = read_shape(folder_with(MODELS[name][0], tmp_path), with_lora=True)
-    assert 16 * shape.lora_per_rank == pytest.approx(adapters, rel=0.02)  # PEFT 0.22's; transformers 4 fuses no experts
+    assert 16 * shape.lora_per_rank == adapters
 
 
 def test_the_adapters_of_experts_rule_out_ddp(tmp_path: Path) -> None:
