@@ -17,5 +17,5 @@ if __name__ == "__main__":
         model(torch.randn(4, 256)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-        if step == 20:
+        if step == 20 and dist.get_rank() == 0:  # It writes the summary, and another rank may be a step ahead.
             Path(sys.argv[1]).touch()
