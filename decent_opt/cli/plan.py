@@ -269,7 +269,7 @@ def plan(
         typer.echo(json.dumps(as_data(rows, job), indent=2))
     else:
         hint = [] if show_all else [f"--all shows all {count} rows, and --row N the command of one."]
-        show(rows, job, processor.memory, show_all, [*assumptions, *hint])
+        show(rows, job, processor.memory, show_all, [*assumptions, *hint], processor.host_memory)
         if row is not None and write is None:
             show_command(rows[place - 1], rows, job)
     for sentence in written:

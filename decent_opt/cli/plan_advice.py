@@ -13,7 +13,7 @@ from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.integrations._internal.launcher.comparison import PLAIN_STEPS
 from decent_opt.theory import message_sizes
 from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, Method, methods
-from decent_opt.theory.plan import memory_per_gpu, memory_per_host, split_micro_batches, what_would_fit
+from decent_opt.theory.plan import memory_per_gpu, memory_per_host, missing_resources, split_micro_batches
 from decent_opt.theory.recommendation import (
     ERROR,
     WORTH_IT,
@@ -164,20 +164,21 @@ def times(ratio: float) -> str:
     return f"{ratio:.2f}x" if 0.1 <= ratio < 2 else f"{rounded(ratio)}x"
 
 
-def ways_to_fit(rows: Sequence[Row], job: Job, memory: float) -> str:
+def ways_to_fit(rows: Sequence[Row], job: Job, memory: float, host_memory: float) -> str:
     """Return how to make room for the job, or for a default that only its memory rules out, and otherwise ""."""
     best = rows[0]
     if best.too_large:
-        return f"It would fit with {', or with '.join([best.too_large, *_cheaper_training(best, job, memory)])}."
+        ways = [best.too_large, *_cheaper_training(best, job, memory, host_memory)]
+        return f"It would fit with {', or with '.join(ways)}."
     default = default_row(rows)
     if default is None or not default.too_large or default.steps_aside or not is_clearly_faster(default, best):
         return ""
     ways = [default.too_large] if default.method.sharded else []
-    ways += _cheaper_training(default, job, memory)
+    ways += _cheaper_training(default, job, memory, host_memory)
     return f"The default would fit with {', or with '.join(ways)}. Plan that job to see its speed." if ways else ""
 
 
-def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
+def _cheaper_training(row: Row, job: Job, memory: float, host_memory: float) -> list[str]:
     """Return the changes to the job, such as offloading or LoRA, with each of which a method would fit a GPU."""
     if row.needs <= memory:
         return []
@@ -202,10 +203,12 @@ def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
     for change, changed in changes.items():
         method = next((method for method in methods(changed) if (method.key, method.mixes) == same), row.method)
         needs = memory_per_gpu(changed, method)
-        if needs <= memory:
+        missing = missing_resources(changed, method, memory, host_memory)
+        starts_sharding_weights = job.replicates_weights and not changed.replicates_weights
+        if not missing:
             ways.append(f"{change} ({_memory_needs(needs, memory_per_host(changed, method))})")
-        elif job.replicates_weights and not changed.replicates_weights:  # Only then do more GPUs divide the weights.
-            ways.append(f"{change} and {what_would_fit(changed, memory, method)}")
+        elif needs <= memory or starts_sharding_weights:  # Other changes that need more GPUs too add nothing new.
+            ways.append(" and ".join([change, *missing]))
     return ways
 
 

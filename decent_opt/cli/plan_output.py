@@ -36,7 +36,12 @@ OPTIMIZERS = {"adamw": "AdamW", "sgd": "SGD", "muon": "Muon"}
 
 
 def show(
-    rows: Sequence[Row], job: Job, memory: float = math.inf, show_all: bool = False, notes: Sequence[str] = ()
+    rows: Sequence[Row],
+    job: Job,
+    memory: float = math.inf,
+    show_all: bool = False,
+    notes: Sequence[str] = (),
+    host_memory: float = math.inf,
 ) -> None:
     """Print the recommendation and the estimates behind it.
 
@@ -44,6 +49,7 @@ def show(
         memory: The bytes of one GPU.
         show_all: Whether to print every row and the evidence.
         notes: Sentences to add below the first table.
+        host_memory: The free bytes of one host.
     """
     best = rows[0]
     _say(answer(rows, job))
@@ -54,7 +60,7 @@ def show(
         _say(tradeoff(rows))
         _say(idle_warning(best))
         _say(comparison(best, job))
-    _say(ways_to_fit(rows, job, memory))
+    _say(ways_to_fit(rows, job, memory, host_memory))
     typer.echo(f"\n{wrapped(_describe(job, memory))}")
     _print(ranking(rows, show_all))
     _say(*_legend(rows, job), *notes)

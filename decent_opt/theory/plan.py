@@ -138,9 +138,6 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
 
     needs = memory_per_gpu(job, method)
     host_bytes = memory_per_host(job, method)
-    remedies = [what_would_fit(job, processor.memory, method)] if needs > processor.memory else []
-    if host_bytes > processor.host_memory:
-        remedies.append(f"{math.ceil(host_bytes / 1e9)} GB of host memory")
     known = _evidence(run, method)
     sends_per_micro_batch = method.sharded and job.accumulation > 1 and not job.uses_megatron
     return Row(
@@ -151,7 +148,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         sent=sent,
         estimate=known,
         needs=needs,
-        too_large=" and ".join(remedies),
+        too_large=" and ".join(missing_resources(job, method, processor.memory, processor.host_memory)),
         sent_between=sent_between,
         host_bytes=host_bytes,
         cache_bytes=job.gpus_per_host * cache.nbytes,
@@ -314,6 +311,17 @@ def _inside_bytes(job: Job, method: Method) -> float:
     return others * (job.fsdp_bytes if method.sharded else 2 * job.gradient_bytes)
 
 
+def missing_resources(job: Job, method: Method, gpu_limit: float, host_limit: float) -> list[str]:
+    """Return a phrase for each thing that a method needs to fit these bytes per GPU and per host."""
+    missing = []
+    if memory_per_gpu(job, method) > gpu_limit:
+        missing.append(what_would_fit(job, gpu_limit, method))
+    host_bytes = memory_per_host(job, method)
+    if host_bytes > host_limit:
+        missing.append(f"{math.ceil(host_bytes / 1e9)} GB of host memory")
+    return missing
+
+
 def what_would_fit(job: Job, limit: float, method: Method) -> str:
     """Return, as a phrase, what a method that needs more than `limit` bytes per GPU would fit with."""
     room = limit - job.activations
@@ -360,7 +368,13 @@ def _enough_shards(job: Job, limit: float, method: Method, per_host: int) -> str
     if gpus >= MOST_GPUS:
         return "a larger GPU"
     gpus = per_host * math.ceil(gpus / per_host)
-    return f"{gpus} GPUs" if method.mixes == "world" else f"{gpus} GPUs per shard group"
+    if method.mixes == "world":
+        return f"{gpus} GPUs"
+    # The shard groups must be equal, and there must be at least two.
+    for size in range(gpus, job.workers // 2 + 1, per_host):
+        if job.workers % size == 0:
+            return f"{size} GPUs per shard group"
+    return f"{2 * gpus} GPUs in shard groups of {gpus}"
 
 
 def _best_of_each(rows: Iterable[Row]) -> list[Row]:

@@ -624,6 +624,30 @@ def test_the_host_memory_of_offloading_is_that_of_the_scripts_engine(engine: str
     assert text_of(f"{line} --offload --host-memory 560gb").startswith("Use plain")
 
 
+def test_a_remedy_names_the_host_memory_that_it_lacks() -> None:
+    line = "--parameters 70B --hosts 2 --tokens 1M --bandwidth 10G --engine zero3"
+    assert "or with --offload and 560 GB of host memory" in text_of(f"{line} --host-memory 256gb")
+    assert "or with --offload (" in text_of(f"{line} --host-memory 560gb")
+
+
+@pytest.mark.parametrize(
+    ("hosts", "advice", "change"),
+    [
+        (6, "24 GPUs per shard group", "--shard-group-size 24"),
+        (8, "32 GPUs per shard group", "--shard-group-size 32"),
+        (4, "48 GPUs in shard groups of 24", "--hosts 6 --shard-group-size 24"),
+        (7, "48 GPUs in shard groups of 24", "--hosts 6 --shard-group-size 24"),
+    ],
+)
+def test_an_advised_shard_group_divides_the_gpus_and_fits(hosts: int, advice: str, change: str) -> None:
+    def hsdp(line: str) -> dict[str, Any]:
+        return next(row for row in json.loads(text_of(f"{line} --json"))["rows"] if row["method"] == "HSDP")
+
+    line = f"--parameters 70B --hosts {hosts} --tokens 1M --bandwidth 10G"
+    assert hsdp(line)["would_fit"] == advice
+    assert hsdp(f"{line} {change}")["would_fit"] is None
+
+
 def test_advice_on_activations_includes_what_else_the_model_needs() -> None:
     line = f"{TWO_PCS} --parameters 8B --gpus-per-host 1"
     advice = r"fit with 1/4 of the activations \(a smaller micro-batch\) and (\d+) GPUs"
