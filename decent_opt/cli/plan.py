@@ -21,6 +21,7 @@ from decent_opt.cli.plan_output import as_data, show, show_command, wrapped
 from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
+from decent_opt.theory.plan import micro_batches
 from decent_opt.theory.plan import plan as ranked
 from decent_opt.theory.recommendation import default_row
 from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, PCIE, SOCKETS, Job, Link, Processor
@@ -197,7 +198,8 @@ def plan(
         ranks, per_host = _ranks(workers, hosts, gpus_per_host)
         bits = _bandwidth(bandwidth, one_host=ranks == per_host, per_host=per_host)
         tokens_per_gpu = None if tokens is None else ask.TOKENS.read(tokens) / ranks
-        accumulation, micro_tokens = _micro_batches(tokens_per_gpu, ask.MICRO_BATCH.read(micro_batch))
+        micro_limit = ask.MICRO_BATCH.read(micro_batch)
+        accumulation, micro_tokens = micro_batches(tokens_per_gpu or micro_limit, micro_limit)
         sharding = None if engine is None else read_choice("engine", engine, Engine)
         has_bf16 = card is not None or sharding is Engine.megatron
         dtypes = _precision(precision, has_bf16, frozen=lora is not None)
@@ -235,7 +237,8 @@ def plan(
         if activations is not None:
             job = replace(job, activations=ask.ACTIVATIONS.read(activations))
         elif model is not None or card is not None:
-            job = replace(job, activations=shape.activation_bytes(micro_tokens, job.gradient_checkpointing))
+            estimated = shape.activation_bytes(micro_tokens, job.gradient_checkpointing)
+            job = replace(job, activations=estimated, micro_batch_limit=0.0 if tokens is None else micro_limit)
             checkpointing = "no gradient checkpointing" if no_recompute else "gradient checkpointing"
             assumptions.append(f"Activations assume {checkpointing} and {micro_tokens:.0f} tokens per pass.")
 
@@ -371,16 +374,6 @@ def _bandwidth(text: str | None, one_host: bool, per_host: int) -> float | None:
     if local:
         return None if per_host == 1 else ONE_MACHINE
     return ask.BANDWIDTH.read(text)
-
-
-def _micro_batches(tokens_per_gpu: float | None, limit: float) -> tuple[int, float]:
-    """Return the number of micro-batches per step, and the tokens in each."""
-    if tokens_per_gpu is None:
-        return 1, limit
-    ratio = tokens_per_gpu / limit
-    # People write 8K for 8192 and 1M for 2**20, and that difference of up to 5% must not add a micro-batch.
-    count = round(ratio) if math.isclose(ratio, round(ratio), rel_tol=0.05) else math.ceil(ratio)
-    return count, tokens_per_gpu / count
 
 
 def _shape(model: str | None, parameters: str | None, active: str | None, with_lora: bool) -> ModelShape:

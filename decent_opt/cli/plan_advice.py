@@ -12,6 +12,7 @@ from decent_opt.cli.topology_report import in_bytes
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.integrations._internal.launcher.comparison import PLAIN_STEPS
 from decent_opt.theory import message_sizes
+from decent_opt.theory.host_memory import cache_budget
 from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, Method, methods
 from decent_opt.theory.plan import memory_per_gpu, memory_per_host, missing_resources, split_micro_batches
 from decent_opt.theory.recommendation import (
@@ -167,11 +168,17 @@ def times(ratio: float) -> str:
 def ways_to_fit(rows: Sequence[Row], job: Job, memory: float, host_memory: float) -> str:
     """Return how to make room for the job, or for a default that only its memory rules out, and otherwise ""."""
     best = rows[0]
+    default = default_row(rows)
+    if default is not None and (default.steps_aside or not is_clearly_faster(default, best)):
+        default = None  # It is not worth more memory.
     if best.too_large:
         ways = [best.too_large, *_cheaper_training(best, job, memory, host_memory)]
-        return f"It would fit with {', or with '.join(ways)}."
-    default = default_row(rows)
-    if default is None or not default.too_large or default.steps_aside or not is_clearly_faster(default, best):
+        text = f"It would fit with {', or with '.join(ways)}."
+        if default is None or not default.method.cached:
+            return text
+        added = _memory_needs(default.needs - best.needs, default.cache_bytes)
+        return f"{text} That is for plain training: on the present hosts, the default adds {added}."
+    if default is None or not default.too_large:
         return ""
     ways = [default.too_large] if default.method.sharded else []
     ways += _cheaper_training(default, job, memory, host_memory)
@@ -199,15 +206,16 @@ def _cheaper_training(row: Row, job: Job, memory: float, host_memory: float) -> 
         if job.optimizer != "muon":
             changes = {"--engine zero3": replace(job, engine="zero3")} | changes
     changes = {"half the micro-batch": split_micro_batches(job, 2)} | changes
+    # More GPUs do not divide unsharded weights or gradients, so it is worth naming another engine together with them.
+    keeps_unsharded = job.replicates_weights or job.reductions < job.accumulation
     same = (row.method.key, row.method.mixes)
     for change, changed in changes.items():
         method = next((method for method in methods(changed) if (method.key, method.mixes) == same), row.method)
         needs = memory_per_gpu(changed, method)
         missing = missing_resources(changed, method, memory, host_memory)
-        starts_sharding_weights = job.replicates_weights and not changed.replicates_weights
         if not missing:
             ways.append(f"{change} ({_memory_needs(needs, memory_per_host(changed, method))})")
-        elif needs <= memory or starts_sharding_weights:  # Other changes that need more GPUs too add nothing new.
+        elif needs <= memory or (keeps_unsharded and changed.engine != job.engine):
             ways.append(" and ".join([change, *missing]))
     return ways
 
@@ -233,7 +241,7 @@ def host_costs(row: Row, job: Job) -> str:
     text = f"Each host needs {in_bytes(row.host_bytes)} of memory"
     if row.cache_bytes:
         share = "for the cache" if row.cache_bytes == row.host_bytes else f"({in_bytes(row.cache_bytes)} for the cache)"
-        per_rank = math.ceil(row.cache_bytes / job.gpus_per_host / 1e9)
+        per_rank = math.ceil(cache_budget(row.cache_bytes / job.gpus_per_host) / 1e9)
         text += f" {share}. Unless twice the cache is free, raise its limit with the option cache_gb={per_rank}"
     return f"{text}. PCIe copies take {rounded(row.pcie_seconds)} s per step." if row.pcie_seconds else f"{text}."
 

@@ -12,6 +12,7 @@ from decent_opt.theory import memory
 from decent_opt.theory.time import BFLOAT16, Job
 
 MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `algorithms/sharded/held.py`
+SLAB = 2**28  # bytes that are pinned at once, as in `algorithms/sharded/memory.py`
 
 
 class HostUse(NamedTuple):
@@ -47,6 +48,11 @@ def cache(job: Job, lossless: bool = False) -> HostUse:
         holds = job.reductions - 1
     # The rank's previous shard is read twice: to measure the difference, and to encode it.
     return HostUse(cached + min(holds, 1) * sums, loaded + 2 * own + holds * sums, changed + holds * sums)
+
+
+def cache_budget(nbytes: float) -> float:
+    """Return a budget that has room for a cache of this size, although whole slabs are charged against it."""
+    return 1.1 * nbytes + SLAB  # The slabs' unused ends depend on the layers, and were counted at a few percent.
 
 
 def offloaded(job: Job, shards: int) -> HostUse:

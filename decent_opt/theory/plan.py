@@ -268,8 +268,7 @@ def memory_per_gpu(job: Job, method: Method) -> float:
 
 def memory_per_host(job: Job, method: Method) -> float:
     """Return the bytes of host memory that the cache and offloading take on each host."""
-    ranks = job.workers if job.single_host else job.gpus_per_host
-    return ranks * sum(use.nbytes for use in _host_uses(_as_run(job, method), method))
+    return _gpus_per_machine(job) * sum(use.nbytes for use in _host_uses(_as_run(job, method), method))
 
 
 def _host_uses(job: Job, method: Method) -> tuple[host_memory.HostUse, host_memory.HostUse]:
@@ -315,7 +314,8 @@ def missing_resources(job: Job, method: Method, gpu_limit: float, host_limit: fl
     """Return a phrase for each thing that a method needs to fit these bytes per GPU and per host."""
     missing = []
     if memory_per_gpu(job, method) > gpu_limit:
-        missing.append(what_would_fit(job, gpu_limit, method))
+        phrase, job = _changed_to_fit(job, gpu_limit, method)
+        missing.append(phrase)
     host_bytes = memory_per_host(job, method)
     if host_bytes > host_limit:
         missing.append(f"{math.ceil(host_bytes / 1e9)} GB of host memory")
@@ -324,15 +324,28 @@ def missing_resources(job: Job, method: Method, gpu_limit: float, host_limit: fl
 
 def what_would_fit(job: Job, limit: float, method: Method) -> str:
     """Return, as a phrase, what a method that needs more than `limit` bytes per GPU would fit with."""
+    return _changed_to_fit(job, limit, method)[0]
+
+
+def _changed_to_fit(job: Job, limit: float, method: Method) -> tuple[str, Job]:
+    """Return the phrase of `what_would_fit`, and the job with the micro-batches and GPUs that it names."""
     room = limit - job.activations
     if room <= 0:
         return _fewer_activations(job, limit, method)
     if method.sharded:
-        return _enough_shards(_as_run(job, method), limit, method, job.gpus_per_host)
+        return _enough_shards(job, limit, method)
     needed = memory_per_gpu(job, method) - job.activations
     if method.options or method.key == "ddp":
-        return f"the model sharded (FSDP2, ZeRO-3) on {math.ceil(needed / room)} GPUs per host"
-    return "a larger GPU, because this hook needs the whole model on each"
+        return f"the model sharded (FSDP2, ZeRO-3) on {math.ceil(needed / room)} GPUs per host", job
+    return "a larger GPU, because this hook needs the whole model on each", job
+
+
+def micro_batches(tokens_per_gpu: float, limit: float) -> tuple[int, float]:
+    """Return the number of micro-batches per step, and the tokens in each."""
+    ratio = tokens_per_gpu / limit
+    # People write 8K for 8192 and 1M for 2**20, and that difference of up to 5% must not add a micro-batch.
+    count = round(ratio) if math.isclose(ratio, round(ratio), rel_tol=0.05) else math.ceil(ratio)
+    return count, tokens_per_gpu / count
 
 
 def split_micro_batches(job: Job, parts: int) -> Job:
@@ -342,39 +355,65 @@ def split_micro_batches(job: Job, parts: int) -> Job:
         accumulation=job.accumulation * parts,
         activations=job.activations / parts,
         micro_batch_tokens=job.micro_batch_tokens / parts,
+        micro_batch_limit=job.micro_batch_limit / parts,
     )
 
 
-def _fewer_activations(job: Job, limit: float, method: Method) -> str:
-    """Return, as a phrase, the activations that leave half of a GPU to the model, and what else the model needs."""
+def _on_gpus(job: Job, gpus: int) -> Job:
+    """Return the job on this many GPUs, which divide the same tokens per step into other micro-batches."""
+    resized = replace(job, workers=gpus, gpus_per_host=_gpus_per_machine(job), single_host=False)
+    if not job.micro_batch_limit:
+        return resized
+    tokens_per_step = job.workers * job.accumulation * job.micro_batch_tokens
+    accumulation, tokens = micro_batches(tokens_per_step / gpus, job.micro_batch_limit)
+    activations = job.activations * tokens / job.micro_batch_tokens
+    return replace(resized, accumulation=accumulation, activations=activations, micro_batch_tokens=tokens)
+
+
+def _gpus_per_machine(job: Job) -> int:
+    return job.workers if job.single_host else job.gpus_per_host
+
+
+def _fewer_activations(job: Job, limit: float, method: Method) -> tuple[str, Job]:
+    """Return the activations that leave half of a GPU to the model, and what else the model needs."""
     parts = math.ceil(2 * job.activations / limit)
     means = "a smaller micro-batch" if job.gradient_checkpointing else "a smaller micro-batch or gradient checkpointing"
     phrase = f"1/{parts} of the activations ({means})"
     smaller = split_micro_batches(job, parts)
     if memory_per_gpu(smaller, method) <= limit:
-        return phrase
-    return f"{phrase} and {what_would_fit(smaller, limit, method)}"
+        return phrase, smaller
+    rest, changed = _changed_to_fit(smaller, limit, method)
+    return f"{phrase} and {rest}", changed
 
 
-def _enough_shards(job: Job, limit: float, method: Method, per_host: int) -> str:
-    """Return, as a phrase, over how many GPUs in whole hosts a replica must be sharded to fit."""
-    own = method.memory + _temporary_memory(job, method)
+def _enough_shards(job: Job, limit: float, method: Method) -> tuple[str, Job]:
+    """Return over how many GPUs in whole hosts a replica must be sharded to fit."""
+    run = _as_run(job, method)
+    own = method.memory + _temporary_memory(run, method)
+    per_host = _gpus_per_machine(job)
 
-    def fits(gpus: int) -> bool:
-        extra = own if method.mixes == "world" else own * job.gpus_per_host / gpus + memory.ROUND
-        return memory.training(replace(job, gpus_per_host=gpus), sharded=True) + extra <= limit
+    def fits(candidate: Job, shards: int) -> bool:
+        extra = own if method.mixes == "world" else own * run.gpus_per_host / shards + memory.ROUND
+        return memory.training(replace(_as_run(candidate, method), gpus_per_host=shards), sharded=True) + extra <= limit
 
-    gpus = bisect_left(range(MOST_GPUS), True, lo=_shards(job, method) + 1, key=fits)
-    if gpus >= MOST_GPUS:
-        return "a larger GPU"
-    gpus = per_host * math.ceil(gpus / per_host)
-    if method.mixes == "world":
-        return f"{gpus} GPUs"
-    # The shard groups must be equal, and there must be at least two.
-    for size in range(gpus, job.workers // 2 + 1, per_host):
-        if job.workers % size == 0:
-            return f"{size} GPUs per shard group"
-    return f"{2 * gpus} GPUs in shard groups of {gpus}"
+    # Micro-batches do not shrink steadily as GPUs are added, so bisect with today's and then check each size.
+    sizes = range(_shards(run, method) + per_host, MOST_GPUS, per_host)
+    first = bisect_left(sizes, True, key=lambda size: fits(job, size))
+    for size in sizes[first:]:
+        if method.mixes == "world":
+            phrase = f"{size} GPUs"
+            changed = _on_gpus(job, size)
+        elif 2 * size > job.workers:  # There must be at least two shard groups.
+            phrase = f"{2 * size} GPUs in shard groups of {size}"
+            changed = replace(_on_gpus(job, 2 * size), shard_group_size=size)
+        elif job.workers % size == 0:
+            phrase = f"{size} GPUs per shard group"
+            changed = replace(job, shard_group_size=size)
+        else:
+            continue
+        if fits(changed, size):
+            return phrase, changed
+    return "a larger GPU", job
 
 
 def _best_of_each(rows: Iterable[Row]) -> list[Row]:

@@ -86,6 +86,7 @@ class Job:
         gradient_checkpointing: Whether the backward pass recomputes each layer's activations.
         active_parameters: The parameters that a token passes through in a mixture of experts; 0 for a dense model.
         micro_batch_tokens: The tokens per GPU and forward pass, or 0 if they are unknown.
+        micro_batch_limit: The most tokens in a micro-batch if `activations` is estimated from the tokens, or else 0.
     """
 
     workers: int
@@ -113,6 +114,7 @@ class Job:
     gradient_checkpointing: bool = True
     active_parameters: float = 0.0
     micro_batch_tokens: float = 0.0
+    micro_batch_limit: float = 0.0
 
     @property
     def must_shard(self) -> bool:

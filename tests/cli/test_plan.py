@@ -636,7 +636,7 @@ def test_a_remedy_names_the_host_memory_that_it_lacks() -> None:
         (6, "24 GPUs per shard group", "--shard-group-size 24"),
         (8, "32 GPUs per shard group", "--shard-group-size 32"),
         (4, "48 GPUs in shard groups of 24", "--hosts 6 --shard-group-size 24"),
-        (7, "48 GPUs in shard groups of 24", "--hosts 6 --shard-group-size 24"),
+        (7, "64 GPUs in shard groups of 32", "--hosts 8 --shard-group-size 32"),
     ],
 )
 def test_an_advised_shard_group_divides_the_gpus_and_fits(hosts: int, advice: str, change: str) -> None:
@@ -646,6 +646,52 @@ def test_an_advised_shard_group_divides_the_gpus_and_fits(hosts: int, advice: st
     line = f"--parameters 70B --hosts {hosts} --tokens 1M --bandwidth 10G"
     assert hsdp(line)["would_fit"] == advice
     assert hsdp(f"{line} {change}")["would_fit"] is None
+
+
+@pytest.mark.parametrize(
+    ("line", "gpus"),
+    [
+        ("--engine fsdp2 --micro-batch 8192 --hosts 2", 32),  # On 24 GPUs, the micro-batches would be larger.
+        ("--engine zero3 --hosts 1", 24),
+    ],
+)
+def test_the_advised_gpus_are_the_fewest_whole_hosts_that_fit(line: str, gpus: int) -> None:
+    job = "--parameters 70B --tokens 1M"
+    link = "" if "--hosts 1" in line else "--bandwidth 10G"
+    assert f"It would fit with {gpus} GPUs" in text_of(f"{job} {line} {link}")
+    assert text_of(f"{job} {line} --bandwidth 10G --hosts {gpus // 8}").startswith("Use ")
+    assert text_of(f"{job} {line} --bandwidth 10G --hosts {gpus // 8 - 1}").startswith("Nothing fits")
+
+
+def test_advised_host_memory_is_that_of_the_advised_gpus() -> None:
+    line = "--parameters 70B --gpu 4090 --gpus-per-host 4 --tokens 4M --bandwidth 25G --engine zero3 --offload"
+    line += " --micro-batch 4096"
+    advice = re.search(
+        r"fit with (\d+) GPUs and (\d+) GB of host memory", text_of(f"{line} --hosts 3 --host-memory 8gb")
+    )
+    gpus, gigabytes = map(int, advice.groups())
+    assert text_of(f"{line} --workers {gpus} --host-memory {gigabytes}gb").startswith("Use ")
+    assert text_of(f"{line} --workers {gpus} --host-memory {gigabytes - 1}gb").startswith("Nothing fits")
+
+
+def test_zero3_is_advised_if_the_trainers_unsharded_gradients_never_fit() -> None:
+    line = "--parameters 70B --trainer --tokens 1M --bandwidth 10G"
+    assert "a larger GPU, or with --engine zero3 and 24 GPUs" in text_of(f"{line} --engine fsdp2 --hosts 2")
+    assert text_of(f"{line} --engine zero3 --hosts 3").startswith("Use the default")
+
+
+def test_advice_for_plain_training_says_what_the_default_adds() -> None:
+    line = "--parameters 70B --engine zero3 --hosts 2 --tokens 1M --bandwidth 10G"
+    assert "the default adds 1.07 GB per GPU and 210 GB per host" in text_of(line)
+    assert text_of(f"{line} --offload --host-memory 770gb").startswith("Use the default")  # 560 GB are offloaded.
+
+
+@pytest.mark.parametrize(("parameters", "hosts", "pinned_gb"), [("8B", 2, 3.2), ("70.55B", 4, 31.9)])
+def test_the_advised_cache_limit_covers_the_counted_pinned_memory(
+    parameters: str, hosts: int, pinned_gb: float
+) -> None:
+    text = text_of(f"--parameters {parameters} --hosts {hosts} --engine zero3 --tokens 1M --bandwidth 10G")
+    assert pinned_gb < int(re.search(r"cache_gb=(\d+)", text)[1]) < 1.3 * pinned_gb
 
 
 def test_advice_on_activations_includes_what_else_the_model_needs() -> None:
