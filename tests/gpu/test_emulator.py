@@ -34,6 +34,19 @@ def overlapping_columns(x, side, is_correct):
     torch._foreach_zero_([x[:, 2 if is_correct else 1]])
 
 
+def scattered_stores(x, side, is_correct):
+    """Store to every other byte, as Triton kernels may. Comparing all pairs of ranges would exceed the time limit."""
+    count = 200_000
+    buffer = x.new_empty(2 * count, dtype=torch.uint8)
+    torch.cuda.synchronize()
+    even = [(begin, begin + 1) for begin in range(buffer.data_ptr(), buffer.data_ptr() + 2 * count, 2)]
+    odd = [(begin + 1, end + 1) for begin, end in even]
+    with torch.cuda.stream(side):
+        build.native().launch_at("store", [], even)
+    build.native().launch_at("load and store", [] if is_correct else [even[count // 3]], odd)
+    torch.cuda.synchronize()
+
+
 def early_event(x, side, is_correct):
     event = side.record_event()
     with torch.cuda.stream(side):
@@ -171,7 +184,7 @@ def nccl():
 
 RACES = [overlapping_rows, overlapping_columns, early_event, reused_allocation, early_host_write_in_a_thread]
 RACES += [future_without_devices, collective_without_wait, collective_on_another_stream, buffer_of_a_send]
-RACES += [future_of_a_collective, gloo_collective_without_wait, growing_tensor]
+RACES += [future_of_a_collective, gloo_collective_without_wait, growing_tensor, scattered_stores]
 HOST_ACCESSES = [torch.sum, torch.clone, torch.Tensor.tolist, torch.Tensor.numpy, torch.Tensor.data_ptr, pickle.dumps]
 
 

@@ -65,6 +65,30 @@ struct Range {
   bool is_write;
 };
 
+// Finds ranges by bisection, because a kernel that scatters its stores can have one range per element.
+class RangeIndex {
+ public:
+  RangeIndex(const std::vector<Range>& ranges, bool only_writes) {
+    for (auto& range : ranges) {
+      if (range.is_write || !only_writes) entries.push_back({range.begin, range.end});
+    }
+    std::sort(entries.begin(), entries.end());
+    for (size_t i = 1; i < entries.size(); i++) entries[i].second = std::max(entries[i].second, entries[i - 1].second);
+  }
+
+  bool overlaps(const Range& range) const { return last_end_of_those_before(range.end) > range.begin; }
+
+  bool covers(const Range& range) const { return last_end_of_those_before(range.begin + 1) >= range.end; }
+
+ private:
+  std::vector<std::pair<char*, char*>> entries;  // (begin, the largest end of this and all earlier ranges)
+
+  char* last_end_of_those_before(char* address) const {
+    auto next = std::partition_point(entries.begin(), entries.end(), [&](auto& entry) { return entry.first < address; });
+    return next == entries.begin() ? nullptr : std::prev(next)->second;
+  }
+};
+
 struct Access {
   Range range;
   int stream;
@@ -220,6 +244,7 @@ inline void launch(const std::string& name, int stream, const std::vector<Range>
   count("launches");
   state.launches++;
   int64_t number = state.streams[stream].clock.tick(stream);
+  std::map<Block*, std::vector<Range>> parts;
   for (Range range : ranges) {
     while (range.begin < range.end) {  // Adjacent allocations may share one of Triton's ranges.
       auto [block, start] = block_of(range.begin);
@@ -227,18 +252,21 @@ inline void launch(const std::string& name, int stream, const std::vector<Range>
         findings.insert("illegal memory access: " + origin->describe() + " uses memory that is not allocated");
         break;
       }
-      Range part{range.begin, std::min(range.end, start + block->size), range.is_write};
-      std::erase_if(block->accesses, [&](const Access& earlier) {
-        if (!is_after(stream, earlier)) {
-          if (conflict(part, earlier.range)) findings.insert(race(*origin, stream_name(stream), earlier));
-          return false;
-        }
-        bool is_covered = part.begin <= earlier.range.begin && earlier.range.end <= part.end;
-        return has_ended(earlier) || (is_covered && (part.is_write || !earlier.range.is_write));
-      });
-      block->accesses.push_back({part, stream, number, origin});
-      range.begin = part.end;
+      char* end = std::min(range.end, start + block->size);
+      parts[block].push_back({range.begin, end, range.is_write});
+      range.begin = end;
     }
+  }
+  for (auto& [block, own] : parts) {
+    RangeIndex all(own, /*only_writes=*/false);
+    RangeIndex writes(own, /*only_writes=*/true);
+    std::erase_if(block->accesses, [&](const Access& earlier) {
+      bool was_written = earlier.range.is_write;
+      if (is_after(stream, earlier)) return has_ended(earlier) || (was_written ? writes : all).covers(earlier.range);
+      if ((was_written ? all : writes).overlaps(earlier.range)) findings.insert(race(*origin, stream_name(stream), earlier));
+      return false;
+    });
+    for (Range part : own) block->accesses.push_back({part, stream, number, origin});
   }
   for (auto& finding : findings) report(finding);
 }
