@@ -11,9 +11,11 @@ If some rank cannot open them, for example because it runs in another container,
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import os
 import secrets
+import sys
 import weakref
 
 import torch
@@ -24,6 +26,7 @@ from decent_opt.communication.transport import Transport
 logger = logging.getLogger(__name__)
 
 MIN_SHARED_BYTES = 65536  # shorter messages cost gloo less than the two signals
+_MFD_CLOEXEC = 1
 
 
 class HostBroadcast:
@@ -85,10 +88,11 @@ class HostBroadcast:
 
 def _create(token: int) -> int:
     """Return the descriptor of a new file in memory, or -1."""
-    try:
-        return os.memfd_create(f"decent_opt-{token}")
-    except (AttributeError, OSError):  # only Linux has it
+    if sys.platform != "linux":
         return -1
+    # Python's `os.memfd_create` is missing from builds for old C libraries, such as conda-forge's.
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    return -1 if create is None else int(create(f"decent_opt-{token}".encode(), _MFD_CLOEXEC))
 
 
 def _open(pid: int, descriptor: int, token: int) -> int:

@@ -47,17 +47,24 @@ def test_only_signals_and_short_messages_use_the_transport() -> None:
 
 
 def test_all_ranks_use_the_transport_if_one_cannot_create_its_file(caplog: pytest.LogCaptureFixture) -> None:
-    failures = [OSError("not permitted")]
+    failures = [-1]
 
-    def create(name: str, plain: Any = os.memfd_create) -> int:
+    def create(token: int, plain: Any = host_broadcast._create) -> int:
         try:
-            raise failures.pop()
+            return failures.pop()
         except IndexError:
-            return plain(name)
+            return plain(token)
 
-    with mock.patch.object(os, "memfd_create", create):
+    with mock.patch.object(host_broadcast, "_create", create):
         assert sum(run_ranks(forward, 3, "loopback")) == 6 * (24 + 1) + 2 * sum(LENGTHS)
     assert caplog.text.count("cannot share memory") == 1
+
+
+def test_files_do_not_need_pythons_memfd_create_and_are_not_inherited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda-forge's Python
+    file = host_broadcast._create(token=1)
+    assert not os.get_inheritable(file)
+    os.close(file)
 
 
 def test_a_file_with_another_name_is_not_opened() -> None:
