@@ -33,7 +33,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("deepspeed.runtime.pipe.engine.PipelineEngine", "train_batch", "Make the same check for pipelines."),
     ],
     "With the launcher, the quantized all-reduce or m/n blocks": [
-        ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook counts steps for the report."),
+        ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook notes optimizer steps."),
     ],
     "Under the launcher": [
         ("torch.distributed", "init_process_group", "Check that all ranks run under the launcher."),
@@ -49,11 +49,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ),
         ("torch.optim.Optimizer", "load_state_dict", "Resume with the method that saved the state."),
         ("torch.optim.optimizer", "register_optimizer_step_pre_hook", "A global hook finds each optimizer's model."),
-        (
-            "torch.optim.optimizer",
-            "register_optimizer_step_post_hook",
-            "Hooks start local steps, and time steps.",
-        ),
+        ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook starts local steps."),
         ("torch.distributed.fsdp", "fully_shard", "Attach the method, and form shard groups if it needs them."),
         (_FULLY_SHARD, "fully_shard", "Cover another import path."),
         ("torch.distributed._composable.fsdp", "fully_shard", "Cover another import path."),

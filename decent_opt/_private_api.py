@@ -170,11 +170,6 @@ DDP_PYTHON_REDUCER = PrivateApi(
     "recognizing DDP's Python reducer", {"torch.nn.parallel": ("DistributedDataParallel()._use_python_reducer",)}
 )
 
-COMPARISON = PrivateApi(
-    "--compare",
-    {"torch": ("_C._current_graph_task_id",), "torch.nn.parallel": ("DistributedDataParallel()._join_config",)},
-)
-
 GOSSIP_HOOK = PrivateApi("gossip_hook", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks",)})
 
 DDP_HOSTS = PrivateApi(

@@ -225,6 +225,16 @@ class DistributedTransport:
         self._guarded(partial(dist.reduce, tensor, group=self.group, group_dst=target), None, -1)
         self._watch_stream(tensor.device, self.carries)
 
+    def start_maximum_(self, tensor: Tensor) -> Callable[[], Tensor]:
+        """Start overwriting a CPU tensor with its maximum over the ranks, and return a function that awaits it."""
+        work = self._guarded(partial(dist.all_reduce, tensor, dist.ReduceOp.MAX, self.group, async_op=True), None, -1)
+
+        def wait() -> Tensor:
+            self._collective(work.wait, "the other ranks to exchange their gradients")
+            return tensor
+
+        return wait
+
     def gather(self, item: object) -> list[object]:
         items: list[object] = [None] * self.size
         self._collective(partial(dist.all_gather_object, items, item, group=self.group))

@@ -28,6 +28,7 @@ from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.engine_info import HOROVOD, UNKNOWN, EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage, assumptions_for, baseline
 from decent_opt.monitoring.measurement import Measurement
+from decent_opt.monitoring.steps import count_compiled_step
 from decent_opt.monitoring.summary import Summary, summarize
 from decent_opt.monitoring.wording import (
     describe_bytes,
@@ -48,25 +49,11 @@ _IDLE_LEADER_STEPS = 8  # A report becomes the leader after this many steps in w
 class _Process:
     leader: RunReport | None = None  # the report that prints
     unrecorded: Costs = field(default_factory=Costs)  # of forward passes, which the next step of any model includes
-    has_new_compiled_step: bool = False
-    compiled_steps: int = 0
     training_thread: threading.Thread | None = None  # which has taken a step since `summarize_between_calls` printed
     call_summary_time: float = -math.inf
 
 
 _process = _Process()
-
-
-def note_compiled_step() -> None:
-    """Make the reports count an optimizer step later. It reads nothing, so `torch.compile` never has to recompile."""
-    _process.has_new_compiled_step = True
-
-
-def compiled_steps() -> int:
-    """Return the number of compiled optimizer steps so far. Those between two calls count as one."""
-    _process.compiled_steps += _process.has_new_compiled_step
-    _process.has_new_compiled_step = False
-    return _process.compiled_steps
 
 
 def summarize_between_calls() -> None:
@@ -122,7 +109,6 @@ class RunReport:
         self._is_advised = False
         self._has_noted_traffic = False
         self._has_paused = False
-        self._compiled_steps = 0
         self._exchanges = 0  # of gradients, since the last step
         self._is_new = True
         self._is_running = False
@@ -207,7 +193,7 @@ class RunReport:
             transfer_seconds: How long its messages took, overlapped or not; None if that was not measured.
             is_round: Whether it replaces one all-reduce of `plain_bytes` for each step since the last exchange.
         """
-        self._count_compiled_step()
+        count_compiled_step()
         self._include(self._measurement.count_exchange(costs, transfer_seconds, is_round, self.plain_scale))
 
     def add_wait(self, seconds: float) -> None:
@@ -263,7 +249,7 @@ class RunReport:
         """Print the summary at the end of training, unless there was no step since the last one."""
         measurement = self._measurement
         measurement.skip_timing()  # The time since a compiled step is not part of it.
-        self._count_compiled_step()
+        count_compiled_step()
         measurement.skip_timing()  # If training continues, the time until then is not part of a step.
         self._is_new = False
         self._is_running = False
@@ -297,11 +283,6 @@ class RunReport:
         if (ratio := self._measurement.speedup()) is not None:
             found["decent/estimated_speedup"] = ratio
         return found
-
-    def _count_compiled_step(self) -> None:
-        if self._compiled_steps != compiled_steps():
-            self._compiled_steps = compiled_steps()
-            self.end_optimizer_step()
 
     def _count_step(self, is_steady: bool) -> None:
         _process.training_thread = threading.current_thread()

@@ -195,7 +195,7 @@ class AllReduceWorker:
         if self._exchange is not None:
             self._exchange.end_step()
         if self._sync.is_plain_module:  # Its exchange ends only now, after the base optimizer's step.
-            self.allreduce.monitor.report.end_optimizer_step()
+            self.allreduce.state.steps.end_step()
         if self.steps == _CHECKED_STEP and self._sync.is_plain_module and not self._is_in_join:
             self._sync.warn_about_other_parameters()
         if self.steps % COMPARE_EVERY == 0 and not self._is_in_join:

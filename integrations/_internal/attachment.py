@@ -1,9 +1,10 @@
 """The lifecycle of one model's compressed collectives, which is the same for every engine.
 
     attach       connects the model's ranks, and lets the engine's adapter replace the collectives
-    each step    the adapter marks backward passes, asks whether to hold gradients, and ends the step
+    each step    the adapter marks backward passes and exchanges, asks whether to hold gradients, and ends the step
     pause        completes held gradients, and runs the framework's own collectives until `resume`
-    close        does the same for good, and restores everything that the adapter has replaced
+    retire       does the same for good, frees the memory, and stops counting steps
+    close        also restores everything that the adapter has replaced
 
 An adapter keeps what differs between engines: the layout of their buffers, the places where scripts can access
 gradients, and how held parts are added to them. `docs/architecture.md` shows how to write one.
@@ -15,21 +16,23 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Protocol
 from weakref import ref
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from decent_opt._patching import add_global_hook, once
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.communication import DistributedTransport, Transport, time_limit, votes
+from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, announcements
+from decent_opt.monitoring.bypass import trains
 from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
 
@@ -38,7 +41,13 @@ _ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the a
 observers: list[Callable[[Attachment], None]] = []
 """The launcher's functions that see each new attachment before its adapter is installed, and may pause it."""
 
-_step_callbacks: list[Callable[[object], None]] = []
+
+class ExchangeObserver(Protocol):
+    """Follows the events that all ranks of a model share, and may pause or resume it at them."""
+
+    def begin_exchange(self, attachment: Attachment) -> None: ...
+
+    def end_exchange(self, attachment: Attachment) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -63,9 +72,16 @@ class Layout:
 
 
 class EngineAdapter(ABC):
-    """Connects one model of one engine to its attachment."""
+    """Connects one model of one engine to its attachment.
+
+    Attributes:
+        exchanges_once_per_step: Whether the engine manages accumulation, so that each exchange is an optimizer step.
+        checks_tensor_parallel_peers: Whether the adapter makes sure that they quantize alike.
+    """
 
     info: EngineInfo
+    exchanges_once_per_step = False
+    checks_tensor_parallel_peers = False
 
     @abstractmethod
     def layout(self) -> Layout:
@@ -74,6 +90,13 @@ class EngineAdapter(ABC):
     @abstractmethod
     def install(self, attachment: Attachment) -> None:
         """Replace the engine's collectives through `attachment.replacements`, which pausing suspends."""
+
+    @abstractmethod
+    def follow_exchanges(self, attachment: Attachment) -> None:
+        """After `install`, make the engine call `begin_exchange` and `end_exchange` through `attachment.step_hooks`.
+
+        An exchange is a reduction of gradients in which all of the model's ranks take part, compressed or not.
+        """
 
     def complete_gradients(self) -> None:
         """Add all held parts to the engine's gradients. It is collective, and needed only by adapters that hold."""
@@ -86,25 +109,19 @@ class EngineAdapter(ABC):
     # The launcher's measurements need the remaining methods. Their defaults suit most engines.
 
     def peer_groups(self) -> list[dist.ProcessGroup]:
-        """Return process groups that, one after the other, reach all ranks that train the model together."""
+        """Return process groups that, one after the other, reach all of the model's ranks that the engine knows."""
         layout = self.layout()
         return distinct_groups([*layout.shard_groups, *filter(None, [layout.replicas])])
 
-    def max_over_ranks(self, values: list[float]) -> list[float]:
-        """Return the elementwise maximum over the ranks that train the model together. Collective."""
+    def max_over_peers(self, values: list[float]) -> list[float]:
+        """Return the elementwise maximum over those ranks. Collective."""
         tensor = torch.tensor(values, dtype=torch.float64, device=self.layout().device)
         for group in self.peer_groups():
             dist.all_reduce(tensor, dist.ReduceOp.MAX, group)
         return tensor.tolist()
 
-    def follow_steps(self, callback: Callable[[object], None], hooks: Replacements) -> None:
-        """Pass each optimizer or engine that has stepped to a function, between passes, until the hooks are undone."""
-        _observe_optimizers()  # Its hook stays, because torch cannot remove one while the hooks run.
-        _step_callbacks.append(callback)
-        hooks.on_undo(partial(_step_callbacks.remove, callback))
-
-    def why_steps_may_differ(self) -> str | None:
-        """Return a clause that says why ranks may take different numbers of optimizer steps, if they may."""
+    def why_cannot_pause(self, other_models: int) -> str | None:
+        """Return a clause that says why the ranks cannot pause together, if they cannot."""
         return None
 
 
@@ -115,18 +132,6 @@ def distinct_groups(groups: Iterable[dist.ProcessGroup]) -> list[dist.ProcessGro
         if group.size() > 1:
             by_ranks.setdefault(tuple(dist.get_process_group_ranks(group)), group)
     return list(by_ranks.values())
-
-
-@once
-def _observe_optimizers() -> None:
-    add_global_hook(register_optimizer_step_post_hook, _after_step)
-
-
-def _after_step(optimizer: object, *_: object) -> None:
-    # A compiled step must not leave its graph, and an optimizer may also step inside the backward pass.
-    if not torch.compiler.is_compiling() and torch._C._current_graph_task_id() == -1:
-        for callback in dict.fromkeys(_step_callbacks):
-            callback(optimizer)
 
 
 def attach(
@@ -173,7 +178,9 @@ class Attachment:
         allreduce: Averages gradients over the replicas, of which there may be only one.
         sharded: The all-gathers and reduce-scatters of the shard groups that span hosts.
         replacements: The adapter's changes to the engine's objects.
-        observer_hooks: The observers' changes, which pausing does not suspend.
+        step_hooks: The changes that report exchanges, which pausing does not suspend.
+        steps: Counts the optimizer steps, also while the attachment is paused.
+        groups: The layout's process groups, with that of the replicas last.
         accumulation_advice: Advises `micro_batches`. An adapter that needs the option reports its exchanges to it.
     """
 
@@ -192,9 +199,13 @@ class Attachment:
         self.shard_groups = layout.shard_groups
         self.replicas = layout.replicas
         self.replacements = Replacements()
-        self.observer_hooks = Replacements()
+        self.groups = distinct_groups([*layout.shard_groups, *filter(None, [layout.replicas])])
+        self.step_hooks = Replacements()
+        self.observer: ExchangeObserver | None = None
+        self.is_retired = False
         self.is_closed = False
         self.allreduce = allreduce or connect_replicas(layout.replicas, config, monitor)
+        self.steps = self.allreduce.state.steps
         self.monitor = self.allreduce.monitor
         self.monitor.report.info = adapter.info
         self.sharded = ShardedCollectives(config, self.allreduce.state, layout.reserved_bytes)
@@ -207,6 +218,8 @@ class Attachment:
         self._is_installed = False
         self._is_in_backward = False
         self._backward_passes = 0  # since gradients were last complete
+        self._resumed_step: int | None = None
+        self._control: list[DistributedTransport] = []  # which, one after the other, reach the model's ranks
 
     def __reduce__(self) -> tuple[object, ...]:
         """Leave copies and pickles of the model without an attachment."""
@@ -227,14 +240,40 @@ class Attachment:
         """Whether the attachment is neither paused nor closed."""
         return self.replacements.is_active
 
+    def parameters(self) -> Iterable[nn.Parameter]:
+        """Return the parameters of the outermost module."""
+        return (parameter for module in self.modules[:1] for parameter in module.parameters())
+
+    def max_over_ranks(self, values: list[float]) -> list[float]:
+        """Return the elementwise maximum over the ranks that share the model's exchanges. Collective."""
+        if not self.modules or self.ranks == dist.get_world_size():
+            return self.adapter.max_over_peers(values)
+        return votes.maximum(self._control, values)
+
     # -- a step, as the adapter reports it -----------------------------------------------------------------------
+
+    def begin_exchange(self) -> None:
+        """Begin an exchange of gradients, unless one is running. The attachment may be paused afterward. Collective."""
+        if not (self.steps.is_exchanging or self.is_retired):
+            self.steps.begin_exchange()
+            if self.observer is not None:
+                self.observer.begin_exchange(self)
+
+    def end_exchange(self) -> None:
+        """End the running exchange, if any. The attachment may be paused or resumed afterward. Collective."""
+        if self.steps.is_exchanging:
+            self.steps.is_exchanging = False
+            if self.adapter.exchanges_once_per_step:
+                self.steps.end_step()
+            if self.observer is not None:
+                self.observer.end_exchange(self)
 
     def begin_backward(self) -> None:
         """Begin a backward pass, unless one is running."""
         if not self._is_in_backward:
             self._is_in_backward = True
             self.sharded.begin_backward()
-            self.accumulation_advice.begin_backward(self.sharded.optimizer_steps)
+            self.accumulation_advice.begin_backward(self.steps.completed)
 
     def end_backward(self) -> None:
         """End a backward pass. Collective."""
@@ -252,6 +291,13 @@ class Attachment:
     def is_last_micro_batch(self) -> bool:
         """Whether this backward pass ends a step by the option `micro_batches`, for engines that cannot tell."""
         return self._backward_passes + 1 >= (self.config.micro_batches or 1)
+
+    @property
+    def has_missed_micro_batches(self) -> bool:
+        """Whether the running exchange belongs to a step that began while paused, so that any pass may be its last."""
+        if self._resumed_step is not None and self._resumed_step != self.steps.number:
+            self._resumed_step = None
+        return self._resumed_step is not None
 
     def should_hold(self, is_last_micro_batch: bool) -> bool:
         """Return whether a reduce-scatter should hold the other hosts' parts of its gradients."""
@@ -295,14 +341,27 @@ class Attachment:
         if self.is_active:
             if check:
                 self._check_all_ranks("pause")
+            self._install()  # A model that starts paused must count its steps too.
             self._suspend()
             self.monitor.report.pause()
+
+    def retire(self) -> None:
+        """Pause without any overhead, for the rest of the run. Ranks communicate only if gradients are held."""
+        if not self.is_retired:
+            self.is_retired = True
+            self._suspend()
+            self.monitor.report.pause()
+            announcements.withdraw(self.monitor.report)
+            synchronize(self.device)  # Copies from the cache may be running.
+            self.sharded.clear()
 
     def resume(self, check: bool = True) -> None:
         """Compress again after `pause`. The cache stays valid, because it is compared with the weights. Collective."""
         if not (self.is_active or self.is_closed):
             if check:
                 self._check_all_ranks("resume")
+            self.is_retired = False
+            self._resumed_step = self.steps.number
             self.replacements.resume()
             self.monitor.report.resume()
             self._install()
@@ -316,9 +375,9 @@ class Attachment:
             return
         self.is_closed = True
         self._suspend()
+        self.step_hooks.undo()
         self.replacements.undo()
         self.sharded.clear()
-        self.observer_hooks.undo()
         for module in self.modules:
             vars(module).pop(_ATTRIBUTE, None)
         self.monitor.report.finish()
@@ -327,10 +386,32 @@ class Attachment:
             self.allreduce.close()
 
     def _install(self) -> None:
-        """Install the adapter at first need, so that a model that is paused from the start stays untouched."""
-        if not self._is_installed:
-            self._is_installed = True
-            self.adapter.install(self)
+        """Install the adapter at first need, so that a model that is retired from the start stays untouched."""
+        if self._is_installed:
+            return
+        self._is_installed = True
+        self.adapter.install(self)
+        self.adapter.follow_exchanges(self)
+        if self.has_collectives:
+            self._control = self._connect_control()
+        if self.adapter.exchanges_once_per_step:
+            self.steps.follow_engine()
+        else:
+            self.steps.agree_by(partial(votes.start_vote, self._control), partial(_trains_any, self._modules))
+
+    def _connect_control(self) -> list[DistributedTransport]:
+        """Return the transports for votes. Only a shard group inside one host has none yet."""
+        transports: list[Transport | None] = []
+        for group in distinct_groups(self.shard_groups):
+            if (collectives := self.sharded.over(group)) is not None:
+                transports.append(collectives.group.control)
+            elif self.allreduce.size > 1:
+                timeout = self.config.explicit_timeout or time_limit(group) or self.config.timeout
+                inside_host = DistributedTransport(group, timeout, cpu_only=True)
+                self.allreduce.on_close.append(inside_host.close)
+                transports.append(inside_host)
+        transports += [self.allreduce.intra_node, self.allreduce.transport]
+        return [one for one in transports if isinstance(one, DistributedTransport) and one.size > 1]
 
     def _suspend(self) -> None:
         if self.sharded.is_holding:
@@ -343,6 +424,10 @@ class Attachment:
         for collectives in self.sharded.active:
             collectives.group.check_collective_pause()
         self.allreduce.check_same({"the next action of decent-opt": action})
+
+
+def _trains_any(modules: Sequence[ref[nn.Module]], optimizer: torch.optim.Optimizer) -> bool:
+    return any((module := reference()) is not None and trains(optimizer, module) for reference in modules)
 
 
 def connect_replicas(

@@ -1,8 +1,8 @@
 """Let a model train with its framework's own collectives if the launcher's default method does not support it.
 
-A check raises `Unsupported`, and the launcher's patch passes it to `fall_back`. Nothing is communicated. All ranks take
-the same decision, because it depends only on the script and on the versions of its packages, which the launcher has
-compared at start-up.
+A check raises `Unsupported`, and the launcher's patch passes it to `fall_back`. All ranks of a model take the same
+decision, because it depends only on the script and on the versions of its packages, which the launcher has compared at
+start-up. `launcher/decision.py` applies it to the model, and tells the job's other ranks.
 """
 
 from __future__ import annotations

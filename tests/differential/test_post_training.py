@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
-from tests.helpers.differential import Launch, launch
+from tests.helpers.differential import Launch, compared, launch
 
 pytest.importorskip("trl", reason="trl is not installed")
 pytestmark = [
@@ -47,8 +48,7 @@ def by_rank(ours: Launch, plain: Launch, scenario: str) -> list[tuple[dict[str, 
     return list(zip(ours.results[scenario], plain.results[scenario], strict=True))
 
 
-@pytest.mark.parametrize("scenario", SAVINGS)
-def test_training_matches_the_plain_run_up_to_rounding(ours: Launch, plain: Launch, scenario: str) -> None:
+def assert_same_up_to_rounding(ours: Launch, plain: Launch, scenario: str) -> None:
     for own, expected in by_rank(ours, plain, scenario):
         assert torch.equal(own["initial"], expected["initial"])
         assert torch.equal(own["weights"], ours.results[scenario][0]["weights"])
@@ -56,6 +56,19 @@ def test_training_matches_the_plain_run_up_to_rounding(ours: Launch, plain: Laun
         assert (own["weights"] - expected["weights"]).norm() < TOLERANCE * update.norm()
         assert own["losses"] == pytest.approx(expected["losses"], abs=1e-3)
         assert own["norms"] == pytest.approx(expected["norms"], rel=5e-3)  # Adam would hide a wrong scale.
+
+
+@pytest.mark.parametrize("scenario", SAVINGS)
+def test_training_matches_the_plain_run_up_to_rounding(ours: Launch, plain: Launch, scenario: str) -> None:
+    assert_same_up_to_rounding(ours, plain, scenario)
+
+
+def test_training_under_compare_matches_the_plain_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TRAINING_STEPS", "8")
+    plain = launch("post_training.py", tmp_path / "plain", ["train", *SAVINGS], None, HOSTS)
+    ours = compared("post_training.py", tmp_path / "ours", list(SAVINGS), ["--config", "lossless"], HOSTS)
+    for scenario in SAVINGS:
+        assert_same_up_to_rounding(ours, plain, scenario)
 
 
 @pytest.mark.parametrize("scenario", SAVINGS)

@@ -20,6 +20,7 @@ from tests.helpers.differential import (
     Launch,
     assert_resumed_exactly,
     assert_same_training,
+    compared,
     launch,
     with_and_without,
 )
@@ -88,6 +89,13 @@ def test_a_new_job_resumes_bit_exactly(resumed: Launch, trained: Launch, scenari
 def test_every_scenario_is_announced_as_compressed(trained: Launch, resumed: Launch) -> None:
     for run in (trained, resumed):
         assert len(re.findall("decent-opt: .*4 ranks .* 4-bit all-reduce", run.output)) == len(SCENARIOS)
+
+
+@pytest.mark.long
+def test_training_under_compare_matches_the_plain_run(tmp_path: Path, plain: Launch) -> None:
+    ours = compared("resume.py", tmp_path, SCENARIOS)
+    for scenario in SCENARIOS:
+        assert_same_training(ours, plain, scenario, TOLERANCE)
 
 
 @pytest.mark.long

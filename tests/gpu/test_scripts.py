@@ -12,7 +12,7 @@ import torch
 import yaml
 
 from benchmarks.sft.job import Job, trl_config, write_model_and_data
-from tests.helpers.differential import assert_resumed_exactly, assert_same_training, launch
+from tests.helpers.differential import assert_resumed_exactly, assert_same_training, compared, launch
 from tests.recipes.launching import ROOT
 
 pytestmark = [pytest.mark.emulated, pytest.mark.timeout(900)]
@@ -42,6 +42,15 @@ def test_the_default_method_matches_the_plain_run(tmp_path, hosts, options, scen
         assert_same_training(ours, plain, scenario, TOLERANCE)
         for own, expected in zip(ours.results[scenario], plain.results[scenario], strict=True):
             assert own["losses"][0] == expected["losses"][0]
+
+
+@long
+def test_every_engine_pauses_and_resumes_under_compare_without_a_race(tmp_path):
+    scenarios = ["ddp", "fsdp2-prefetch", "fsdp2-muon", "fsdp1", "zero1", "zero2", "zero3"]
+    plain = launch("cuda_loops.py", tmp_path, ["train", *scenarios], None, (1, 1))
+    ours = compared("cuda_loops.py", tmp_path, scenarios, hosts=(1, 1))
+    for scenario in scenarios:
+        assert_same_training(ours, plain, scenario, TOLERANCE)
 
 
 @pytest.fixture(scope="module")

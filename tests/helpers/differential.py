@@ -69,6 +69,15 @@ def launch(
     return Launch(output, results)
 
 
+def compared(
+    script: str, folder: Path, scenarios: Sequence[str], options: Sequence[str] = (), hosts: Sequence[int] = (2, 2)
+) -> Launch:
+    """Train scenarios of at least seven steps under `--compare`, and check that each pauses and resumes."""
+    run = launch("compared.py", folder, [script, "train", *scenarios], ["--compare", *options], hosts)
+    assert run.output.count("times as fast; continuing with decent-opt") == len(scenarios), run.output
+    return run
+
+
 def with_and_without(
     script: str, folder: Path, *launches: Sequence[str], options: Sequence[str] = (), hosts: Sequence[int] = (2, 2)
 ) -> tuple[list[Launch], list[Launch]]:

@@ -152,6 +152,12 @@ class Driver(ABC):
         self.optimizer.zero_grad()
         return flat([])
 
+    def step_or_skip(self, skips):
+        """Run `step`, in which a loss scaler may keep this rank's torch optimizer from stepping."""
+        base = getattr(self.optimizer, "optimizer", self.optimizer)
+        with mock.patch.object(base, "step") if skips else nullcontext():
+            self.step()
+
     def set_lr(self, lr):
         for group in self.optimizer.param_groups:
             group["lr"] = lr
@@ -322,7 +328,7 @@ class Megatron(Driver):
     name = "Megatron"
     settings: ClassVar = {"use_distributed_optimizer": True}
 
-    def build(self, model):
+    def wrap(self, model):
         import_megatron()
         from megatron.core.distributed import DistributedDataParallel, DistributedDataParallelConfig
         from megatron.core.process_groups_config import ProcessGroupCollection
@@ -334,9 +340,12 @@ class Megatron(Driver):
         config = TransformerConfig(num_layers=1, num_attention_heads=1)
         settings = DistributedDataParallelConfig(**self.settings)
         with nullcontext() if self.device == "cuda" else mock.patch("torch.cuda.current_device", return_value="cpu"):
-            ddp = DistributedDataParallel(config, settings, model, pg_collection=ProcessGroupCollection(**groups))
+            return DistributedDataParallel(config, settings, model, pg_collection=ProcessGroupCollection(**groups))
+
+    def build(self, model):
+        ddp = self.wrap(model)
         self._parts = {parameter: parameter.main_grad for parameter in ddp.params_with_grad}
-        if settings.use_distributed_optimizer:
+        if ddp.ddp_config.use_distributed_optimizer:
             own = partial(own_part, rank=dist.get_rank(), ranks=dist.get_world_size())
             self._parts = {own(bucket.param_data): own(bucket.grad_data) for bucket in ddp.buffers[0].buckets}
         return ddp, torch.optim.SGD(list(self._parts), LR)

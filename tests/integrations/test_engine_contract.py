@@ -18,7 +18,7 @@ from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.integrations import engine_scripts as scripts
 from tests.integrations.engine_scripts import TRAINING, launched, plain, play, sent_messages
-from tests.integrations.engines import DRIVERS, LR, Megatron, Zero, launcher
+from tests.integrations.engines import DRIVERS, LR, Megatron, Toy, Zero, launcher
 
 
 @pytest.fixture(scope="module")
@@ -116,6 +116,27 @@ def test_memory_is_freed_with_the_model(on_ranks):
 
 def test_pausing_and_resuming_changes_no_result(on_ranks):
     on_ranks(scripts.pauses_and_resumes)
+
+
+def counted(rank, driver):
+    numbers = []
+    with launched(driver, lossless=True) as (run, _):
+        run.set_lr(0.0)  # so that skipping does not make replicas differ
+        probe = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
+        for script in ("l ", "mml ", "mlk", "l ", "(ml ", "lk", "l ", "m)l ", "m(l ", ")l "):
+            for action in script:
+                if action == "k":  # a step that rank 1 skips
+                    run.step_or_skip(skips=rank == 1)
+                else:
+                    play(run, action)
+                if numbers and rank == 0 and not isinstance(driver, Toy):  # Toy has master weights.
+                    probe.step()
+            numbers.append(attachment_of(run.model).steps.number)
+    return numbers
+
+
+def test_all_ranks_count_the_same_steps_with_accumulation_a_skipped_step_and_a_pause(on_ranks):
+    assert on_ranks(counted) == [list(range(1, 11))] * 4
 
 
 def assert_trains_as_plain(run, start, expected):

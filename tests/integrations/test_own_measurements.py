@@ -2,7 +2,6 @@
 
 import os
 import re
-from contextlib import contextmanager
 from types import SimpleNamespace
 from unittest import mock
 
@@ -12,27 +11,36 @@ import torch
 import torch.distributed as dist
 import transformers
 from torch import nn
-from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 from decent_opt.communication import bandwidth_test
 from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.attachment import attachment_of
-from decent_opt.integrations._internal.launcher import comparison, fast_network
+from decent_opt.integrations._internal.launcher import comparison, decision
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.testing import RankPool
 from tests.integrations import engine_scripts as scripts
 from tests.integrations.engine_scripts import TRAINING, launched, plain, play, sent_messages
-from tests.integrations.engines import DRIVERS, Ddp, Fsdp2, Toy, Zero, flat, launcher, with_sgd
+from tests.integrations.engines import (
+    DRIVERS,
+    CountingFsdp1,
+    Ddp,
+    Fsdp1,
+    Fsdp2,
+    Hsdp,
+    Megatron,
+    Toy,
+    Zero,
+    flat,
+    launcher,
+    with_sgd,
+)
 from tests.integrations.hugging_face.environment import launched as accelerate_environment
 from tests.integrations.hugging_face.small_trainer import Texts, gpt2
+from tests.integrations.measured_runs import RESUMES, SCHEDULE, STEPS, comparing, network
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 
 ENGINES = [driver for driver in DRIVERS if not isinstance(driver, Toy)]
-# Steps 1 to 3 warm up, 4 and 5 are timed, 7 to 10 are plain, and 8 and 9 are timed.
-SCHEDULE = {"STRICT_STEPS": 1, "UNTIMED_STEPS": 3, "TIMED_STEPS": 2}
-STEPS = 11
 
 
 @pytest.fixture(scope="module")
@@ -42,35 +50,27 @@ def own_ranks():
         yield pool
 
 
-@contextmanager
-def comparing(driver):
-    """Yield a lossless run with `--compare`, what it prints, and its clock, which only the test advances."""
-    clock = SimpleNamespace(now=0.0)
-    time = SimpleNamespace(perf_counter=lambda: clock.now)
-    with (
-        mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"),
-        mock.patch.multiple(comparison, time=time, **SCHEDULE),
-        launched(driver, lossless=True) as (run, output),
-    ):
-        yield run, output, clock
+def timed_step(run, clock, script="l ", batch=0, plain_seconds=3.0):
+    """Play one step, and return what it observes and whether it began compressed. Its time passes after it."""
+    is_compressed = (attachment := attachment_of(run.model)) is None or attachment.is_active
+    seen = play(run, script, batch)
+    clock.now += 1.0 if is_compressed else plain_seconds
+    return seen, is_compressed
 
 
 def compared(rank, driver, plain_seconds):
-    start, expected = plain(driver, "l " * STEPS)
+    start, expected = plain(driver, "ml " * STEPS)
     seen = []
     is_compressed = []
     with comparing(driver) as (run, output, clock):
         for step in range(STEPS):
             with sent_messages() as sizes:
-                play(run, "l", step)
-                clock.now += (1.0 if attachment_of(run.model).is_active else plain_seconds) + rank  # Rank 0 is last.
-                was_active = attachment_of(run.model).is_active
-                seen += play(run, " ")
-            is_compressed.append(was_active and bool(sizes))
-            clock.now += 100  # saving
+                observed, was_active = timed_step(run, clock, "ml ", 2 * step, plain_seconds)
+            assert bool(sizes) == was_active or step == 9  # The verdict comes inside that step.
+            seen += observed
+            is_compressed.append(was_active)
             with torch.no_grad():
                 run.loss(0)
-            clock.now += 100  # evaluation
         scripts.assert_close([*seen, run.weights() - start], expected)
         later = driver.start()
         later.loss(0)
@@ -81,7 +81,7 @@ def compared(rank, driver, plain_seconds):
 @pytest.mark.parametrize("driver", ENGINES, ids=repr)
 def test_compare_times_both_kinds_of_steps_and_changes_no_result(own_ranks, driver):
     (is_compressed, printed), *others = own_ranks.run(compared, 4, (driver, 3.0))
-    assert is_compressed == [True] * 6 + [False] * 4 + [True]
+    assert is_compressed == RESUMES
     assert re.findall("--compare: (.*)", printed) == [
         f"steps 7 to 10 will use plain {driver.name}, and may be slow",
         "with decent-opt, 1 s per step (median of 2, from 1 to 1)",
@@ -99,7 +99,7 @@ def test_compare_stays_plain_if_that_is_as_fast(own_ranks):
 
 def alternating(rank):
     """Train two models in turn, as a GAN does. Their steps differ in length, and both take twice as long if plain."""
-    with comparing(Ddp()) as (first, output, clock), mock.patch.object(comparison, "TIMED_STEPS", 3):
+    with comparing(Ddp(), TIMED_STEPS=3) as (first, output, clock):
         runs = {1.0: first, 9.0: Ddp().start()}
         for step in range(14):
             for seconds, run in runs.items():
@@ -115,62 +115,162 @@ def test_a_step_includes_all_optimizers_that_take_turns(own_ranks):
     assert "with decent-opt, 10 s per step" in printed
 
 
-def too_short(rank):
-    with comparing(Ddp()) as (run, output, _):
-        play(run, "l l ")
-        comparison._comparisons[0].report_if_unfinished()
-    with comparing(Ddp()) as (run, joined, _), run.model.join():
-        play(run, "l ")
-    return output.getvalue(), joined.getvalue()
-
-
-def test_compare_says_why_it_has_no_result(own_ranks):
-    (short, joined), *_ = own_ranks.run(too_short, 4)
-    assert "--compare needs 10 optimizer steps whose gradients decent-opt exchanges, got 2." in short
-    assert "--compare cannot measure this run, because its ranks may have uneven inputs" in joined
-
-
-class PartlyAcrossHosts(Fsdp2):
-    """On two hosts with three ranks each, only ranks 2 and 3 form a shard group that spans both."""
-
-    host_size = 3
-
-    def build(self, model):
-        mesh = DeviceMesh("cpu", torch.arange(6).view(3, 2).T, mesh_dim_names=("data", "tensor"))
-        layer = parallelize_module(nn.Linear(48, 6), mesh["tensor"], ColwiseParallel())
-        return with_sgd(torch.distributed.fsdp.fully_shard(layer, mesh=mesh["data"]))
-
-    def loss(self, batch, optional=True):
-        return self.model(torch.ones(2, 48)).square().mean()
-
-
-def partly_across_hosts(rank):
-    with comparing(PartlyAcrossHosts()) as (run, output, _):
-        play(run, "l " * STEPS)
-        assert attachment_of(run.model).is_active
+def evaluating(rank, period):
+    with comparing(Ddp(), TIMED_STEPS=5) as (run, output, clock):
+        for step in range(16):
+            timed_step(run, clock)
+            clock.now += 100 * (step % period == 0)
     return output.getvalue()
 
 
-def test_compare_declines_if_only_some_ranks_have_collectives_to_compress(own_ranks):
-    printed, *_ = own_ranks.run(partly_across_hosts, 6)
-    assert "--compare cannot measure this run, because only some of its ranks" in printed
+@pytest.mark.parametrize("period", [1, 2, 3, 4])
+def test_regular_evaluation_does_not_change_the_verdict(own_ranks, period):
+    compressed, plain = map(float, re.findall(r"(\S+) s per step", own_ranks.run(evaluating, 4, (period,))[0]))
+    assert plain - compressed == 2
 
 
-@contextmanager
-def network(bits_per_gpu):
-    """Pretend that gloo is NCCL, and that this rank's all-gathers have this speed."""
-    time_all_gather = bandwidth_test._time_all_gather
+def disturbed(rank, driver, disturbance):
+    with comparing(driver) as (run, output, clock):
+        probe = torch.optim.SGD([nn.Parameter(torch.ones(1))])
+        is_compressed = []
+        for step in range(STEPS):
+            is_compressed.append(timed_step(run, clock, "m")[1])
+            if disturbance == "another optimizer" and rank == 0 and step:
+                probe.step()
+            play(run, "ld" if disturbance == "skipping" and rank == step % 4 else "l ")
+    return is_compressed, output.getvalue()
 
-    def timed(*args):
-        time_all_gather(*args)
-        return 1.0, 1 / bits_per_gpu
 
-    with (
-        mock.patch.object(fast_network, "_uses_nccl", return_value=True),
-        mock.patch.object(bandwidth_test, "_time_all_gather", timed),
-        mock.patch.dict(fast_network._answers, clear=True),
-    ):
-        yield
+@pytest.mark.parametrize("disturbance", ["skipping", "another optimizer"])
+@pytest.mark.parametrize("driver", [Ddp(), Fsdp2(), Fsdp1(), CountingFsdp1()], ids=repr)
+def test_what_one_rank_does_alone_does_not_change_the_schedule(own_ranks, driver, disturbance):
+    schedules, (printed, *_) = zip(*own_ranks.run(disturbed, 4, (driver, disturbance)), strict=True)
+    assert schedules == (RESUMES,) * 4
+    assert "3.00 times as fast" in printed
+
+
+def counting_micro_batches(rank):
+    with comparing(Fsdp2(micro_batches=3)) as (run, _, clock):
+        for _ in range(STEPS + 1):
+            timed_step(run, clock, "lll")
+            assert not attachment_of(run.model).sharded.is_holding
+            run.step()
+        play(run, "l")
+        assert attachment_of(run.model).sharded.is_holding
+
+
+def test_micro_batches_stay_aligned_with_the_steps(own_ranks):
+    own_ranks.run(counting_micro_batches, 4)
+
+
+def replaced_at(rank, driver, when):
+    with comparing(driver) as (run, output, clock):
+        for step in range(STEPS + 1):
+            if step == when:
+                kept = run if rank == 0 else None  # Ranks collect the old model at different times.
+                run = driver.start()
+            timed_step(run, clock)
+        del kept
+        with sent_messages() as sizes:
+            play(run, "l ")
+    assert sizes
+    return output.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("driver", "when"), [(Ddp(), 7), (Fsdp2(), 7), (Fsdp1(), 1), (Zero(stage=3), 6), (Megatron(), 7)], ids=repr
+)
+def test_a_model_that_replaces_another_continues_the_comparison(own_ranks, driver, when):
+    assert "times as fast; continuing with decent-opt" in own_ranks.run(replaced_at, 4, (driver, when))[0]
+
+
+def with_a_teacher(rank, driver, added_at):
+    with comparing(driver) as (run, _, clock):
+        teacher = None
+        for step in range(STEPS):
+            if step == added_at:
+                teacher = Fsdp2().start()
+            if teacher is not None:
+                with torch.no_grad():
+                    teacher.loss(0)
+                assert attachment_of(teacher.model).is_active == RESUMES[step]
+            assert timed_step(run, clock)[1] == RESUMES[step]
+
+
+@pytest.mark.parametrize(("driver", "added_at"), [(Ddp(), 0), (Fsdp2(), 7), (Zero(stage=2), 3)], ids=repr)
+def test_a_model_that_does_not_train_follows_the_one_that_does(own_ranks, driver, added_at):
+    own_ranks.run(with_a_teacher, 4, (driver, added_at))
+
+
+def compiled(rank, driver, part):
+    """Return the number of graphs without and with `--compare`, and its output."""
+    graphs = []
+
+    def train(run):
+        torch.compiler.reset()
+        backend = mock.Mock(side_effect=lambda graph, _: graph)
+        options = {"backend": lambda graph, inputs: backend(graph, inputs)}
+        if part == "block":
+            run.model.body.forward = torch.compile(run.model.body.forward, fullgraph=True, **options)
+        elif part == "block in place":
+            run.model.body.compile(**options)
+        else:
+            run.model.compile(**options)
+        for _ in range(STEPS):
+            yield run
+        graphs.append(backend.call_count)
+
+    with launched(driver, lossless=True) as (run, _):
+        for _ in train(run):
+            play(run, "l ")
+        hooks = [len(module._forward_pre_hooks) for module in run.model.modules()]
+    with comparing(driver) as (run, output, clock):
+        for _ in train(run):
+            timed_step(run, clock)
+            assert hooks == [len(module._forward_pre_hooks) for module in run.model.modules()]
+    return graphs, output.getvalue()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("driver", "part"), [(Fsdp2(), "block"), (Hsdp(), "block in place"), (Fsdp1(), "model"), (Ddp(), "model")], ids=repr
+)
+def test_compare_adds_no_hook_and_no_graph_to_compiled_code(own_ranks, driver, part):
+    ((without, with_compare), printed), *_ = own_ranks.run(compiled, 4, (driver, part))
+    assert with_compare == without > 0
+    assert "3.00 times as fast" in printed
+
+
+def without_result(rank):
+    with comparing(Ddp()) as (run, short, _):
+        play(run, "l l ")
+        decision.report_unfinished_comparison()
+    with comparing(Fsdp2()) as (run, frozen, clock):
+        for step in range(STEPS):
+            run.model.body.requires_grad_(step < 6)
+            timed_step(run, clock, plain_seconds=0.5)
+        assert attachment_of(run.model).is_active
+    return short.getvalue(), frozen.getvalue()
+
+
+def test_compare_says_why_it_has_no_result(own_ranks):
+    (short, frozen), *_ = own_ranks.run(without_result, 4)
+    assert "--compare needs 10 optimizer steps whose gradients decent-opt exchanges, got 2." in short
+    assert "cannot measure this run, because the trained parameters changed" in frozen
+
+
+def with_uneven_inputs(rank):
+    with comparing(Ddp()) as (run, output, clock):
+        with run.model.join():
+            for _ in range((STEPS, 8, 4, 0)[rank]):
+                timed_step(run, clock)
+        attachment = attachment_of(run.model)
+        assert attachment.is_active and attachment.steps.number == STEPS
+    return output.getvalue()
+
+
+def test_ranks_that_have_joined_follow_the_comparison(own_ranks):
+    assert "3.00 times as fast" in own_ranks.run(with_uneven_inputs, 4)[0]
 
 
 def on_a_fast_network(rank, driver):

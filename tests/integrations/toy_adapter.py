@@ -41,6 +41,10 @@ class ToyAdapter(EngineAdapter):
         replacements.before(engine, "clear_gradients", attachment.drop_gradients)
         replacements.before(engine, "step", attachment.end_step)
 
+    def follow_exchanges(self, attachment):
+        attachment.step_hooks.before(self._engine, "reduce_scatter", attachment.begin_exchange)
+        attachment.step_hooks.after(self._engine, "backward", attachment.end_exchange)
+
     def complete_gradients(self):
         for parameter, values in self._attachment.sharded.send_held():
             shard, span = self._shards[parameter]

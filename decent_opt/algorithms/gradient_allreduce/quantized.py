@@ -69,6 +69,7 @@ class QuantizedAllReduce:
     Attributes:
         state: The method and the records, which the model's sharded collectives share.
         on_method_change: Called once, if a checkpoint changes the method.
+        on_close: Functions that release the model's other connections.
         timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
             side stream of its own wraps the wait for that stream in `timer.span("exposed")`.
 
@@ -98,6 +99,7 @@ class QuantizedAllReduce:
         self.meter = self.state.meter
         self.timer = self.meter.timer
         self.on_method_change: Callable[[], None] | None = None
+        self.on_close: list[Callable[[], None]] = []
         self._background = Background(transport)
         self._scratch = Scratch()
         self._indices: dict[Hashable, int] = {}
@@ -362,6 +364,8 @@ class QuantizedAllReduce:
         self._indices.clear()
         for level in self._levels:
             level.close()
+        while self.on_close:
+            self.on_close.pop()()
 
     # -- helpers -------------------------------------------------------------------------------------------------
 

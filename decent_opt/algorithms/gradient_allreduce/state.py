@@ -9,7 +9,8 @@ from decent_opt.algorithms.gradient_allreduce.meter import Meter
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.estimate import Method
-from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
+from decent_opt.monitoring.optimizer_steps import observe_optimizers
+from decent_opt.monitoring.steps import StepCounter
 
 
 class ExchangeState:
@@ -19,6 +20,7 @@ class ExchangeState:
         lossless: Whether gradients are sent without quantization, so that `bits` does not apply.
         blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
         step: The number of calls of `end_step`. It only labels the records.
+        steps: The model's optimizer steps.
         network: The workers that the records and the report describe.
         has_replicas: Whether an all-reduce averages the gradients over several ranks.
         is_sharded: Whether the model is sharded across hosts.
@@ -31,6 +33,7 @@ class ExchangeState:
         self.monitor = Monitor() if monitor is None else monitor
         self.meter = Meter()
         self.step = 0
+        self.steps = StepCounter(self.monitor.report.end_optimizer_step)
         self.has_replicas = False
         self.is_sharded = False
         self.network = Network(workers=1, hosts=1)
@@ -46,8 +49,9 @@ class ExchangeState:
         """Set `network`, and tell the report."""
         self.network = network
         self.monitor.report.connect(network)
-        if network.has_processes:
-            count_optimizer_steps(self.monitor.report)
+        if network.has_processes:  # Threads would count each other's steps.
+            observe_optimizers()
+            self.steps.follow_optimizers()
 
     def include_shards(self, network: Network) -> None:
         """Note that the model is sharded across these hosts. They are its workers unless it has replicas too."""
@@ -58,6 +62,7 @@ class ExchangeState:
 
     def end_step(self) -> None:
         """Emit a record of the traffic between workers since the last call."""
+        self.steps.settle()  # so that the record is not added to a step that this rank has skipped
         self.step += 1
         costs = self.meter.end_step()
         if not (self.has_replicas or self.is_sharded):

@@ -27,8 +27,7 @@ from decent_opt.communication import Traffic, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.monitoring import sharding_advice
 from decent_opt.monitoring.estimate import Costs
-from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
-from decent_opt.monitoring.report import EARLY_STEPS, compiled_steps
+from decent_opt.monitoring.report import EARLY_STEPS
 
 
 class Collectives(NamedTuple):
@@ -45,9 +44,6 @@ class ShardedCollectives:
     Args:
         state: The quantization and the records, which the model's all-reduce shares.
         reserved_bytes: As in `MemoryPool`.
-
-    Attributes:
-        optimizer_steps: The steps of any optimizer that have followed a training pass of this model.
     """
 
     def __init__(self, config: DecentConfig, state: ExchangeState, reserved_bytes: int = 0) -> None:
@@ -56,14 +52,11 @@ class ShardedCollectives:
         self.memory = MemoryPool(config, reserved_bytes)
         self._by_ranks: dict[ShardGroup, Collectives] = {}
         self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
-        self._steps = 0
+        self._records = 0
         self._has_noted_edits = False
         self._has_noted_muon = False
         self._has_gradients = False
         self._first_step_bytes = (0, 0)  # which fill the cache
-        self._awaits_step = False
-        self._compiled_steps = compiled_steps()
-        self.optimizer_steps = 0
 
     @property
     def active(self) -> list[Collectives]:
@@ -97,22 +90,16 @@ class ShardedCollectives:
             weights = CachedAllGather(group, self.memory, self.state.meter)
             gradients = QuantizedReduceScatter(group, self.memory, self.state)
             self._by_ranks[group] = Collectives(group, weights, gradients)
-            if group.network.has_processes:  # Threads would count each other's steps.
-                count_optimizer_steps(self)
         return self._by_ranks[group]
 
     def begin_forward(self, is_training: bool) -> None:
         """Begin a forward pass of the whole model. All-gathers outside its passes are strict."""
-        if self._compiled_steps != compiled_steps():  # They run no hook.
-            self._compiled_steps = compiled_steps()
-            self.end_optimizer_step()
-        self._awaits_step |= is_training
         for fast_path in self._fast_paths():
+            fast_path.optimizer_steps = self.state.steps.completed
             fast_path.begin_forward(is_training)
 
     def begin_backward(self) -> None:
         """Begin a backward pass."""
-        self._awaits_step = True
         for fast_path in self._fast_paths():
             fast_path.begin_backward()
 
@@ -140,13 +127,6 @@ class ShardedCollectives:
         if not is_backward:
             self._count_forward_pass()
 
-    def end_optimizer_step(self) -> None:
-        """Count a step, unless another optimizer has stepped since the latest training pass."""
-        self.optimizer_steps += self._awaits_step
-        self._awaits_step = False
-        for fast_path in self._fast_paths():
-            fast_path.optimizer_steps = self.optimizer_steps
-
     def check_collective_access(self) -> None:
         """Raise unless all ranks are about to complete their gradients, because the script accesses them."""
         for collectives in self.active:
@@ -164,13 +144,13 @@ class ShardedCollectives:
         if self.state.meter.costs != StepCosts():
             self._count_control_traffic()
             self.state.end_step()
-        self._steps += 1
+        self._records += 1
         report = self.state.monitor.report
-        if self._steps == 1:
+        if self._records == 1:
             self.state.meter.time_on(device, self.active[0].group.gradients)
             self._first_step_bytes = self._sent_bytes()
             sharding_advice.note_memory(report, self.memory.device, self.memory.nbytes, _used_bytes())
-        elif self._steps == EARLY_STEPS:
+        elif self._records == EARLY_STEPS:
             if self._has_gradients:
                 sharding_advice.advise_replicas(report, *map(sub, self._sent_bytes(), self._first_step_bytes))
             if device.type == "cuda" and self.memory.device.type == "cpu":
@@ -215,7 +195,7 @@ class ShardedCollectives:
 
     def _count_forward_pass(self) -> None:
         self._count_control_traffic()  # Another model may use the same groups next.
-        if self._steps == 0:  # A reference model never ends a step.
+        if self._records == 0:  # A reference model never ends a step.
             self._count_unrecorded()
 
     def _count_unrecorded(self) -> None:

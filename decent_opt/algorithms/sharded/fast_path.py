@@ -41,7 +41,7 @@ class FastPath:
     Attributes:
         has_sent: Whether any all-gather has transferred weights since the latest check.
         updates: The number of checks at which some rank had transferred weights. An optimizer step may cause several.
-        optimizer_steps: Those that this rank has seen. It stays 0 if the script updates its weights by hand.
+        optimizer_steps: `StepCounter.completed` at this pass. It stays 0 if the script updates its weights by hand.
         has_edits: Whether some rank has edited weights during a pass. The answer is the same on all ranks.
     """
 

@@ -82,10 +82,14 @@ class _Slot:
 
     Attributes:
         plain: The hook that runs while there is no `state`.
+        attachment: Is told of every exchange, whichever hook runs.
+        latest_bucket: The index of the bucket of the latest call.
     """
 
     plain: Hook
     state: QuantizedState | None = None
+    attachment: Attachment | None = None
+    latest_bucket: int = -1
 
 
 _slots: WeakKeyDictionary[DistributedDataParallel, _Slot] = WeakKeyDictionary()  # of the models that run our hook
@@ -108,8 +112,8 @@ class DDPAdapter(EngineAdapter):
     def install(self, attachment: Attachment) -> None:
         attachment.replacements.set(_register_slot(self._ddp(), self._state), state=self._state)
 
-    def why_steps_may_differ(self) -> str | None:
-        return "its ranks may have uneven inputs under join()" if self._ddp()._join_config.enable else None
+    def follow_exchanges(self, attachment: Attachment) -> None:
+        attachment.step_hooks.set(_slots[self._ddp()], attachment=attachment)
 
 
 def check_reducer(ddp: DistributedDataParallel) -> None:
@@ -215,6 +219,20 @@ def warn_if_hook_is_lost(ddp: DistributedDataParallel) -> None:
 
 
 def _run_slot(slot: _Slot, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    attachment = slot.attachment
+    if attachment is None:
+        return _run_hook(slot, bucket)
+    if bucket.index() <= slot.latest_bucket:  # `skip_all_reduce_unused_params` may have skipped the last bucket.
+        attachment.end_exchange()
+    slot.latest_bucket = bucket.index()
+    attachment.begin_exchange()
+    future = _run_hook(slot, bucket)
+    if bucket.is_last():
+        attachment.end_exchange()
+    return future
+
+
+def _run_hook(slot: _Slot, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     if slot.state is not None:
         return quantized_hook(slot.state, bucket)
     future: torch.futures.Future[Tensor] = slot.plain.function(slot.plain.state, bucket)

@@ -162,6 +162,10 @@ class _Stage0Adapter(DeepSpeedAdapter):
     def install(self, attachment: Attachment) -> None:
         attachment.replacements.wrap(self._engine, "buffered_allreduce_fallback", partial(self._average, attachment))
 
+    def follow_exchanges(self, attachment: Attachment) -> None:
+        attachment.step_hooks.before(self._engine, "buffered_allreduce_fallback", attachment.begin_exchange)
+        attachment.step_hooks.after(self._engine, "buffered_allreduce_fallback", attachment.end_exchange)
+
     @torch.no_grad()
     def _average(self, attachment: Attachment, *_: Any, **__: Any) -> None:
         """Average the model's gradients over all ranks. DeepSpeed's arguments only configure its buckets."""

@@ -87,6 +87,7 @@ class FSDP2Adapter(EngineAdapter):
         self._is_last_pass = True  # by `micro_batches`; a pipeline reduces only after the pass has ended
         self._has_begun_backward = False
         self._is_in_callback = False
+        self._is_finalizing = False
         self._is_completing = False
         self._layout_of = LayoutCache(gradient_layout)
         is_hybrid = replicas is not None and replicas.is_hybrid
@@ -125,12 +126,22 @@ class FSDP2Adapter(EngineAdapter):
             return
         _patch_reduce()
         for parameter in fsdp_parameters(self._groups):
-            attachment.replacements.set(parameter, decent_adapter=self)
+            attachment.step_hooks.set(parameter, decent_adapter=self)
         for state in fsdp_states(self._model):
             end_backward = partial(self._end_backward, state._state_ctx)
             attachment.replacements.wrap(state, "_root_post_backward_final_callback", end_backward)
             if hasattr(state, "wait_for_gradient_reduction"):
                 attachment.replacements.wrap(state, "wait_for_gradient_reduction", self._finalize_backward)
+
+    def follow_exchanges(self, attachment: Attachment) -> None:
+        """`reduce` begins them."""
+        if not attachment.has_collectives:
+            return
+        for state in fsdp_states(self._model):
+            end_exchange = partial(self._end_exchange, state._state_ctx)
+            attachment.step_hooks.wrap(state, "_root_post_backward_final_callback", end_exchange)
+            if hasattr(state, "wait_for_gradient_reduction"):
+                attachment.step_hooks.wrap(state, "wait_for_gradient_reduction", partial(self._end_exchange, None))
 
     def _install_for_shards(self) -> None:
         replacements = self._attachment.replacements
@@ -154,6 +165,14 @@ class FSDP2Adapter(EngineAdapter):
 
     def reduce(self, original: Callable[..., Any], arguments: Arguments) -> Any:
         """Run `foreach_reduce`, which reduce-scatters and then all-reduces across replicas."""
+        # Replicas may run different numbers of passes before their all-reduce.
+        is_shared = arguments["all_reduce_grads"] or self._replicas is None
+        if is_shared and self._attachment.has_collectives and not self._is_completing:
+            self._attachment.begin_exchange()
+        if not self._attachment.is_active:
+            if self._replicas is not None and arguments["all_reduce_group"] is self._replicas:  # It has just paused.
+                arguments["all_reduce_group"] = self._replicas.process_group
+            return original(**arguments)
         reduce: Callable[[Arguments], Any] = partial(_call, original)
         if self._replicas is not None and arguments["all_reduce_group"] is self._replicas:
             reduce = partial(self._replicas.reduce_gradients, original)
@@ -161,7 +180,7 @@ class FSDP2Adapter(EngineAdapter):
         return reduce(arguments) if collectives is None else self._reduce_shards(reduce, collectives, arguments)
 
     def _collectives_for(self, arguments: Arguments, group: str, communication: str) -> Collectives | None:
-        if not self._sharded.active or arguments[group] is None:
+        if not (self._attachment.is_active and self._sharded.active) or arguments[group] is None:
             return None
         collectives = self._sharded.over(arguments[group])
         return collectives if collectives is not None and is_torchs_own(arguments[communication].__class__) else None
@@ -223,7 +242,7 @@ class FSDP2Adapter(EngineAdapter):
     def _should_hold(self, arguments: Arguments) -> bool:
         if self._is_completing:
             return False
-        is_last = arguments["all_reduce_grads"] and self._is_last_pass
+        is_last = arguments["all_reduce_grads"] and (self._is_last_pass or self._attachment.has_missed_micro_batches)
         self._last_micro_batch.add(is_last)
         return self._attachment.should_hold(is_last)
 
@@ -287,6 +306,18 @@ class FSDP2Adapter(EngineAdapter):
         with self._exposed():
             wait(*args, **kwargs)
         self._end_reductions()
+
+    @torch.compiler.disable
+    def _end_exchange(self, context: Any, finalize: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run either of the two methods above, of which the first may call the second."""
+        is_nested = self._is_finalizing
+        self._is_finalizing = True
+        try:
+            finalize(*args, **kwargs)
+        finally:
+            self._is_finalizing = is_nested
+        if not (is_nested or getattr(context, "manual_backward_finalization_active", False)):
+            self._attachment.end_exchange()
 
     def _exposed(self) -> AbstractContextManager[Any]:
         return nullcontext() if self._replicas is None else self._attachment.allreduce.timer.span("exposed")

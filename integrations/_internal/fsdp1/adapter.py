@@ -104,12 +104,16 @@ class FSDP1Adapter(EngineAdapter):
         self._attachment = attachment
         if attachment.has_collectives:
             _patch_collectives()
-            for owner in (*self._wrappers, *self._handles):
-                attachment.replacements.set(owner, decent_adapter=self)
         if attachment.sharded.active:
             follow_forward_passes(self._model, attachment.sharded, attachment.replacements)
             if (attachment.config.micro_batches or 1) > 1:
                 self._install_for_holding()
+
+    def follow_exchanges(self, attachment: Attachment) -> None:
+        """The methods below report them, so they also run while the attachment is paused."""
+        if attachment.has_collectives:
+            for owner in (*self._wrappers, *self._handles):
+                attachment.step_hooks.set(owner, decent_adapter=self)
 
     def _install_for_holding(self) -> None:
         replacements = self._attachment.replacements
@@ -121,7 +125,7 @@ class FSDP1Adapter(EngineAdapter):
         """Run `_all_gather_flat_param`."""
         collectives = self._attachment.sharded.over(handle.process_group)
         # Under mixed precision, state dicts gather the master weights, which would triple the cache.
-        if collectives is None or output.dtype != handle._fwd_bwd_param_dtype:
+        if collectives is None or output.dtype != handle._fwd_bwd_param_dtype or not self._attachment.is_active:
             return original(handle, output)
         self._backlog.wait(output.device)
         gather = partial(_all_gather, collectives, handle, output)
@@ -131,6 +135,10 @@ class FSDP1Adapter(EngineAdapter):
 
     def reduce(self, original: Callable[..., None], unit: Any, handle: Any) -> None:
         """Run a unit's reduction. torch's own hooks, which only cast and average, use our collectives too."""
+        self._attachment.begin_exchange()
+        if not self._attachment.is_active:
+            original(unit, handle)
+            return
         scatter = partial(self._reduce_scatter, unit, self._should_hold(unit))
         all_reduce = partial(self._all_reduce, handle)
         stand_in = DistributedProxy(reduce_scatter_single=scatter, reduce_scatter_tensor=scatter, all_reduce=all_reduce)
@@ -151,11 +159,19 @@ class FSDP1Adapter(EngineAdapter):
 
     def begin_backward(self, original: Callable[..., None], root: Any, module: nn.Module) -> None:
         """Run the function with which the root begins a backward pass."""
-        self._attachment.begin_backward()
+        if self._attachment.is_active:
+            self._attachment.begin_backward()
         original(root, module)
 
     def end_backward(self, original: Callable[..., None], root: Any, module: nn.Module) -> None:
-        """Run the callback at the end of a backward pass, which waits for the reductions, and record their traffic."""
+        """Run the callback at the end of a backward pass, which waits for the reductions."""
+        if self._attachment.is_active:
+            self._end_compressed_backward(original, root, module)
+        else:
+            original(root, module)
+        self._attachment.end_exchange()
+
+    def _end_compressed_backward(self, original: Callable[..., None], root: Any, module: nn.Module) -> None:
         attachment = self._attachment
         with nullcontext() if attachment.sharded.active else attachment.allreduce.timer.span("exposed"):
             original(root, module)
@@ -181,7 +197,8 @@ class FSDP1Adapter(EngineAdapter):
             self._attachment.end_step()
 
     def _should_hold(self, unit: Any) -> bool:
-        if not self._attachment.should_hold(self._attachment.is_last_micro_batch):
+        attachment = self._attachment
+        if not attachment.should_hold(attachment.is_last_micro_batch or attachment.has_missed_micro_batches):
             return False
         if (setting := why_cannot_hold(unit)) is not None:
             _warn_of_sending(setting)

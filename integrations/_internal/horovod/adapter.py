@@ -6,8 +6,6 @@ Horovod has a transport of its own, and its ranks connect in their first step, s
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import torch
@@ -23,26 +21,38 @@ class HorovodAdapter(EngineAdapter):
     """Replaces the gradient exchange of an optimizer that has passed `check_optimizer`. It does not communicate."""
 
     info = EngineInfo("Horovod", supports_local_steps=False)
+    exchanges_once_per_step = True
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = optimizer
+        self._attachment: Attachment | None = None
+        # Wrapped now, because a rank without gradients attaches inside this method. It keeps the attachment alive.
+        Replacements().after(optimizer, "synchronize", self._count_exchange)
 
     def layout(self) -> Layout:
         device = next(iter(self._optimizer._requires_update)).device
         return Layout(modules=[], ranks=self._optimizer.process_set.size(), device=device)
 
     def install(self, attachment: Attachment) -> None:
-        self._optimizer.decent_attachment = attachment  # There is no model to keep it alive.
         replace_exchange(self._optimizer, attachment.config, attachment.monitor, attachment.replacements)
 
-    def max_over_ranks(self, values: list[float]) -> list[float]:
+    def max_over_peers(self, values: list[float]) -> list[float]:
         own = torch.tensor([values], dtype=torch.float64, device="cpu")
         everyone = hvd.allgather(own, name="decent_opt.maximum", process_set=self._optimizer.process_set)
         return list(everyone.amax(dim=0).tolist())
 
-    def follow_steps(self, callback: Callable[[object], None], hooks: Replacements) -> None:
-        # torch's hooks run twice, because Horovod extends `step`.
-        hooks.after(self._optimizer, "step", partial(callback, self._optimizer))
+    def follow_exchanges(self, attachment: Attachment) -> None:
+        attachment.step_hooks.set(self, _attachment=attachment)
 
-    def why_steps_may_differ(self) -> str | None:
-        return "workers may join an elastic run at any step" if os.environ.get("HOROVOD_ELASTIC") == "1" else None
+    def why_cannot_pause(self, other_models: int) -> str | None:
+        if os.environ.get("HOROVOD_ELASTIC") == "1":
+            return "workers may join an elastic run at any step"
+        if self._optimizer.process_set.size() < hvd.size():
+            return "its optimizer's process set has only some of the ranks"
+        # One optimizer's gradients are still in flight when the other has stepped.
+        return "it has several Horovod optimizers" if other_models else None
+
+    def _count_exchange(self) -> None:
+        if self._attachment is not None:
+            self._attachment.begin_exchange()
+            self._attachment.end_exchange()

@@ -22,7 +22,6 @@ from decent_opt.errors import Unsupported
 from decent_opt.integrations import accelerate
 from decent_opt.integrations._internal.attachment import Attachment, attachment_of
 from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
-from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
 from decent_opt.integrations._internal.hugging_face.allreduce import wrapper_of
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
@@ -39,7 +38,10 @@ from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, all
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.hugging_face.sharding import launcher_keeps_sharding
 from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging, script
-from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
+from decent_opt.integrations._internal.launcher.decision import (
+    may_stay_plain,
+    train_plain,
+)
 from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import (
     print_rank0,
@@ -49,7 +51,6 @@ from decent_opt.integrations._internal.launcher.messages import (
 )
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
-from decent_opt.integrations._internal.launcher.unsupported import restore
 from decent_opt.monitoring import Monitor
 
 Pair = tuple[nn.Module, Optimizer]
@@ -82,15 +83,15 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
     unpaired = [item for item in others if isinstance(item, (nn.Module, Optimizer))]
     rest = [item for item in others if not isinstance(item, (nn.Module, Optimizer))]
     config = allreduce_config(accelerator, None, default=ALLREDUCE)
+    source = with_plugin(None, accelerator.state.deepspeed_plugin)
     choose_sharding(accelerator, launcher_keeps_sharding(accelerator.state.deepspeed_plugin))
     with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))) as prepared:
         ready = {id(item): accelerator.prepare(item) for item in unpaired}
         try:
-            with may_step_aside(with_plugin(None, accelerator.state.deepspeed_plugin)):
+            with may_stay_plain(source):
                 ready |= _attach(accelerator, pairs, rest, config)
         except Unsupported as error:  # It may come before or after Accelerate has prepared the objects.
-            fall_back(type(pairs[0][0]).__name__, error, with_plugin(None, accelerator.state.deepspeed_plugin))
-            restore(*(model for model, _ in pairs), *(prepared.get(id(model)) for model, _ in pairs))
+            train_plain(type(pairs[0][0]).__name__, error, *(model for model, _ in pairs), source=source)
             if remaining := [item for item in objects if id(item) not in prepared]:
                 accelerator.prepare(*remaining)
             ready = prepared
@@ -145,7 +146,7 @@ def announce(
         models: The trained models, in their wrappers or engines.
     """
     attachments = list(filter(None, map(attachment_of, models)))
-    if attachments and not any(attachment.is_active for attachment in attachments):
+    if attachments and all(attachment.is_retired for attachment in attachments):
         return  # The user has been told why it trains with the framework's own collectives.
     plugin = accelerator.state.deepspeed_plugin
     config = load_options(source, plugin)

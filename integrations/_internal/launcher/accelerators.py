@@ -17,6 +17,9 @@ from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back, leave_plain
 from decent_opt.integrations._internal.hugging_face.layout import with_plugin
 from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
+from decent_opt.integrations._internal.launcher.decision import (
+    train_plain,
+)
 from decent_opt.monitoring.bypass import trains
 from decent_opt.optim import Decentralized
 
@@ -77,7 +80,8 @@ def _patch_accelerator(module: Any) -> None:
         try:
             pairs = _checked_pairs(self, objects)
         except Unsupported as error:
-            fall_back("The Accelerator", error, with_plugin(None, self.state.deepspeed_plugin))
+            models = getattr(self, "_models", ())  # Those of earlier calls.
+            train_plain("The Accelerator", error, *models, source=with_plugin(None, self.state.deepspeed_plugin))
             leave_accelerator_plain(self)
             return prepare(self, *objects, device_placement=device_placement)
         if not pairs:

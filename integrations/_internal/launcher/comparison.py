@@ -2,33 +2,32 @@
 
     1. wait until the warm-up and the strict steps are over
     2. time some optimizer steps
-    3. pause all attachments, which is harmless because the framework's own collectives are exact
+    3. change to the framework's own collectives, which is harmless because they are exact
     4. let those connect, and time as many steps
-    5. print both times, and resume unless the plain steps were at least as fast
+    5. print both times, and compress again unless the plain steps were at least as fast
 
-A step lasts from its first forward pass with gradients until its last optimizer has stepped, which leaves out
-evaluation and saving. Optimizers that take turns, as in a GAN, share a step. Its time is that of the fastest rank: the
-others have also waited for that rank's other work.
+A step's time runs from the end of its first exchange of gradients to that of the next step, so nothing is left out.
+The median drops an occasional evaluation. Both kinds are timed eight steps apart, so that work which the script does in
+every second or fourth step weighs the same in both. Models that take turns, as in a GAN, share a step.
 """
 
 from __future__ import annotations
 
-import atexit
 import time
+from collections import Counter
+from collections.abc import Callable
 from statistics import median
-from weakref import WeakSet, ref
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
-import torch
-from torch import nn
+import torch.distributed as dist
 
-from decent_opt._compile import untraced
-from decent_opt._patching import on_revert
-from decent_opt._private_api import COMPARISON
 from decent_opt.algorithms.sharded.fast_path import STRICT_STEPS
 from decent_opt.communication.bandwidth_test import synchronize
-from decent_opt.config.switches import Switch
+from decent_opt.communication.votes import Polls
 from decent_opt.integrations._internal.attachment import Attachment
-from decent_opt.integrations._internal.launcher.messages import print_rank0
+from decent_opt.monitoring import announcements
+from decent_opt.monitoring.activity import is_first_rank
 from decent_opt.monitoring.measurement import UNTIMED_STEPS
 from decent_opt.monitoring.metrics_file import write_event
 
@@ -37,197 +36,174 @@ _SETTLING_STEPS = 2  # after a change: the step in which it happens, and one tha
 PLAIN_STEPS = _SETTLING_STEPS + TIMED_STEPS
 
 
+class _Position(NamedTuple):
+    """A model's latest step, by its own counter and by that of the comparison."""
+
+    own: int
+    shared: int
+
+
 class Comparison:
-    """The one comparison of a process. It keeps no model alive, and all ranks count the same steps."""
+    """The schedule and the verdict for models that have the same ranks. `decision.py` pauses and resumes them.
 
-    def __init__(self) -> None:
-        self._attachments: list[ref[Attachment]] = []
-        self._device = torch.device("cpu")
-        self._step = 0  # the number of optimizer steps since gradients first crossed the network
+    Args:
+        polls: The way to the job's other ranks, if it has any. They are asked one step before their answer is needed.
+        has_other_ranks: Returns whether this rank also trains a model with other ranks.
+
+    Attributes:
+        step: The current step, from 1.
+        is_plain: Whether the models should use the framework's collectives now.
+        is_done: Whether that is final.
+    """
+
+    def __init__(self, polls: Polls | None, has_other_ranks: Callable[[], bool]) -> None:
+        self.step = 0
+        self.is_plain = False
+        self.is_done = False
+        self._polls = polls
+        self._has_other_ranks = has_other_ranks
+        self._positions: WeakKeyDictionary[Attachment, _Position] = WeakKeyDictionary()
         self._warm_up_steps = UNTIMED_STEPS
-        self._began = time.perf_counter()
-        self._ended = self._began
-        self._has_forward: bool | None = None  # since the latest step; None if the engine has never reported one
-        self._optimizers: WeakSet[object] = WeakSet()  # those that have stepped in this step
-        self._seconds: dict[int, float] = {}  # by step
-        self._paused: list[ref[Attachment]] = []
-        self._is_plain = False
-        self._is_done = False
+        self._began: dict[int, float] = {}  # by step
+        self._trained_tensors: Counter[int] = Counter()  # by step
+        self._answers: dict[str, list[float]] = {}  # this rank's, by topic
+        self._ranks: set[int] = set()  # of the job, which have answered the latest poll
 
-    def add(self, attachment: Attachment) -> None:
-        """Include a new model. Collective."""
-        if self._is_done:
-            if self._is_plain and attachment.modules:  # The verdict holds for later trials too.
-                attachment.pause(check=False)
+    def end_exchange(self, attachment: Attachment) -> None:
+        """Follow a model's exchange. A new step begins when a model of the current one steps again. Collective."""
+        if self.is_done:
             return
-        if (obstacle := self._why_unsafe_to_pause(attachment)) is not None:
-            self._give_up(obstacle)
+        latest = self._positions.get(attachment, _Position(0, 0))
+        if latest.own == attachment.steps.number:
             return
-        self._attachments.append(ref(attachment))
-        self._device = attachment.device
-        hooks = attachment.observer_hooks
-        attachment.adapter.follow_steps(self._end_step, hooks)
-        for module in attachment.modules:
-            hooks.on_undo(module.register_forward_pre_hook(_before_forward, prepend=True).remove)
-        if self._is_plain:
-            attachment.pause(check=False)
-            self._paused.append(ref(attachment))
+        is_new = latest.shared == self.step
+        self.step += is_new
+        self._positions[attachment] = _Position(attachment.steps.number, self.step)
+        self._trained_tensors[self.step] += sum(parameter.requires_grad for parameter in attachment.parameters())
+        if is_new:
+            synchronize(attachment.device)
+            self._began[self.step] = time.perf_counter()
+            self._follow_schedule(attachment)
 
-    def report_if_unfinished(self) -> None:
-        """Say at the end of the process that there was no result."""
-        if self._is_done:
-            return
-        if self._step == 0:
-            print_rank0("--compare measured nothing, because it saw no optimizer step with compressed gradients.")
-        else:
-            print_rank0(
-                f"--compare needs {self._plain_steps.stop} optimizer steps whose gradients decent-opt exchanges, "
-                f"got {self._step}."
-            )
+    def give_up(self, obstacle: str) -> None:
+        """End without a result, unless there is one."""
+        if not self.is_done:
+            self.is_done = True
+            self.is_plain = False
+            if self._prints:  # Each set of ranks has a comparison, and may meet the same obstacle.
+                line = f"--compare cannot measure this run, because {obstacle}; continuing with decent-opt"
+                announcements.say_once(line)
 
-    def _why_unsafe_to_pause(self, attachment: Attachment) -> str | None:
-        if not attachment.modules:  # One optimizer's gradients are still in flight when the other has stepped.
-            return "it has several Horovod optimizers" if self._attachments else None
-        if attachment.allreduce.size == attachment.ranks:  # as in DDP, which one rank may attach before the others
-            return None
-        # A shard group inside one host counts no steps, so its tensor-parallel or pipeline peers would wait for it.
-        is_compressed = attachment.has_collectives
-        if all(attachment.adapter.max_over_ranks([is_compressed, not is_compressed])):
-            return "only some of its ranks have data-parallel peers on other hosts"
-        return None
-
-    def _give_up(self, obstacle: str) -> None:
-        print_rank0(f"--compare cannot measure this run, because {obstacle}.")
-        self._finish(resume=True)
+    def why_unfinished(self) -> str:
+        """Return the sentence for a run that has ended before the verdict."""
+        if self.step <= 1:
+            return "--compare measured nothing, because rank 0 saw no optimizer steps with compressed gradients."
+        needed = self._plain_steps.stop
+        return f"--compare needs {needed} optimizer steps whose gradients decent-opt exchanges, got {self.step}."
 
     # -- the schedule --------------------------------------------------------------------------------------------
 
     @property
     def _compressed_steps(self) -> range:
-        return range(self._warm_up_steps + 1, self._warm_up_steps + 1 + TIMED_STEPS)
+        return range(self._warm_up_steps, self._warm_up_steps + TIMED_STEPS)
+
+    @property
+    def _pausing_step(self) -> int:
+        return self._compressed_steps.stop + 1
 
     @property
     def _plain_steps(self) -> range:
-        first = self._compressed_steps.stop + _SETTLING_STEPS
+        first = self._pausing_step + _SETTLING_STEPS
         return range(first, first + TIMED_STEPS)
 
-    def begin_forward(self) -> None:
-        """Begin a step, unless one has begun."""
-        if torch.is_grad_enabled() and not (self._has_forward or self._is_done):
-            self._has_forward = True
-            self._began = self._now()
+    def _follow_schedule(self, attachment: Attachment) -> None:
+        if self.step == 1:
+            self._answer("start", [attachment.has_collectives, bool(attachment.sharded.active)])
+        elif self.step == 2:
+            self._start(attachment)
+        elif self.step == self._pausing_step - 1:
+            self._answer("pause", [self._has_other_ranks()])
+        elif self.step == self._pausing_step:
+            self._pause(attachment)
+        elif self.step == self._plain_steps.stop:
+            self._conclude(attachment)
 
-    def _end_step(self, optimizer: object) -> None:
-        """Follow the step of one optimizer. A new step begins when one steps again after a forward pass."""
-        if self._is_done or (trained := self._trained_model()) is None:
+    def _start(self, attachment: Attachment) -> None:
+        (has_collectives, is_sharded), self._ranks = self._maximum("start", attachment)
+        if not has_collectives:
+            self.is_done = True
+            self._say("--compare measured nothing, because the model has nothing to compress.")
             return
-        is_new = self._has_forward is not False and (self._step == 0 or optimizer in self._optimizers)
-        if is_new:
-            self._step += 1
-            self._optimizers.clear()
-        self._optimizers.add(optimizer)
-        began = self._began if self._has_forward else self._ended
-        self._ended = self._now()
-        self._seconds[self._step] = self._seconds.get(self._step, 0.0) + self._ended - began
-        if self._has_forward:
-            self._has_forward = False
-        if (obstacle := trained.adapter.why_steps_may_differ()) is not None:
-            self._give_up(obstacle)
-        elif is_new and self._step == 1:
-            self._start(trained)
-        elif is_new and self._step == self._compressed_steps.stop:
-            self._pause(trained)
-        elif is_new and self._step == self._plain_steps.stop:
-            self._conclude(trained)
-
-    def _start(self, trained: Attachment) -> None:
-        if any(attachment.sharded.active for attachment in _alive(self._attachments)):
+        if is_sharded:
             self._warm_up_steps = STRICT_STEPS + _SETTLING_STEPS
-        print_rank0(
-            f"--compare: steps {self._compressed_steps.stop + 1} to {self._plain_steps.stop} will use "
-            f"{_baseline(trained)}, and may be slow"
+        self._say(
+            f"--compare: steps {self._pausing_step + 1} to {self._plain_steps.stop} will use {_baseline(attachment)}, "
+            "and may be slow"
         )
 
-    def _pause(self, trained: Attachment) -> None:
-        self._is_plain = True
-        trained.pause()
-        self._paused.append(ref(trained))
-        # Some ranks may have collected a model already, so the others must be paused without communicating.
-        for attachment in _alive(self._attachments):
-            if attachment.is_active and attachment.ranks <= trained.ranks and not attachment.sharded.is_holding:
-                attachment.pause(check=False)
-                self._paused.append(ref(attachment))
+    def _pause(self, attachment: Attachment) -> None:
+        (has_other_ranks,), ranks = self._maximum("pause", attachment)
+        is_apart = self._polls is not None and (ranks != self._ranks or dist.get_rank() not in ranks)
+        self._ranks = ranks
+        if has_other_ranks:
+            self.give_up("its models train on different sets of ranks")
+        elif attachment.max_over_ranks([is_apart])[0]:
+            self.give_up("its data-parallel groups do not take their steps together")
+        else:
+            self.is_plain = True
 
-    def _conclude(self, trained: Attachment) -> None:
-        own = [self._seconds[step] for step in (*self._compressed_steps, *self._plain_steps)]
-        fastest = [-seconds for seconds in trained.adapter.max_over_ranks([-seconds for seconds in own])]
-        compressed = fastest[:TIMED_STEPS]
-        plain = fastest[TIMED_STEPS:]
-        stays_plain = median(plain) <= median(compressed)
-        self._finish(resume=not stays_plain)
-        _report(compressed, plain, stays_plain, _baseline(trained))
+    def _conclude(self, attachment: Attachment) -> None:
+        kinds = self._compressed_steps, self._plain_steps
+        before, after = (median(self._trained_tensors[step] for step in steps) for steps in kinds)
+        own = [self._began[step + 1] - self._began[step] for steps in kinds for step in steps]
+        self._answer("times", [before != after, *own])
+        (has_changed, *seconds), _ = self._maximum("times", attachment)
+        if has_changed:
+            self.give_up("the trained parameters changed during the measurement")
+            return
+        compressed = seconds[:TIMED_STEPS]
+        plain = seconds[TIMED_STEPS:]
+        self.is_done = True
+        self.is_plain = median(plain) <= median(compressed)
+        self._report(compressed, plain, _baseline(attachment))
 
-    def _finish(self, resume: bool) -> None:
-        self._is_done = True
-        self._is_plain = not resume
-        for attachment in _alive(self._paused):
-            if resume:
-                attachment.resume(check=False)
-            else:
-                attachment.sharded.clear()
-        for attachment in _alive(self._attachments):
-            attachment.observer_hooks.undo()
+    # -- the other ranks -----------------------------------------------------------------------------------------
 
-    def _trained_model(self) -> Attachment | None:
-        """Return the latest model that has exchanged gradients."""
-        return next((one for one in reversed(_alive(self._attachments)) if one.monitor.records), None)
+    def _answer(self, topic: str, values: list[float]) -> None:
+        self._answers[topic] = values
+        if self._polls is not None:
+            self._polls.answer(f"compare {topic}", values)
 
-    def _now(self) -> float:
-        if self._step >= self._warm_up_steps:
-            synchronize(self._device)
-        return time.perf_counter()
+    def _maximum(self, topic: str, attachment: Attachment) -> tuple[list[float], set[int]]:
+        """Return the elementwise maximum of the job's answers, and the ranks that have given them to a poll."""
+        if self._polls is None:
+            return attachment.max_over_ranks(self._answers[topic]), set()
+        answers = self._polls.read(f"compare {topic}")
+        return attachment.max_over_ranks(list(map(max, zip(*answers.values(), strict=True)))), set(answers)
 
+    def _report(self, compressed: list[float], plain: list[float], baseline: str) -> None:
+        speedup = median(plain) / median(compressed)
+        times = {"compressed_seconds": compressed, "plain_seconds": plain}
+        write_event("compare", {**times, "speedup": speedup, "stays_plain": self.is_plain})
+        overlaps = min(plain) <= max(compressed) and min(compressed) <= max(plain)
+        caveat = ", which is within the spread" if overlaps else ""
+        winner = baseline if self.is_plain else "decent-opt"
+        self._say(f"--compare: with decent-opt, {_describe(compressed)}")
+        self._say(f"--compare: with {baseline}, {_describe(plain)}")
+        self._say(f"--compare: decent-opt is {speedup:.2f} times as fast{caveat}; continuing with {winner}")
 
-_comparisons: list[Comparison] = []  # at most one
+    @property
+    def _prints(self) -> bool:
+        """Whether this is the first of the ranks that train."""
+        return dist.get_rank() == min(self._ranks) if self._ranks else is_first_rank()
 
-
-def compare_if_asked(attachment: Attachment) -> None:
-    """Include a new attachment in this process's comparison, if there is to be one."""
-    if not Switch.COMPARE.is_on:
-        return
-    COMPARISON.check(*attachment.modules)
-    if not _comparisons:
-        _comparisons.append(Comparison())
-        atexit.register(_comparisons[0].report_if_unfinished)
-        on_revert(lambda: atexit.unregister(_comparisons.pop().report_if_unfinished))
-    _comparisons[0].add(attachment)
-
-
-@untraced
-def _before_forward(module: nn.Module, args: object) -> None:
-    """A plain function, so that the model can still be copied and pickled."""
-    for comparison in _comparisons:
-        comparison.begin_forward()
-
-
-def _alive(attachments: list[ref[Attachment]]) -> list[Attachment]:
-    return [one for one in (reference() for reference in attachments) if one is not None and not one.is_closed]
+    def _say(self, sentence: str) -> None:
+        if self._prints:
+            announcements.say(sentence)
 
 
 def _baseline(attachment: Attachment) -> str:
     return f"plain {attachment.adapter.info.name}"
-
-
-def _report(compressed: list[float], plain: list[float], stays_plain: bool, baseline: str) -> None:
-    speedup = median(plain) / median(compressed)
-    results = {"compressed_seconds": compressed, "plain_seconds": plain, "speedup": speedup, "stays_plain": stays_plain}
-    write_event("compare", results)
-    overlaps = min(plain) <= max(compressed) and min(compressed) <= max(plain)
-    caveat = ", which is within the spread" if overlaps else ""
-    winner = baseline if stays_plain else "decent-opt"
-    print_rank0(f"--compare: with decent-opt, {_describe(compressed)}")
-    print_rank0(f"--compare: with {baseline}, {_describe(plain)}")
-    print_rank0(f"--compare: decent-opt is {speedup:.2f} times as fast{caveat}; continuing with {winner}")
 
 
 def _describe(seconds: list[float]) -> str:

@@ -22,7 +22,7 @@ from decent_opt._private_api import LAUNCHER_DDP
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
-from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import Attachment, attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import (
@@ -35,9 +35,13 @@ from decent_opt.integrations._internal.ddp.script_hooks import (
     is_installed,
     report_replaced,
 )
-from decent_opt.integrations._internal.fallback import fall_back, is_left_plain
+from decent_opt.integrations._internal.fallback import is_default_method, is_left_plain
 from decent_opt.integrations._internal.launcher.averaging import script
-from decent_opt.integrations._internal.launcher.fast_network import may_step_aside, should_step_aside
+from decent_opt.integrations._internal.launcher.decision import (
+    current_job,
+    may_stay_plain,
+    plain_if_unsupported,
+)
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     print_rank0,
@@ -71,13 +75,11 @@ def patch_ddp(parallel: Any) -> None:
     def __init__(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         original_init(self, *args, **kwargs)
         if not (is_in_integration() or is_left_plain(self)) and self.process_group.size() > 1:
-            try:
+            with plain_if_unsupported(self):
                 LAUNCHER_DDP.check(self)
                 if uses_allreduce():
                     check_reducer(self)
                     _connect(self)
-            except Unsupported as error:
-                fall_back(type(self.module).__name__, error)
         ddp_models.add(self)
         for optimizer in resumed_optimizers:  # A script may load its checkpoint before it wraps the model.
             leave_to_local_steps(optimizer)
@@ -144,9 +146,8 @@ def _connect(model: DistributedDataParallel) -> None:
     state = QuantizedState.around(QuantizedAllReduce.from_config(config, model.process_group), config)
     adapter = DDPAdapter(model, state)
     # Decided now, because one rank may run the first forward pass alone.
-    with may_step_aside():
-        is_fast = should_step_aside(Attachment(adapter, adapter.layout(), config, None, state.allreduce))
-    if is_fast:
+    team = current_job().team_of(Attachment(adapter, adapter.layout(), config, None, state.allreduce))
+    if team.is_plain and is_default_method():
         state.close()
     else:
         _pending[model] = state
@@ -171,11 +172,16 @@ def _register_hook(model: DistributedDataParallel) -> None:
         return
     hook = hook_of(model)
     has_own_hook = hook is not None and hook.is_ours
-    if has_own_hook or is_grad_sync_disabled(model) or any(trains(own, model) for own in connected_optimizers):
+    has_own_optimizer = any(trains(own, model) for own in connected_optimizers)
+    if has_own_hook or has_own_optimizer or is_grad_sync_disabled(model) or is_left_plain(model):
         state.close()
         return
     refuse_to_meet("an unmodified loop")
-    if not install_hook(model, state, state.config) or (attachment := attachment_of(model)) is None:
+    with may_stay_plain():
+        has_our_hook = install_hook(model, state, state.config)
+    if hook is not None and not has_our_hook:
+        current_job().fall_back(f"Its communication hook {hook.name} runs unchanged.")
+    if not has_our_hook or (attachment := attachment_of(model)) is None:
         state.close()
         return
     state.allreduce.index(model.module.parameters())

@@ -35,10 +35,13 @@ from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_
 from decent_opt.integrations._internal.deepspeed.checks import stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import has_block
 from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
-from decent_opt.integrations._internal.fallback import fall_back, is_left_plain, leave_plain
+from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.callers import calling_integration
-from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
+from decent_opt.integrations._internal.launcher.decision import (
+    plain_if_unsupported,
+    train_plain,
+)
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
@@ -46,7 +49,6 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options, options_for_shard_groups
-from decent_opt.integrations._internal.launcher.unsupported import plain_if_unsupported
 from decent_opt.monitoring.activity import record_active
 
 
@@ -100,9 +102,8 @@ def _is_supported(given: dict[str, Any]) -> bool:
         stage_of(settings)
         PROCESS_GROUPS.check()
     except Unsupported as error:
-        fall_back(type(model).__name__, error, with_block(None, settings))
-        if settings:  # Otherwise the file may have a block that chooses a method, which must not be ignored.
-            leave_plain(model)
+        # Without the settings, the file may have a block that chooses a method, which must not be ignored.
+        train_plain(type(model).__name__, error, model if settings else None, source=with_block(None, settings))
         return False
     return True
 
@@ -117,8 +118,7 @@ def _has_shard_groups(given: dict[str, Any]) -> bool:
 
 def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announces: bool) -> None:
     """Replace the collectives of an ordinary engine. The Trainer and Accelerate announce their engines themselves."""
-    with may_step_aside(block):
-        integration.attach(engine, config)
+    integration.attach(engine, config)
     engine.decent.requested = merge(block)
     if announces and engine.basic_optimizer is not None and (attachment := attachment_of(engine)) is not None:
         stage = int(engine.zero_optimization_stage())
@@ -128,8 +128,7 @@ def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announc
 
 def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
     """Give the engine its method. With local steps, replicas are averaged where the script expects them to be equal."""
-    with may_step_aside(block):
-        integration.attach(engine, config)
+    integration.attach(engine, config)
     name = type(engine.module).__name__
     stage = int(engine.zero_optimization_stage())
     replicas = dist.get_world_size() // (engine.dp_world_size if stage else 1)

@@ -1,73 +1,36 @@
-"""Step aside if the network is so fast that compression cannot gain: the model then keeps its own collectives.
+"""Measure whether a model's network is so fast that compression cannot gain.
 
-This applies only to the launcher's default, and only with NCCL. gloo is limited by the CPU, so its speed says little
-about the network and varies with the load.
+Only NCCL is measured. gloo is limited by the CPU, so its speed says little about the network and varies with the load.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
-from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, Link, measure_bits_per_gpu
-from decent_opt.config import DecentConfig, Source
-from decent_opt.config.switches import Switch
 from decent_opt.integrations._internal.attachment import Attachment
-from decent_opt.integrations._internal.fallback import is_default_method
-from decent_opt.integrations._internal.launcher.messages import print_rank0
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.metrics_file import write_event
 
-_is_default = ContextVar("is_default", default=False)
-# For each world, the answer by the ranks that have measured it. Later models, such as a teacher, reuse it.
-_answers: WeakKeyDictionary[Any, dict[object, bool]] = WeakKeyDictionary()
+
+def measure(attachment: Attachment) -> float | None:
+    """Return the bits per second and GPU, or None without NCCL or anything to compress. Collective over all peers."""
+    if not _uses_nccl(attachment):
+        return None
+    return measure_bits_per_gpu(_links(attachment), attachment.device, attachment.adapter.max_over_peers)
 
 
-@contextmanager
-def may_step_aside(source: Source = None) -> Iterator[None]:
-    """Let models that are attached inside the context stay plain on a fast network, unless a method is named.
-
-    Args:
-        source: The user's options, if there are others than those of this process.
-    """
-    token = _is_default.set(is_default_method(source) and not Switch.COMPARE.is_on)
-    try:
-        yield
-    finally:
-        _is_default.reset(token)
+def has_measured_all_ranks(attachment: Attachment) -> bool:
+    """Return whether the peers that the engine knows are the whole job. Collective over them."""
+    is_own: list[float] = [rank == dist.get_rank() for rank in range(dist.get_world_size())]
+    return all(attachment.adapter.max_over_peers(is_own))
 
 
-def step_aside_if_fast(attachment: Attachment) -> None:
-    """Pause a new attachment if the network is fast, until a checkpoint names a method. Collective."""
-    if should_step_aside(attachment):
-        attachment.pause(check=False)
-        attachment.allreduce.on_method_change = attachment.resume
-
-
-def should_step_aside(attachment: Attachment) -> bool:
-    """Return whether a model should keep its own collectives. All its ranks get the same answer. Collective."""
-    if not (_is_default.get() and _has_default_options(attachment.config) and _uses_nccl(attachment)):
-        return False
-    answers = _answers.setdefault(dist.group.WORLD, {})
-    key = tuple(tuple(dist.get_process_group_ranks(group)) for group in attachment.adapter.peer_groups())
-    if key not in answers:
-        bits = measure_bits_per_gpu(_links(attachment), attachment.device, attachment.adapter.max_over_ranks)
-        if bits is None:  # This model has nothing to compress, but another one of the same ranks may.
-            return False
-        answers[key] = bits >= FAST_BITS_PER_GPU
-        _report(bits, answers[key], attachment)
-    return answers[key]
-
-
-def _has_default_options(config: DecentConfig) -> bool:
-    """Return False if a checkpoint has named a method, or if the layout is not the script's own."""
-    return config.keeps_sharding and not config.lossless and config.bits == DecentConfig.model_fields["bits"].default
+def is_fast(bits: float) -> bool:
+    """Return whether a model should keep its own collectives at this bandwidth per GPU."""
+    return bits >= FAST_BITS_PER_GPU
 
 
 def _uses_nccl(attachment: Attachment) -> bool:
@@ -92,7 +55,9 @@ def _links(attachment: Attachment) -> list[Link]:
     return [*links.values(), Link(attachment.replicas, ranks_per_host)]
 
 
-def _report(bits: float, steps_aside: bool, attachment: Attachment) -> None:
+def report(bits: float, attachment: Attachment) -> None:
+    """Print the bandwidth and its consequence."""
+    steps_aside = is_fast(bits)
     write_event("bandwidth", {"bits_per_gpu": bits, "threshold": FAST_BITS_PER_GPU, "steps_aside": steps_aside})
     measured = f"NCCL's all-gather reached {bits / 1e9:.3g} Gbit/s per GPU"
     threshold = f"{FAST_BITS_PER_GPU / 1e9:.3g} Gbit/s"
@@ -105,4 +70,4 @@ def _report(bits: float, steps_aside: bool, attachment: Attachment) -> None:
     else:
         line = f"{measured}; compression stays on below {threshold}"
     if attachment.config.report and announcements.is_enabled():
-        print_rank0(line)
+        announcements.say(line)

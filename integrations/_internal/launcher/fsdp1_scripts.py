@@ -19,13 +19,14 @@ from decent_opt.integrations._internal.attachment import attach, attachment_of
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.fsdp1.options import check_options
 from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
-from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
+from decent_opt.integrations._internal.launcher.decision import (
+    plain_if_unsupported,
+)
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     print_rank0,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.launcher.unsupported import plain_if_unsupported
 from decent_opt.monitoring.activity import connected_optimizers, record_active
 
 MODULE = "torch.distributed.fsdp.fully_sharded_data_parallel"
@@ -82,7 +83,6 @@ def _connect(root: Any, trains: bool) -> None:
     if earlier is not None and not (trains and getattr(earlier.adapter, "lacks_replicas", False)):
         return
     adapter = FSDP1Adapter(root, trains)
-    with may_step_aside():
-        attachment = attach(adapter, config)
+    attachment = attach(adapter, config)
     if not (adapter.lacks_replicas or connected_optimizers or trainer_accelerators):
         announce(attachment, name, " with FSDP1")

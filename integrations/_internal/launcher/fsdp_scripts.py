@@ -24,10 +24,13 @@ from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
-from decent_opt.integrations._internal.fallback import fall_back, is_left_plain
+from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.hugging_face.sharding import is_preparing_by_host
 from decent_opt.integrations._internal.launcher.callers import calling_integration
-from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
+from decent_opt.integrations._internal.launcher.decision import (
+    plain_if_unsupported,
+    train_plain,
+)
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     tell_if_state_is_unsaved,
@@ -35,7 +38,6 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.launcher.unsupported import plain_if_unsupported
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.islands import VARIABLE
 from decent_opt.monitoring.activity import connected_optimizers, record_active
@@ -93,11 +95,12 @@ def patch_replicate(home: Any) -> None:
 def _apply(original: Any, connect: Callable[..., None], module: Any, **kwargs: Any) -> Any:
     """Call torch's `fully_shard` or `replicate`, and arrange for `connect` to run before the first forward pass."""
     result = original(module, **kwargs)
-    state = original.state(module if isinstance(module, nn.Module) else module[0])
+    modules = [module] if isinstance(module, nn.Module) else module
+    state = original.state(modules[0])
     try:
         LAUNCHER_FSDP.check(state)
     except Unsupported as error:
-        fall_back("The FSDP2 model", error)  # Its root is not known yet.
+        train_plain("The FSDP2 model", error, *modules)  # Its root is not known yet.
         return result
     record_active()  # The script may step its optimizer, or end, before the first forward pass.
     vars(state)["_lazy_init"] = partial(_before_forward, state, connect)
@@ -153,7 +156,7 @@ def _before_forward(state: Any, connect: Callable[..., None]) -> None:
     if becomes_root and not is_left_plain(model):
         trains = torch.is_grad_enabled()
         # The first pass may be an evaluation.
-        with torch.inference_mode(False), torch.no_grad(), plain_if_unsupported(model), may_step_aside():
+        with torch.inference_mode(False), torch.no_grad(), plain_if_unsupported(model):
             connect(model, trains=trains)
 
 

@@ -16,7 +16,7 @@ from decent_opt._patching import patch
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.attachment import attach
+from decent_opt.integrations._internal.attachment import EngineAdapter, attach
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
 from decent_opt.integrations._internal.launcher.options import launcher_options
@@ -68,6 +68,7 @@ def _take_over(hvd: Any, optimizer: Any) -> None:
     Raises:
         Unsupported: If its result is not the mean or the sum of the gradients.
     """
+    from decent_opt.integrations._internal.horovod.adapter import HorovodAdapter
     from decent_opt.integrations._internal.horovod.compression import GradientCompression
     from decent_opt.integrations._internal.horovod.quantized import check_optimizer, compression_name, optimizers
 
@@ -86,13 +87,13 @@ def _take_over(hvd: Any, optimizer: Any) -> None:
         )
     optimizers.add(optimizer)
     interception = Replacements()
-    start = partial(_start_first_gradient, hvd, optimizer, interception)
+    start = partial(_start_first_gradient, hvd, optimizer, HorovodAdapter(optimizer), interception)
     interception.set(optimizer, _allreduce_grad_async=start, _groups=None)  # A group would bypass that method.
 
 
-def _start_first_gradient(hvd: Any, optimizer: Any, interception: Replacements, parameter: Tensor) -> Any:
-    from decent_opt.integrations._internal.horovod.adapter import HorovodAdapter
-
+def _start_first_gradient(
+    hvd: Any, optimizer: Any, adapter: EngineAdapter, interception: Replacements, parameter: Tensor
+) -> Any:
     config = _options()
     monitor = Monitor()
     is_fp16 = optimizer._compression is hvd.Compression.fp16
@@ -107,7 +108,7 @@ def _start_first_gradient(hvd: Any, optimizer: Any, interception: Replacements, 
             tell_state_is_unsaved()
     monitor.report.usage = launcher_usage()
     interception.undo()
-    attach(HorovodAdapter(optimizer), config, monitor)
+    attach(adapter, config, monitor)
     return optimizer._allreduce_grad_async(parameter)
 
 

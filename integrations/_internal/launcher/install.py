@@ -8,8 +8,7 @@ from typing import Any
 
 import torch.multiprocessing
 
-from decent_opt._patching import after_import, has_run, on_revert, once, patch
-from decent_opt.integrations._internal import attachment
+from decent_opt._patching import after_import, has_run, once, patch
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
 from decent_opt.integrations._internal.launcher import (
@@ -21,9 +20,10 @@ from decent_opt.integrations._internal.launcher import (
     megatron_scripts,
 )
 from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
-from decent_opt.integrations._internal.launcher.comparison import compare_if_asked
+from decent_opt.integrations._internal.launcher.decision import (
+    install_decisions,
+)
 from decent_opt.integrations._internal.launcher.exports import patch_exports
-from decent_opt.integrations._internal.launcher.fast_network import step_aside_if_fast
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps, patch_loops
 from decent_opt.integrations._internal.launcher.options import (
     options_for_shard_groups,
@@ -69,8 +69,7 @@ def _install() -> None:
     patch_exports()
     if is_ray_worker():
         adapt_ray_worker()
-    attachment.observers.extend([step_aside_if_fast, compare_if_asked])
-    on_revert(attachment.observers.clear)
+    install_decisions()
     for module, patch_engine in ENGINES.items():
         after_import(module, patch_engine)
     prepare_for_sharding(options_for_shard_groups)  # Last, so that `zero.Init` follows an existing config's block.

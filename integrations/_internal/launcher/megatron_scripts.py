@@ -8,10 +8,11 @@ from typing import Any
 from decent_opt._patching import is_in_integration, patch
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import attach
-from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
+from decent_opt.integrations._internal.launcher.decision import (
+    plain_if_unsupported,
+)
 from decent_opt.integrations._internal.launcher.messages import announce
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.launcher.unsupported import plain_if_unsupported
 
 MODULE = "megatron.core.distributed.distributed_data_parallel"
 
@@ -24,7 +25,7 @@ def patch_megatron(module: Any) -> None:
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
         if not is_in_integration():  # Accelerate's Megatron-LM plugin is left plain, with a warning.
-            with plain_if_unsupported(self), may_step_aside():
+            with plain_if_unsupported(self):
                 _connect(self)
 
     patch(f"{MODULE}.DistributedDataParallel", __init__=__init__)

@@ -53,7 +53,7 @@ def announce(attachment: Attachment, name: str, how: str = "", source: Source = 
         how: What follows the model's name if it is compressed, such as ", sharded by FSDP2".
         source: As in `tell_replaced`.
     """
-    if not attachment.is_active:  # The user has been told why.
+    if attachment.is_retired:  # The user has been told why.
         return
     if attachment.has_collectives or workers() == 1:
         tell_replaced(name + how, attachment.ranks, [], attachment.config, source=source, monitor=attachment.monitor)

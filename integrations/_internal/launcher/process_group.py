@@ -25,6 +25,7 @@ from decent_opt.communication.distributed import time_limit
 from decent_opt.config.switches import Switch
 from decent_opt.errors import Disagreement, Unsupported
 from decent_opt.integrations._internal.fallback import differing_versions, fall_back
+from decent_opt.integrations._internal.launcher.decision import current_job
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.monitoring.activity import MARKER, record_missing_ranks, report_as_first_rank
 
@@ -43,6 +44,7 @@ def patch_process_group() -> None:
     @functools.wraps(original)
     def init_process_group(*args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
+        current_job()
         if MARKER in os.environ:  # Otherwise the script has called `apply_patches` itself.
             join_ranks(is_new_group=True)
         return result

@@ -13,8 +13,10 @@ from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.hugging_face.layout import with_plugin
 from decent_opt.integrations._internal.launcher.accelerators import leave_accelerator_plain, leave_to_trainer
-from decent_opt.integrations._internal.launcher.fast_network import may_step_aside
-from decent_opt.integrations._internal.launcher.unsupported import restore
+from decent_opt.integrations._internal.launcher.decision import (
+    may_stay_plain,
+    train_plain,
+)
 
 
 def patch_trainers() -> None:
@@ -73,13 +75,13 @@ def _with_mixin(trainer: type) -> type:
     def become_plain(instance: Any, error: Unsupported) -> None:
         """Turn an instance into one of the script's own class, if `fall_back` allows that."""
         config = instance.decent.config
-        fall_back(trainer.__name__, error, with_plugin(config, instance.accelerator.state.deepspeed_plugin))
+        source = with_plugin(config, instance.accelerator.state.deepspeed_plugin)
+        train_plain(trainer.__name__, error, instance.model, instance.model_wrapped, source=source)
         instance.__class__ = trainer
         instance.decent = TrainerHooks(instance, config)  # A running `train` still calls these, which do nothing.
         handler = instance.callback_handler  # It may be iterating over its list.
         handler.callbacks = [one for one in handler.callbacks if not isinstance(one, (BeginAndEnd, Announcement))]
         leave_accelerator_plain(instance.accelerator)
-        restore(instance.model, instance.model_wrapped)
 
     class BeginOrStayPlain(BeginAndEnd):
         """Attach the method, unless the prepared model turns out not to be supported."""
@@ -114,7 +116,7 @@ def _with_mixin(trainer: type) -> type:
             return self.create_scheduler(*args, **kwargs)
 
         def train(self, *args: Any, **kwargs: Any) -> Any:
-            with may_step_aside(with_plugin(self.decent.config, self.accelerator.state.deepspeed_plugin)):
+            with may_stay_plain(with_plugin(self.decent.config, self.accelerator.state.deepspeed_plugin)):
                 return super().train(*args, **kwargs)
 
     names = {"__module__": trainer.__module__, "__qualname__": trainer.__qualname__, "__doc__": trainer.__doc__}

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -37,7 +38,6 @@ from decent_opt.integrations._internal.attachment import (
 )
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.megatron.buckets import Bucket
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring.engine_info import EngineInfo
 
 
@@ -76,6 +76,8 @@ class MegatronAdapter(EngineAdapter):
         replicas_may_help=False,
         replicas_setting="Megatron's num_distributed_optimizer_instances",
     )
+    exchanges_once_per_step = True
+    checks_tensor_parallel_peers = True
 
     def __init__(self, model: Any, config: DecentConfig) -> None:
         MEGATRON.check(model)
@@ -93,10 +95,12 @@ class MegatronAdapter(EngineAdapter):
         self._allreduces: dict[tuple[int, ...], QuantizedAllReduce] = {}
 
     def layout(self) -> Layout:
+        # A frozen model has no buckets.
+        tensors = chain((bucket.gradients for bucket in self._buckets.values()), self._model.parameters())
         return Layout(
             modules=[self._model],
             ranks=self._model.dp_cp_group.size(),
-            device=next((bucket.gradients.device for bucket in self._buckets.values()), torch.device("cpu")),
+            device=next((tensor.device for tensor in tensors), torch.device("cpu")),
             shard_groups=self._shard_groups,
             replicas=next(iter(self._replicas), None),
         )
@@ -105,10 +109,11 @@ class MegatronAdapter(EngineAdapter):
         """Include tensor-parallel peers, whose copies of a weight stay equal only if all of them compress or none."""
         return distinct_groups([self._model.dp_cp_group, self._model.tp_group])
 
-    def follow_steps(self, callback: Callable[[object], None], hooks: Replacements) -> None:
-        super().follow_steps(callback, hooks)
-        if not self._model.ddp_config.overlap_param_gather:  # The step then ends with the all-gather.
-            hooks.after(self._model, "start_param_sync", partial(callback, self._model))
+    def follow_exchanges(self, attachment: Attachment) -> None:
+        if attachment.has_collectives:
+            for bucket_group in self._bucket_groups:
+                attachment.step_hooks.before(bucket_group, "start_grad_sync", attachment.begin_exchange)
+            attachment.step_hooks.after(self._model, "finish_grad_sync", attachment.end_exchange)
 
     def install(self, attachment: Attachment) -> None:
         self._attachment = attachment

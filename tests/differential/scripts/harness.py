@@ -1,4 +1,4 @@
-"""What the scripts in this folder share. None of them imports decent_opt."""
+"""What the scripts in this folder share. Only `compared.py` imports decent_opt."""
 
 import gc
 import os

@@ -36,6 +36,8 @@ _MOMENT_BYTES = 8  # per parameter, which an offloaded Adam allocates in its fir
 class ZeROAdapter(DeepSpeedAdapter):
     """Replaces the data-parallel collectives of one engine. Construction is collective."""
 
+    exchanges_once_per_step = True
+
     def __init__(self, engine: Any, config: DecentConfig) -> None:
         self.info = engine_info(engine, supports_local_steps=False)
         self._engine = engine
@@ -43,6 +45,8 @@ class ZeROAdapter(DeepSpeedAdapter):
         self._process_group = _data_parallel_group(engine)
         is_like_ddp = self._stage == 0 and self._process_group.size() == dist.get_world_size() > 1
         self._is_needed = shard_group(self._process_group, config) is not None or is_like_ddp
+        # A bf16 pipeline shards in stage 0 too.
+        self._is_sharded = self._stage > 0 or hasattr(engine.optimizer, "real_dp_process_group")
         self._reduces_whole = self._stage <= 1 and not hasattr(engine.optimizer, "reduce_gradients")
         self._gradients: Stage2Gradients | Stage3Gradients | None = None
         self._weights: Stage2Weights | None = None
@@ -70,12 +74,22 @@ class ZeROAdapter(DeepSpeedAdapter):
         if self._reduces_whole:
             average = partial(average_gradients, engine, attachment.allreduce)
             attachment.replacements.wrap(engine, "_reduce_non_expert_gradients", average)
-        if self._stage or hasattr(engine.optimizer, "real_dp_process_group"):  # A bf16 pipeline shards in stage 0 too.
+        if self._is_sharded:
             self._install_for_weights()
             if engine.basic_optimizer is not None:
                 self._install_for_training()
         else:
             attachment.replacements.after(engine, "_reduce_non_expert_gradients", self._end_step)
+
+    def follow_exchanges(self, attachment: Attachment) -> None:
+        """An exchange lasts from the first backward pass until ZeRO's step, which is collective even if it skips."""
+        engine = self._engine
+        if engine.basic_optimizer is None:
+            return
+        last = (engine.optimizer, "step") if self._is_sharded else (engine, "_reduce_non_expert_gradients")
+        attachment.step_hooks.before(engine, "backward", attachment.begin_exchange)
+        attachment.step_hooks.before(*last, attachment.begin_exchange)  # The script may call `loss.backward()`.
+        attachment.step_hooks.after(*last, attachment.end_exchange)
 
     def complete_gradients(self) -> None:
         assert self._gradients is not None
@@ -118,7 +132,6 @@ class ZeROAdapter(DeepSpeedAdapter):
     def _end_step(self) -> None:
         self._attachment.allreduce.step = self._engine.global_steps
         self._attachment.end_step()
-        self._attachment.monitor.report.end_optimizer_step()
 
 
 def _data_parallel_group(engine: Any) -> Any:
