@@ -286,7 +286,7 @@ FSDP1 = PrivateApi(
         "torch.distributed.fsdp._flat_param": (
             "dist",
             *_members("FlatParamHandle", "_all_gather_flat_param prepare_gradient_for_backward"),
-            *_members("FlatParamHandle", "sharded_grad unshard_grad"),
+            *_members("FlatParamHandle", "_use_sharded_grad_views _writeback_orig_params sharded_grad unshard_grad"),
             *_members("FlatParamHandle()", "_fwd_bwd_param_dtype _skip_writeback_check _training_state"),
             *_members("FlatParameter()", "_is_padding_mask _numels_with_padding _param_infos _params"),
             *_members("FlatParameter()", "_shapes _shard_param_infos"),

@@ -33,6 +33,7 @@ from decent_opt.integrations._internal.attachment import Attachment, EngineAdapt
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
+from decent_opt.integrations._internal.fsdp1.dropped import follow_dropped_gradients
 from decent_opt.integrations._internal.fsdp1.flat_parameters import (
     gradient_layout,
     matrices_in,
@@ -120,6 +121,7 @@ class FSDP1Adapter(EngineAdapter):
         for handle in self._handles:
             replacements.before(handle, "prepare_gradient_for_backward", partial(self._unreduced.add, handle))
             replacements.before(handle, "unshard_grad", self._on_access)  # in `summon_full_params(with_grads=True)`
+            follow_dropped_gradients(handle, self._attachment, self._incomplete)
 
     def all_gather(self, original: Callable[..., Any], handle: Any, output: Tensor) -> Any:
         """Run `_all_gather_flat_param`."""

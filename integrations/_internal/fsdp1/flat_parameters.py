@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from itertools import accumulate
 from typing import Any
 
@@ -60,6 +60,21 @@ def trained_parameters(handle: Any) -> Iterator[tuple[int, torch.Size]]:
     for index, (offset, shape) in enumerate(zip(offsets, flat._shapes, strict=True)):
         if flat._params is None or flat._params[index].requires_grad:
             yield offset, shape
+
+
+def trained_keys(handle: Any) -> set[Hashable]:
+    """Return the keys that the trained parameters have in a `gradient_layout`."""
+    return {part.key for part in _parts(handle, trained_parameters(handle))}
+
+
+def has_replaced_parameter(handle: Any) -> bool:
+    """Return whether the script has replaced one of a unit's original parameters, whichever ranks own its elements."""
+    flat = handle.flat_param
+    for (name, module, _), original in zip(flat._param_infos, flat._params, strict=True):
+        parameter = getattr(module, name, None)  # a plain tensor while the unit is gathered
+        if isinstance(parameter, nn.Parameter) and parameter is not original:
+            return True
+    return False
 
 
 def _parts(handle: Any, parameters: Iterable[tuple[int, torch.Size]]) -> list[FlatPart]:

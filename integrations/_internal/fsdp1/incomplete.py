@@ -14,6 +14,7 @@ from torch import Tensor
 
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.layout import BufferLayout
+from decent_opt.integrations._internal.fsdp1.flat_parameters import trained_keys
 from decent_opt.integrations._internal.fsdp1.grad_access import GradientWatch, can_watch
 
 
@@ -23,11 +24,13 @@ class _Sum(NamedTuple):
     Attributes:
         factor: What FSDP1 multiplies the result of a reduce-scatter by.
         stream: The stream of its reductions.
+        layout: That of its latest reduction, which includes every parameter that still has a held part.
     """
 
     shard: Tensor
     factor: float
     stream: Any
+    layout: BufferLayout
 
 
 class IncompleteGradients:
@@ -40,7 +43,6 @@ class IncompleteGradients:
     def __init__(self, on_access: Callable[[], None]) -> None:
         self._watch = GradientWatch(on_access)
         self._sums: dict[Any, _Sum] = {}  # by handle
-        self._handles: dict[BufferLayout, Any] = {}  # A unit has several layouts if the script freezes parameters.
 
     def __contains__(self, handle: Any) -> bool:
         return handle in self._sums
@@ -50,17 +52,24 @@ class IncompleteGradients:
         handle = unit._handle
         shard = handle.sharded_grad
         stream = torch.get_device_module(shard.device).current_stream(shard.device)
-        self._sums[handle] = _Sum(shard, 1 / unit._gradient_postdivide_factor, stream)
-        self._handles[layout] = handle
+        self._sums[handle] = _Sum(shard, 1 / unit._gradient_postdivide_factor, stream, layout)
         self._watch.add(_parameters_of(handle))
+
+    def forget_frozen(self, handle: Any) -> set[Hashable]:
+        """Return the keys of a unit's parameters that were frozen after its reduction, and forget it if all were."""
+        keys = set(self._sums[handle].layout.by_key)
+        frozen = keys - trained_keys(handle)
+        if frozen == keys:
+            del self._sums[handle]
+        return frozen
 
     @torch.inference_mode(False)
     @torch.no_grad()
     def complete(self, sharded: ShardedCollectives, device: torch.device) -> None:
         """Send all that is held, and add what arrives. Collective."""
         places: dict[Hashable, tuple[Tensor, float]] = {}
-        for layout, handle in self._handles.items():
-            shard, factor, stream = self._sums[handle]
+        for handle in self._sums:
+            shard, factor, stream, layout = self._sums[handle]
             for gradient, (start, stop) in zip(layout.gradients, layout.spans(handle.rank), strict=True):
                 places[gradient.key] = shard[start:stop], factor
         self.clear()
@@ -79,7 +88,6 @@ class IncompleteGradients:
         """Forget the gradients, because nothing is held any longer."""
         self._watch.clear()
         self._sums.clear()
-        self._handles.clear()
 
 
 def why_cannot_hold(unit: Any) -> str | None:
@@ -93,6 +101,8 @@ def why_cannot_hold(unit: Any) -> str | None:
         "CPU offloading": unit.cpu_offload.offload_params,
         "keep_low_precision_grads": unit.mixed_precision.keep_low_precision_grads,
         "an optimizer in the backward pass": handle._has_optim_in_backward,
+        # A frozen parameter's sum then survives on those ranks whose shard also has a trained parameter.
+        "FSDP_SKIP_WRITEBACK_CHECK": handle._skip_writeback_check and handle.flat_param._params is not None,
         # It divides by factors of its own.
         "a communication hook": unit._comm_hook is not None,
         "a subclass of Parameter": not all(map(can_watch, _parameters_of(handle))),

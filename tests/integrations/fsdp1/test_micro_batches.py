@@ -1,7 +1,9 @@
 """FSDP1 under the option `micro_batches`, on two hosts of two ranks: a script always sees the complete gradients."""
 
 import copy
+import os
 import pickle
+from contextlib import contextmanager
 from unittest import mock
 
 import pytest
@@ -141,6 +143,113 @@ def matches_plain(rank, strategy, settings):
 )
 def test_a_script_sees_the_same_gradients_as_with_plain_fsdp1(own_ranks, strategy, settings):
     own_ranks.run(matches_plain, 4, (strategy, settings))
+
+
+@contextmanager
+def frozen(*parameters):
+    trained = [parameter for parameter in parameters if parameter.requires_grad]
+    for parameter in trained:
+        parameter.requires_grad_(False)
+    yield
+    for parameter in trained:
+        parameter.requires_grad_(True)
+
+
+def reference_pass(model):
+    with frozen(*model.parameters()), torch.no_grad():
+        loss_of(model, 2)
+
+
+def reference_pass_with_one_frozen(model):
+    """Rank 0 owns nothing else of the unit and frees its sum, rank 1 zeroes a part, and the others keep theirs."""
+    with frozen(model.body[0].weight), torch.no_grad():
+        loss_of(model, 2)
+
+
+def train_with_one_frozen(model):
+    with frozen(model.head.weight):
+        loss_of(model, 2).backward()
+
+
+def train_with_unit_frozen(model):
+    with frozen(*model.optional.parameters()):
+        loss_of(model, 2).backward()
+
+
+def freeze_for_backward(model):
+    weight = model.optional[0].weight
+    loss = loss_of(model, 2)
+    with frozen(weight):
+        loss.backward()
+
+
+def freeze_skipped_unit(model):
+    """FSDP1 keeps this sum."""
+    with frozen(*model.optional.parameters()):
+        loss_of(model, 2, optional=False).backward()
+
+
+def replace_parameter(model):
+    model.optional[0].bias = nn.Parameter(model.optional[0].bias.detach().clone())  # Only the last rank owns it.
+
+
+def drops_like_plain(rank, change, strategy="FULL_SHARD"):
+    def run():
+        model = build(strategy)
+        seen = []
+        for later in range(3):  # The script reads at once, before the last micro-batch, or after it.
+            loss_of(model, 0).backward()
+            change(model)
+            for micro in range(later):
+                loss_of(model, 3 + micro).backward()
+            seen.append(gradients_of(model))
+            model.zero_grad()
+        return seen
+
+    expected = run()
+    with launcher(lossless=True, micro_batches=3):
+        assert_close(run(), expected)
+
+
+@pytest.mark.parametrize("strategy", ["FULL_SHARD", long("SHARD_GRAD_OP")])
+@pytest.mark.parametrize(
+    "change",
+    [
+        reference_pass,
+        reference_pass_with_one_frozen,
+        train_with_one_frozen,
+        train_with_unit_frozen,
+        freeze_for_backward,
+        freeze_skipped_unit,
+        replace_parameter,
+    ],
+)
+def test_held_gradients_are_dropped_exactly_when_fsdp1_drops_its_own(own_ranks, change, strategy):
+    own_ranks.run(drops_like_plain, 4, (change, strategy))
+
+
+def drops_without_writeback(rank):
+    with mock.patch.dict(os.environ, FSDP_SKIP_WRITEBACK_CHECK="1"):
+        drops_like_plain(rank, reference_pass_with_one_frozen)
+
+
+def test_a_sum_that_only_some_ranks_drop_matches_plain_fsdp1(own_ranks):
+    own_ranks.run(drops_without_writeback, 4)
+
+
+def holds_the_rest(rank):
+    with launcher(micro_batches=3):
+        model = build()
+        loss_of(model, 0).backward()
+        reference_pass_with_one_frozen(model)
+        assert is_holding(model)
+        reference_pass(model)
+        assert not is_holding(model)
+        assert {type(parameter) for parameter in model.parameters()} == {nn.Parameter}
+
+
+def test_freezing_a_parameter_leaves_the_other_gradients_held(own_ranks):
+    own_ranks.run(holds_the_rest, 4)
 
 
 def holds_until_needed(rank, settings):
