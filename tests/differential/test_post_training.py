@@ -64,7 +64,7 @@ def test_training_matches_the_plain_run_up_to_rounding(ours: Launch, plain: Laun
 
 
 def test_training_under_compare_matches_the_plain_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TRAINING_STEPS", "8")
+    monkeypatch.setenv("STEPS", "8")
     plain = launch("post_training.py", tmp_path / "plain", ["train", *SAVINGS], None, HOSTS)
     ours = compared("post_training.py", tmp_path / "ours", list(SAVINGS), ["--config", "lossless"], HOSTS)
     for scenario in SAVINGS:

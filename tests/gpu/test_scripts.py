@@ -45,7 +45,8 @@ def test_the_default_method_matches_the_plain_run(tmp_path, hosts, options, scen
 
 
 @long
-def test_every_engine_pauses_and_resumes_under_compare_without_a_race(tmp_path):
+def test_every_engine_pauses_and_resumes_under_compare_without_a_race(tmp_path, monkeypatch):
+    monkeypatch.setenv("STEPS", "9")
     scenarios = ["ddp", "fsdp2-prefetch", "fsdp2-muon", "fsdp1", "zero1", "zero2", "zero3"]
     plain = launch("cuda_loops.py", tmp_path, ["train", *scenarios], None, (1, 1))
     ours = compared("cuda_loops.py", tmp_path, scenarios, hosts=(1, 1))

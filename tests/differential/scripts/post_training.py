@@ -30,7 +30,7 @@ from transformers import (  # noqa: E402
 from transformers.integrations.deepspeed import unset_hf_deepspeed_config  # noqa: E402
 from trl import DPOConfig, DPOTrainer  # noqa: E402
 
-STEPS = int(os.environ.get("TRAINING_STEPS", "4"))
+STEPS = int(os.environ.get("STEPS", "4"))
 SAVED_STEP = 2
 MICRO_BATCHES = 3
 LEARNING_RATE = 3e-4
