@@ -55,7 +55,7 @@ def run_command(config: str | None, command: Sequence[str], flags: Flags = NO_FL
         mark_active()
         del os.environ[MARKER]
         command = [sys.executable, "-S", supervisor.__file__, marker, *command]
-    os.execvp(command[0], list(command))
+    supervisor.execute(command)
 
 
 def run_script(

@@ -1,24 +1,28 @@
-"""Run a command as a transparent parent, and report if decent-opt does not become active in it.
+"""Become a command, and report from the side if decent-opt does not become active in it.
 
     python -S supervisor.py MARKER COMMAND...
 
-The launcher replaces itself with this program, which uses only the standard library. That frees torch's memory for the
-duration of the job, and leaves a single thread, which can wait for signals.
+The command keeps the launcher's process ID, so it gets each signal once and returns its own exit code. A parent could
+not promise that, because it cannot tell whether its child has received the same signal from a scheduler.
+
+The watcher is forked from this program, which uses only the standard library, so that it does not hold torch's memory.
 """
 
 from __future__ import annotations
 
 import os
+import select
 import signal
-import socket
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
 ADVICE = (
-    "It supports the Trainer, Accelerate, DistributedDataParallel, FSDP, DeepSpeed, Megatron-Core and Horovod on "
-    "several processes. They must be able to import decent_opt, and either inherit PYTHONPATH or call "
+    "decent-opt supports the Trainer, Accelerate, DistributedDataParallel, FSDP, DeepSpeed, Megatron-Core and Horovod "
+    "on several processes. They must be able to import decent_opt, and either inherit PYTHONPATH or call "
     "decent_opt.enable()."
 )
 # These programs may start all ranks on other hosts. Rank 0 then reports for itself.
@@ -27,38 +31,45 @@ _REMOTE_LAUNCHERS = frozenset(
 )
 _REMEDY = "If a job script sets PYTHONPATH, make it keep the old value, or call decent_opt.enable()."
 _PATIENCE_SECONDS = 120.0  # for the first rank to start
+_POLL_SECONDS = 0.02
 
 
-def main(marker: str, command: Sequence[str]) -> None:
-    """Run the command, and exit with its exit code or signal."""
-    if _may_be_remote(command):
-        # A rank on another host that has not loaded decent-opt cannot say so, and this process cannot see it.
+def main(marker: str, command: Sequence[str]) -> NoReturn:
+    """Start the watcher, and replace this process with the command."""
+    # A container's first process would adopt the watcher, and its exit would kill the watcher before the report.
+    can_watch = os.getpid() != 1
+    is_off = "active" in Path(marker).read_text("ascii")
+    if not is_off and (_may_be_remote(command) or not can_watch):
+        # A rank that has not loaded decent-opt cannot say so, and no watcher can see it.
         print(
             "decent-opt: rank 0 will name the method in its first training step, unless the report is off. "
             f"Without that line, the job runs uncompressed. {_REMEDY}",
             file=sys.stderr,
         )
+    if can_watch:
+        _start_watcher(marker, command)
+    else:
+        Path(marker).unlink()  # Rank 0 then reports for itself.
     try:
-        code = _run(marker, command)
+        execute(command)
     except OSError as error:
         Path(marker).unlink(missing_ok=True)
         print(f"decent-opt: cannot start {command[0]}: {error.strerror}", file=sys.stderr)
         sys.exit(126)
-    _forget_in_deepspeed_env()
-    report_if_inactive(marker, command, code)
-    if code < 0:
-        with suppress(OSError):  # SIGKILL has no handler.
-            signal.signal(-code, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
-        signal.raise_signal(-code)
-    sys.exit(code if code >= 0 else 128 - code)  # A container's first process survives its own signals.
 
 
-def report_if_inactive(marker: str, command: Sequence[str], code: int) -> None:
+def execute(command: Sequence[str]) -> NoReturn:
+    """Replace this process with a command, which must not inherit that Python ignores SIGPIPE and SIGXFSZ."""
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(number, lambda *_: None)  # exec resets a signal that has a handler to its default action.
+    os.execvp(command[0], list(command))
+
+
+def report_if_inactive(marker: str, command: Sequence[str], code: int | None = None) -> None:
     """Remove the marker file, and print a message if it shows that ranks were missing or none has used decent-opt.
 
     Args:
-        code: The command's exit code.
+        code: The command's exit code, if it is known. The watcher is not its parent, and never learns it.
     """
     try:
         events = Path(marker).read_text("ascii").split()
@@ -76,8 +87,9 @@ def report_if_inactive(marker: str, command: Sequence[str], code: int) -> None:
         return
     if "active" in events or ("rank" not in events and _may_be_remote(command)):
         return
-    if code == 0:
-        print(f"decent-opt: never became active on this host, so nothing was compressed. {ADVICE}", file=sys.stderr)
+    if not code:
+        advice = ADVICE if code == 0 else f"If the command failed, read its own error first. {ADVICE}"
+        print(f"decent-opt: never became active on this host, so nothing was compressed. {advice}", file=sys.stderr)
     elif "rank" in events:
         print("decent-opt: was loaded on this host, but the command failed before it became active.", file=sys.stderr)
     else:
@@ -89,7 +101,7 @@ def _may_be_remote(command: Sequence[str]) -> bool:
 
 
 def _report_if_not_loaded(marker: str) -> None:
-    with suppress(FileNotFoundError):
+    with suppress(OSError):
         if not Path(marker).read_text("ascii"):
             print(
                 f"decent-opt: no rank on this host has loaded decent-opt after {_PATIENCE_SECONDS:g} s, so any that "
@@ -98,60 +110,68 @@ def _report_if_not_loaded(marker: str) -> None:
             )
 
 
-def _run(marker: str, command: Sequence[str]) -> int:
-    """Run the command and forward signals to it. Return its exit code, or minus the signal that killed it."""
-    keyboard = {signal.SIGINT, signal.SIGQUIT}
-    awaited = keyboard | {signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD, signal.SIGALRM}
-    signal.signal(signal.SIGCHLD, lambda *_: None)  # macOS discards a signal that has no handler.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
-    ignored_by_python = (signal.SIGPIPE, signal.SIGXFSZ)
-    child = os.posix_spawnp(command[0], list(command), os.environ, setsigmask=mask, setsigdef=ignored_by_python)
-    witness = _Witness()
-    if not _may_be_remote(command):
-        signal.setitimer(signal.ITIMER_REAL, _PATIENCE_SECONDS)
-    while True:
-        number = signal.sigwait(awaited)
-        if number == signal.SIGCHLD:
-            ended, status = os.waitpid(child, os.WNOHANG)
-            if ended:
-                witness.close()
-                return os.waitstatus_to_exitcode(status)
-        elif number == signal.SIGALRM:
-            _report_if_not_loaded(marker)
-        # The command gets the group's signals itself. At a second Ctrl-C, torchrun and srun kill their ranks.
-        elif not (number in keyboard and witness.has_received(number)):
-            os.kill(child, number)
-
-
-class _Witness:
-    """An idle child with blocked signals. It gets those that are sent to the process group, but not just to us."""
-
-    def __init__(self) -> None:
-        self._socket, other = socket.socketpair()
-        self._pid = os.fork()
-        if self._pid == 0:
-            self._socket.close()
-            with suppress(OSError):
-                while asked := other.recv(1):  # It also ends if its parent is killed.
-                    is_pending = asked[0] in signal.sigpending()
-                    if is_pending:
-                        signal.sigwait([asked[0]])
-                    other.send(bytes([is_pending]))
-            os._exit(0)
-        other.close()
-
-    def has_received(self, number: int) -> bool:
-        """Return whether this signal has reached the child since the last call."""
+def _start_watcher(marker: str, command: Sequence[str]) -> None:
+    """Fork a process that reports when this one has ended."""
+    pid = os.getpid()
+    # The watcher never unblocks them, because a scheduler may signal every process of the job.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    child = os.fork()
+    if child == 0:
         try:
-            self._socket.send(bytes([number]))
-            return self._socket.recv(1) == b"\1"
-        except OSError:
-            return False
+            os.setsid()  # It can then clean up after a SIGKILL to the command's group.
+            if os.fork() == 0:  # The command may wait for all of its children, so the watcher must not be one.
+                _watch(pid, marker, command)
+        finally:
+            os._exit(0)
+    with suppress(ChildProcessError):  # The caller may have left SIGCHLD ignored.
+        os.waitpid(child, 0)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    def close(self) -> None:
-        """End the child."""
-        self._socket.close()
-        os.waitpid(self._pid, 0)
+
+def _watch(pid: int, marker: str, command: Sequence[str]) -> None:
+    # Pipes and locks must be released when the command closes them.
+    for descriptor in set(map(int, os.listdir("/dev/fd"))) - {2}:
+        with suppress(OSError):
+            os.close(descriptor)
+    events = _exit_descriptor(pid)
+    if not _wait_for_exit(pid, events, _PATIENCE_SECONDS):
+        if not _may_be_remote(command):
+            _report_if_not_loaded(marker)
+        _wait_for_exit(pid, events, None)
+    _forget_in_deepspeed_env()
+    report_if_inactive(marker, command)
+
+
+def _exit_descriptor(pid: int) -> int | None:
+    """Return a descriptor that becomes readable when a process ends, or None if the kernel or Python has none."""
+    try:
+        if sys.platform == "darwin":
+            queue = select.kqueue()
+            queue.control([select.kevent(pid, select.KQ_FILTER_PROC, fflags=select.KQ_NOTE_EXIT)], 0)
+            return os.dup(queue.fileno())
+        return os.pidfd_open(pid)
+    except (AttributeError, OSError):
+        return None
+
+
+def _wait_for_exit(pid: int, events: int | None, seconds: float | None) -> bool:
+    """Return whether a process ends within the time limit. `events` is its `_exit_descriptor`."""
+    if events is not None:
+        return bool(select.select([events], [], [], seconds)[0])
+    start = time.monotonic()
+    while _is_running(pid):
+        if seconds is not None and time.monotonic() - start > seconds:
+            return False
+        time.sleep(_POLL_SECONDS)
+    return True
+
+
+def _is_running(pid: int) -> bool:
+    # A zombie has ended: its parent may read the watcher's stderr to the end before it collects the exit code.
+    try:
+        return b"\nState:\tZ" not in Path(f"/proc/{pid}/status").read_bytes()
+    except OSError:
+        return False
 
 
 def _forget_in_deepspeed_env() -> None:

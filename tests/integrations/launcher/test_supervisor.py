@@ -1,12 +1,13 @@
-"""The launcher's parent process passes everything through, and reports a command that never used decent-opt."""
+"""The command takes the launcher's place, and a watcher reports if it never used decent-opt."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
-import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +22,10 @@ import signal, sys
 number = int(sys.argv[1])
 signal.pthread_sigmask(signal.SIG_BLOCK, [number])
 print("ready", flush=True)
-signal.sigwait([number])
-sys.exit(40 if signal.sigtimedwait([number], 0.2) is None else 41)
+first = signal.sigtimedwait([number], 30)
+# A forwarded signal has another sender than the test or the terminal.
+assert first.si_pid in (int(sys.argv[2]), 0)
+sys.exit(40 if signal.sigtimedwait([number], 0.05) is None else 41)
 """
 
 
@@ -40,25 +43,76 @@ def test_streams_and_the_exit_code_pass_through(tmp_path: Path) -> None:
     assert not (tmp_path / "marker").exists()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP], ids=lambda s: s.name)
-def test_a_signal_reaches_the_command_once(tmp_path: Path, number: signal.Signals) -> None:
-    with start(tmp_path, sys.executable, "-S", "-c", COUNT_SIGNALS, str(int(number))) as process:
-        assert process.stdout is not None and process.stdout.readline() == "ready\n"
-        process.send_signal(number)
-        assert process.wait() == 40
+def processes_in(folder: Path) -> list[int]:
+    """Return the processes that `start` has started in a folder, including those that have left their parent."""
+    found = []
+    for link in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if (link / "cwd").readlink() == folder:
+                found.append(int(link.name))
+    return found
 
 
-def test_an_interrupt_of_the_process_group_reaches_the_command_once(tmp_path: Path) -> None:
-    command = [sys.executable, "-S", "-c", COUNT_SIGNALS, str(int(signal.SIGINT))]
+@pytest.mark.parametrize("target", ["command", "group", "every process"])
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT", "SIGUSR1", "SIGHUP", "SIGALRM", "SIGRTMIN"])
+def test_a_signal_reaches_the_command_once(tmp_path: Path, name: str, target: str) -> None:
+    number = signal.Signals[name]
+    command = [sys.executable, "-S", "-c", COUNT_SIGNALS, str(int(number)), str(os.getpid())]
     with start(tmp_path, *command, start_new_session=True) as process:
         assert process.stdout is not None and process.stdout.readline() == "ready\n"
-        # While the parent is stopped, the command takes the first signal, so that a second would not merge with it.
-        time.sleep(0.2)
-        process.send_signal(signal.SIGSTOP)
-        os.killpg(process.pid, signal.SIGINT)
-        time.sleep(0.05)
-        process.send_signal(signal.SIGCONT)
-        assert process.wait() == 40
+        targets = {"command": [process.pid], "group": [-process.pid], "every process": processes_in(tmp_path)}
+        for pid in targets[target]:
+            os.kill(pid, number)
+        _, errors = process.communicate()
+    assert process.returncode == 40
+    assert "never became active" in errors, "the watcher must survive the signal"
+
+
+@pytest.mark.parametrize("kill", [os.kill, os.killpg])
+def test_sigkill_ends_the_command_and_leaves_no_marker(tmp_path: Path, kill: Any) -> None:
+    with start(tmp_path, "sh", "-c", "echo $$; exec sleep 30", start_new_session=True) as process:
+        assert process.stdout is not None and int(process.stdout.readline()) == process.pid
+        kill(process.pid, signal.SIGKILL)
+        process.communicate(timeout=20)
+    assert not (tmp_path / "marker").exists()
+
+
+def test_the_command_inherits_only_the_callers_signal_settings(tmp_path: Path) -> None:
+    def prepare() -> None:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2])
+
+    command = ["grep", "-E", "^(SigBlk|SigIgn|ShdPnd)", "/proc/self/status"]
+    printed, _ = start(tmp_path, *command, preexec_fn=prepare).communicate()
+    assert printed == subprocess.check_output(command, text=True, preexec_fn=prepare)
+
+
+def test_the_watcher_is_not_a_child_of_the_command(tmp_path: Path) -> None:
+    _, errors = start(tmp_path, sys.executable, "-S", "-c", "import os; os.waitpid(-1, os.WNOHANG)").communicate()
+    assert "ChildProcessError" in errors
+
+
+def test_the_watcher_does_not_hold_the_commands_output_open(tmp_path: Path) -> None:
+    with start(tmp_path, "sh", "-c", "exec >&-; read line") as process:
+        assert process.stdout is not None and process.stdout.read() == ""
+        process.communicate("\n")
+
+
+def test_a_containers_first_process_leaves_the_report_to_rank_0(tmp_path: Path) -> None:
+    container = ["unshare", "--pid", "--fork", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*container, "true"], capture_output=True).returncode:
+        pytest.skip("needs the permission to create a PID namespace")
+    (tmp_path / "marker").touch()
+    words = [*container, sys.executable, "-S", supervisor.__file__, "marker", "test", "!", "-e", "marker"]
+    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert "rank 0 will name the method" in done.stderr
+
+
+def test_a_command_that_cannot_start_is_reported_once(tmp_path: Path) -> None:
+    process = start(tmp_path, "./marker")
+    assert process.communicate()[1] == "decent-opt: cannot start ./marker: Permission denied\n"
+    assert process.returncode == 126
 
 
 def test_ctrl_c_reaches_the_command_once(tmp_path: Path) -> None:
@@ -68,7 +122,7 @@ def test_ctrl_c_reaches_the_command_once(tmp_path: Path) -> None:
     attach = "import os, sys; os.open(sys.argv[1], os.O_RDWR); os.execv(sys.argv[2], sys.argv[2:])"
     python = [sys.executable, "-S"]
     words = [*python, "-c", attach, os.ttyname(terminal), *python, supervisor.__file__, str(tmp_path / "marker")]
-    words += [*python, "-c", COUNT_SIGNALS, str(int(signal.SIGINT))]
+    words += [*python, "-c", COUNT_SIGNALS, str(int(signal.SIGINT)), "0"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True, start_new_session=True) as process:
         assert process.stdout is not None and process.stdout.readline() == "ready\n"
         os.write(keyboard, b"\x03")
@@ -88,8 +142,7 @@ def test_exits_with_signal_of_command(tmp_path: Path, number: signal.Signals) ->
     ("command", "events", "told"),
     [
         (["true"], "", "decent-opt: never became active on this host"),
-        (["false"], "", "decent-opt: the command failed, and decent-opt never became active"),
-        (["false"], "rank\n", "decent-opt: was loaded on this host, but the command failed"),
+        (["false"], "rank\n", "decent-opt: never became active on this host, so nothing was compressed. If the"),
         (["false"], "rank\nmissing:2,3\n", "decent-opt: the job failed because ranks [2, 3] did not start under"),
         (["false"], "rank\nmissing:2,3\nmissing:\nactive\n", ""),  # They were only late.
         (["true"], "rank\nactive\nrank\n", ""),
@@ -107,12 +160,15 @@ def test_the_report_at_the_end(tmp_path: Path, command: list[str], events: str, 
 
 
 @pytest.mark.parametrize("events", ["", "rank\n"])
-def test_a_job_that_does_not_load_us_is_reported_while_it_runs(tmp_path: Path, events: str) -> None:
+@pytest.mark.parametrize("prelude", ["", "import os; vars(os).pop('pidfd_open', None); "], ids=["pidfd", "polling"])
+def test_a_job_that_does_not_load_us_is_reported_while_it_runs(tmp_path: Path, events: str, prelude: str) -> None:
     (tmp_path / "marker").write_text(events, "ascii")
-    code = "import sys, supervisor; supervisor._PATIENCE_SECONDS = 0.001; supervisor.main(sys.argv[1], sys.argv[2:])"
+    code = prelude
+    code += "import sys, supervisor; supervisor._PATIENCE_SECONDS = 0.001; supervisor.main(sys.argv[1], sys.argv[2:])"
     words = [sys.executable, "-S", "-c", code, str(tmp_path / "marker"), "sleep", "0.3"]
     done = subprocess.run(words, cwd=Path(supervisor.__file__).parent, capture_output=True, text=True, check=True)
     assert done.stderr.startswith("decent-opt: no rank on this host has loaded") == (not events)
+    assert "never became active" in done.stderr
 
 
 def test_later_deepspeed_runs_are_not_patched(tmp_path: Path) -> None:
