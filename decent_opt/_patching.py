@@ -79,6 +79,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
             "_make_actor_method_executor",
             "Print an actor's summary before a call returns.",
         ),
+        ("os.environ.__class__", "__getitem__", "Supply torchrun's variables on demand, only in a Slurm task."),
         ("os", "execvp", "Keep the launcher on PYTHONPATH, only in the process that becomes a Ray worker."),
     ],
     "Under the launcher, with local steps": [

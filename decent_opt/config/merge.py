@@ -212,7 +212,7 @@ def _conflict(lost: Options, loser: Layer, winner: str) -> str:
 
 def _warn_on_first_rank(sentences: Iterable[str]) -> None:
     # This layer has no access to process groups, so it relies on the launcher's variables.
-    if (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or "0") == "0":
+    if (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or os.environ.get("SLURM_PROCID") or "0") == "0":
         for sentence in sentences:
             _warn(sentence)
 

@@ -79,7 +79,7 @@ def is_first_rank() -> bool:
     """Return whether this is rank 0 or no rank at all, from the environment if there is no process group yet."""
     if dist.is_initialized():
         return dist.get_rank() == 0
-    return (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or "0") == "0"
+    return (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or os.environ.get("SLURM_PROCID") or "0") == "0"
 
 
 def is_ray_worker() -> bool:

@@ -27,7 +27,7 @@ from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unre
 from decent_opt.integrations._internal.launcher.install import apply_patches, is_installed
 from decent_opt.integrations._internal.launcher.messages import tell_off
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
-from decent_opt.integrations._internal.launcher.slurm import enter_variables
+from decent_opt.integrations._internal.launcher.slurm import offer_variables
 from decent_opt.monitoring.activity import is_ray_worker, mark_active
 from decent_opt.topology.factory import check_names
 
@@ -109,7 +109,7 @@ def activate() -> None:
     if INTERFACE in os.environ:
         os.environ.setdefault(network_interface.VARIABLE, os.environ[INTERFACE])  # A host's own setting wins.
     if not (dist.is_initialized() or is_ray_worker()):  # Otherwise Slurm's tasks need not be the ranks.
-        enter_variables()
+        offer_variables()
     apply_patches()
 
 

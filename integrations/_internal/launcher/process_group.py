@@ -27,6 +27,7 @@ from decent_opt.errors import Disagreement, Unsupported
 from decent_opt.integrations._internal.fallback import differing_versions, fall_back
 from decent_opt.integrations._internal.launcher.decision import current_job
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
+from decent_opt.integrations._internal.launcher.slurm import complete_variables
 from decent_opt.monitoring.activity import MARKER, record_missing_ranks, report_as_first_rank
 
 BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
@@ -45,6 +46,7 @@ def patch_process_group() -> None:
     def init_process_group(*args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
         current_job()
+        complete_variables()
         if MARKER in os.environ:  # Otherwise the script has called `apply_patches` itself.
             join_ranks(is_new_group=True)
         return result

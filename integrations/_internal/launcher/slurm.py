@@ -1,16 +1,99 @@
-"""Set torchrun's environment variables for processes that srun has launched directly."""
+"""Supply torchrun's environment variables to processes that srun has launched directly.
+
+A task is not always a rank. Many scripts start a rank per GPU themselves unless they find LOCAL_RANK, so a script that
+only tests for a variable must not find it. The variables appear when the script would otherwise fail with a KeyError,
+or when a framework looks for them to connect. Only `decent-opt run -- srun` sets them at once.
+"""
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import re
-from collections.abc import Mapping
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import FrameType
+from typing import Any
 
+import torch
+import torch.distributed as dist
+
+from decent_opt._patching import on_revert, once, patch
+from decent_opt.integrations._internal.launcher.lookups import asking_module, handles_absence
 from decent_opt.monitoring.activity import ENABLED
+from decent_opt.monitoring.announcements import say_once
 
+WRAPS_SRUN = "PYTHON_DECENT_OPT_SRUN"  # Set if srun is part of the launcher's command.
 # The job ID selects MASTER_PORT from this range, so that jobs sharing a host are unlikely to collide.
 FIRST_PORT = 20_000
 PORTS = 10_000
+
+_ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
+# These modules look the variables up only to connect, and fail without them.
+_CONNECTING = frozenset(
+    {
+        "deepspeed.comm.comm",
+        "deepspeed.runtime.engine",
+        "torch.distributed.distributed_c10d",
+        "torch.distributed.rendezvous",
+    }
+)
+# These connect if they find the variables. Otherwise each task trains alone.
+_DETECTING = frozenset(
+    {"accelerate.state", "decent_opt.recipes.workers", "transformers.distributed.configuration_utils"}
+)
+# Their other modules test for the variables all the time, mostly for logging.
+_FRAMEWORKS = frozenset({"accelerate", "decent_opt", "deepspeed", "megatron", "torch", "transformers"})
+_REMEDY = "If each task is meant to be a rank, launch with `decent-opt run -- srun`, and one task per GPU."
+
+
+@dataclass
+class _Task:
+    offered: dict[str, str] = field(default_factory=dict)  # The variables that this process gets on demand.
+    missed: set[str] = field(default_factory=set)  # Those that the script has tested for in vain.
+    relies_on_us: bool = False
+
+
+_task = _Task()
+
+
+def export_srun(command: Sequence[str]) -> None:
+    """Tell the tasks if the launcher's command has started them with srun."""
+    if any(os.path.basename(word) == "srun" for word in command):
+        os.environ[WRAPS_SRUN] = "1"
+
+
+@once
+def offer_variables() -> None:
+    """Make torchrun's variables available in a Slurm task, at once or on demand."""
+    variables = variables_of_torchrun(os.environ)
+    if variables.keys() <= os.environ.keys() or _may_start_ranks():
+        return
+    if WRAPS_SRUN in os.environ and "RANK" not in os.environ and not _has_spare_gpus():
+        enter_variables()
+        return
+    _task.offered.update(variables)
+    on_revert(_task.offered.clear)
+    original = type(os.environ).__getitem__
+
+    def getitem(self: Any, name: str) -> str:
+        if name in variables and not torch.compiler.is_compiling() and name not in list(self):
+            _on_missing(name, sys._getframe(1))
+        return original(self, name)
+
+    patch("os.environ.__class__", __getitem__=getitem)
+
+
+def complete_variables() -> None:
+    """Set the variables that a task lacks after `init_process_group`, if the group shows that tasks are ranks."""
+    if not (_task.offered and _may_be_rank()):
+        return
+    if _task.relies_on_us:
+        _supply(_task.offered)
+    else:  # The script has connected by itself. Our caches still need to know how many ranks share the host's memory.
+        os.environ.setdefault("LOCAL_WORLD_SIZE", _task.offered["LOCAL_WORLD_SIZE"])
 
 
 def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
@@ -25,7 +108,7 @@ def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
         "RANK": srun["SLURM_PROCID"],
         "WORLD_SIZE": srun["SLURM_STEP_NUM_TASKS"],
         "LOCAL_RANK": srun["SLURM_LOCALID"],
-        "LOCAL_WORLD_SIZE": _tasks_on_host(srun["SLURM_STEP_TASKS_PER_NODE"], int(srun["SLURM_NODEID"])),
+        "LOCAL_WORLD_SIZE": _tasks_per_host(srun["SLURM_STEP_TASKS_PER_NODE"])[int(srun["SLURM_NODEID"])],
         "MASTER_ADDR": _first_host(hosts),
         # The port is the same on all hosts but depends on the job, because two jobs may share a host.
         "MASTER_PORT": str(FIRST_PORT + int(srun["SLURM_JOB_ID"]) % PORTS),
@@ -35,8 +118,72 @@ def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
 def enter_variables() -> None:
     """Set torchrun's variables unless another launcher already has, for example when srun starts torchrun."""
     if "RANK" not in os.environ and not _may_start_ranks():
-        for name, value in variables_of_torchrun(os.environ).items():
-            os.environ.setdefault(name, value)
+        _supply(variables_of_torchrun(os.environ))
+
+
+def _on_missing(name: str, frame: FrameType) -> None:
+    """Supply a variable that a frame is looking up, unless it only tests for it."""
+    module = asking_module(frame)
+    is_needed = module in _CONNECTING or (module in _DETECTING and _should_connect()) or not handles_absence(frame)
+    is_script = module.partition(".")[0] not in _FRAMEWORKS
+    if name in _ADDRESS:
+        if is_needed:  # The address also serves ranks that the task has started.
+            _supply({key: _task.offered[key] for key in _ADDRESS})
+    elif is_needed and _may_be_rank():
+        _supply(_task.offered)
+    elif is_script and _task.offered["WORLD_SIZE"] != "1" and _may_be_rank():
+        _task.missed.add(name)
+        _tell(f"{module} tests for {name}, which srun does not set, and continues without it. {_REMEDY}", "slurm test")
+
+
+def _supply(variables: Mapping[str, str]) -> None:
+    """Set those of the variables that are missing, and say so."""
+    missing = {name: value for name, value in variables.items() if name not in os.environ}
+    if not missing:
+        return
+    os.environ.update(missing)
+    _task.relies_on_us = True
+    sentence = f"set {', '.join(missing)} from Slurm's variables."
+    if stale := sorted(_task.missed & missing.keys()):
+        sentence += f" The script has already looked for {', '.join(stale)}, and may still use a default. {_REMEDY}"
+    if "LOCAL_RANK" in missing and _has_spare_gpus():
+        sentence += f" This node has one rank for {_gpus_on_node()} GPUs. To use them all, start one task per GPU."
+    _tell(sentence)
+
+
+def _tell(sentence: str, key: str | None = None) -> None:
+    if os.environ.get("SLURM_PROCID") == "0" and multiprocessing.parent_process() is None:
+        say_once(sentence, key)
+
+
+def _may_be_rank() -> bool:
+    """Return whether all that is known about this process's rank agrees with Slurm's numbering of the tasks."""
+    known = dict(os.environ)
+    if dist.is_initialized():
+        known.update(RANK=str(dist.get_rank()), WORLD_SIZE=str(dist.get_world_size()))
+    return all(known[name] == _task.offered[name] for name in ("RANK", "WORLD_SIZE") if name in known)
+
+
+def _should_connect() -> bool:
+    """Return whether a framework that could also train alone should treat this process as a rank."""
+    # Without LOCAL_RANK, the Trainer uses all GPUs of a single task, through DataParallel.
+    is_alone = _task.offered["WORLD_SIZE"] == "1" and _has_spare_gpus()
+    return not is_alone and multiprocessing.parent_process() is None
+
+
+def _has_spare_gpus() -> bool:
+    """Return whether the step has one task per node, and this node has several GPUs."""
+    return set(_tasks_per_host(os.environ.get("SLURM_STEP_TASKS_PER_NODE", ""))) == {"1"} and _gpus_on_node() > 1
+
+
+def _gpus_on_node() -> int:
+    """Count the step's GPUs on this node without CUDA, because the script may still select devices or fork."""
+    if count := os.environ.get("SLURM_GPUS_ON_NODE"):
+        return int(count)
+    for name in ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"):
+        if name in os.environ:
+            return len(os.environ[name].replace(",", " ").split())
+    return len(list(Path("/dev").glob("nvidia[0-9]*")))  # Slurm does not manage this cluster's GPUs.
 
 
 def _may_start_ranks() -> bool:
@@ -52,9 +199,9 @@ def _first_host(hosts: str) -> str:
     return re.sub(r"\[([^,\]-]+)[^\]]*\]", r"\1", hosts).partition(",")[0]
 
 
-def _tasks_on_host(tasks: str, host: int) -> str:
-    """Return the number of tasks on a host from a Slurm task list, in which `4(x2),3` means 4, 4 and 3."""
+def _tasks_per_host(tasks: str) -> list[str]:
+    """Return the number of tasks on each host from a Slurm task list, in which `4(x2),3` means 4, 4 and 3."""
     counts: list[str] = []
     for number, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", tasks):
         counts += [number] * int(times or 1)
-    return counts[host]
+    return counts

@@ -25,7 +25,8 @@ from decent_opt.integrations._internal.launcher.environment import (
 from decent_opt.integrations._internal.launcher.flags import NO_FLAGS, Flags, export_flags
 from decent_opt.integrations._internal.launcher.messages import tell_off
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.monitoring.activity import MARKER, create_marker, mark_active
+from decent_opt.integrations._internal.launcher.slurm import export_srun
+from decent_opt.monitoring.activity import MARKER, create_marker, is_first_rank, mark_active
 
 
 def run_command(config: str | None, command: Sequence[str], flags: Flags = NO_FLAGS) -> NoReturn:
@@ -47,6 +48,7 @@ def run_command(config: str | None, command: Sequence[str], flags: Flags = NO_FL
         )
     if is_on:
         export_interface()
+        export_srun(command)
         export_bootstrap()
         if MARKER not in os.environ:  # Otherwise an enclosing launcher reports at the end.
             command = [sys.executable, "-S", supervisor.__file__, create_marker(), *command]
@@ -73,7 +75,7 @@ def run_script(
         export_bootstrap()
         activate()
     # An enclosing launcher reports at the end, and among the ranks of a job only the first does.
-    reports = is_on and MARKER not in os.environ and os.environ.get("RANK", "0") == "0"
+    reports = is_on and MARKER not in os.environ and is_first_rank()
     marker = create_marker() if reports else None
     os.environ.setdefault(MARKER, os.devnull)
     sys.argv = [script, *arguments]

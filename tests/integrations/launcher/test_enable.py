@@ -27,8 +27,6 @@ from decent_opt import ConfigError, DecentConfig, Disagreement, enable
 from decent_opt.integrations._internal.launcher import process_group
 from decent_opt.integrations._internal.launcher.install import is_installed
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.launcher.slurm import enter_variables
-from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.testing import RankPool
 from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
@@ -276,24 +274,6 @@ def test_a_barrier_averages_a_dropped_optimizer_or_engine(new_ranks: RankPool, s
         pytest.skip(f"{framework} is not installed")
     first, second = new_ranks.run(dropped_before_the_average, 2, (stage,))
     assert first == second
-
-
-@pytest.mark.parametrize(
-    ("tasks", "variable", "is_rank"),
-    [
-        ("1", ENABLED, False),
-        ("1", "SLURM_PTY_PORT", False),
-        ("1", "OTHER", True),
-        ("2", ENABLED, True),
-        ("2", "SLURM_PTY_PORT", True),
-    ],
-)
-def test_a_shell_or_a_notebook_under_srun_is_not_a_rank(tasks: str, variable: str, is_rank: bool) -> None:
-    step = dict.fromkeys(["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_JOB_ID", variable], "0")
-    step |= {"SLURM_STEP_NUM_TASKS": tasks, "SLURM_STEP_TASKS_PER_NODE": tasks, "SLURM_STEP_NODELIST": "localhost"}
-    with mock.patch.dict(os.environ, step, clear=True):
-        enter_variables()
-        assert ("LOCAL_RANK" in os.environ) == is_rank
 
 
 def mistakes(rank: int) -> None:

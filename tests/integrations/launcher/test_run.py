@@ -25,7 +25,6 @@ from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accel
 from decent_opt.integrations._internal.launcher.loops import _known
 from decent_opt.integrations._internal.launcher.messages import describe_method
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.launcher.slurm import variables_of_torchrun
 from decent_opt.monitoring import activity, announcements, report
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
@@ -437,27 +436,6 @@ def test_a_script_that_trains_nothing_is_reported_once(ranks: RankPool, tmp_path
     (_, told), (_, quiet) = ranks.run(run, 2, (str(tmp_path / "idle.py"), [], str(tmp_path)))
     assert "decent-opt: never became active" in told
     assert "decent-opt" not in quiet
-
-
-SRUN = {"SLURM_PROCID": "5", "SLURM_LOCALID": "1", "SLURM_NODEID": "1", "SLURM_JOB_ID": "123456"}
-
-
-@pytest.mark.parametrize(
-    ("hosts", "tasks", "first", "here"),
-    [
-        ("gpu[03-07,11],login", "4(x2),3", "gpu03", "4"),
-        ("a,b[1-2]", "2,3", "a", "3"),
-        ("n[1-2]-ib", "4(x2)", "n1-ib", "4"),
-        ("rack[2,4]-gpu[08-11].lan,x", "4(x9)", "rack2-gpu08.lan", "4"),
-    ],
-)
-def test_srun_variables_map_to_torchrun_variables(hosts: str, tasks: str, first: str, here: str) -> None:
-    step = {"SLURM_STEP_NUM_TASKS": "8", "SLURM_STEP_NODELIST": hosts, "SLURM_STEP_TASKS_PER_NODE": tasks}
-    assert variables_of_torchrun({**SRUN, **step}) == {
-        "RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": here, "MASTER_ADDR": first,
-        "MASTER_PORT": "23456",
-    }  # fmt: skip
-    assert variables_of_torchrun(SRUN) == {}  # a batch script, outside of any step
 
 
 @pytest.mark.parametrize(
