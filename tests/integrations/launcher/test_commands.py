@@ -1,4 +1,4 @@
-"""`decent-opt run -- COMMAND` with real launchers on the loopback interface, and stand-ins for srun and pdsh."""
+"""`decent-opt run -- COMMAND` with real launchers on the loopback interface, and a stand-in for pdsh."""
 
 from __future__ import annotations
 
@@ -28,14 +28,6 @@ ACCELERATE = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "acc
 TORCHRUN = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
 BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
 
-# Two tasks on "other hosts", which have neither the options file nor the launcher's marker file.
-SRUN = """#!/bin/sh
-rm -f options.json
-export PYTHON_DECENT_OPT_MARKER=/nonexistent/marker SLURM_JOB_ID=1 SLURM_STEP_NUM_TASKS=2 SLURM_LOCALID=0
-export SLURM_STEP_NODELIST='127.0.[0-1].[1-2]' SLURM_STEP_TASKS_PER_NODE='1(x2)'
-SLURM_PROCID=1 SLURM_NODEID=1 "$@" &
-SLURM_PROCID=0 SLURM_NODEID=0 "$@" && wait $!
-"""
 # Runs DeepSpeed's remote command twice on this machine, with an empty environment as after ssh.
 PDSH = """#!/bin/sh
 rm -f options.json
@@ -94,19 +86,11 @@ def check_active(printed: str, told: str, bits: int) -> None:
     assert 32 / (bits + 1) < ratio < 32 / bits
 
 
-def test_srun_on_hosts_without_our_files(tmp_path: Path) -> None:
-    write_program(tmp_path, "srun", SRUN)
-    words = ["--config", "options.json", "--", "srun", "python", DDP, "."]
+def test_options_reach_ranks_that_lack_the_file(tmp_path: Path) -> None:
+    job = "rm options.json; export WORLD_SIZE=2 MASTER_ADDR=127.0.0.1\n"
+    job += 'RANK=1 "$@" & RANK=0 "$@" && wait $!'
+    words = ["--config", "options.json", "--", "sh", "-c", job, "job", "python", DDP, "."]
     check_active(*launch(tmp_path, *words, module="decent_opt.run"), bits=3)
-
-
-@pytest.mark.long
-def test_rank_0_on_another_host_reports_for_itself(tmp_path: Path) -> None:
-    write_program(tmp_path, "srun", SRUN)
-    (tmp_path / "idle.py").write_text(INSPECT, "utf-8")
-    _, told = launch(tmp_path, "--", "srun", "python", "idle.py")
-    assert told.count("decent-opt:") == 1
-    assert "decent-opt: never became active in idle.py" in told
 
 
 @pytest.mark.long

@@ -1,0 +1,71 @@
+"""The recipes' `launch/slurm.sh` under a real sbatch and torchrun."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from decent_opt.recipes.catalogue import HERE
+from tests.slurm.cluster import Cluster
+
+pytestmark = pytest.mark.long
+
+# A worker without torch, which starts faster. Rank 0 saves a checkpoint, and fails in the first FAILURES attempts.
+FAILING = """
+[ $RANK = 0 ] || exit 0
+echo "started with $*"
+mkdir runs/checkpoint-$SLURM_STEP_ID
+touch runs/checkpoint-$SLURM_STEP_ID/trainer_state.json
+[ $SLURM_STEP_ID -ge $FAILURES ]
+"""
+WAITING = """
+echo "rank $RANK of $WORLD_SIZE resumes from <${@: -1}>"
+until [ -e stop ]; do sleep 0.1; done
+"""
+
+
+def copy_script(cluster: Cluster, worker: str = "", **settings: int) -> None:
+    """Copy the batch script, and edit its marked lines as a user would."""
+    text = (HERE / "launch" / "slurm.sh").read_text("utf-8")
+    for name, value in settings.items():
+        text = re.sub(rf"(?m)^{name}=\d+", f"{name}={value}", text)
+    (cluster.folder / "slurm.sh").write_text(text, "utf-8")
+    (cluster.folder / "worker.sh").write_text(worker, "utf-8")
+
+
+def check_completed(cluster: Cluster, requeues: int) -> None:
+    cluster.wait_until(cluster.is_idle)
+    assert {"JobState=COMPLETED", f"Restarts={requeues}"} <= set(cluster.run("scontrol show job 1").split()), (
+        cluster.log()
+    )
+
+
+def test_a_job_that_has_saved_is_requeued_and_resumes(cluster: Cluster) -> None:
+    copy_script(cluster, WORKERS=1)
+    cluster.run("sbatch slurm.sh -m decent_opt.run resumable.py --output_dir 'my runs'")
+    cluster.wait_for_output("saved step 1", 1)
+    cluster.run("scancel --batch --signal USR1 1")  # as two minutes before the time limit
+    check_completed(cluster, requeues=1)
+    assert re.findall(r"saved step (\d)", cluster.log()) == ["1", "2"]
+    assert cluster.log().count("2 ranks average their gradients with the 4-bit all-reduce") == 2
+    assert "training failed" not in cluster.log()
+
+
+def test_a_job_without_a_new_complete_checkpoint_is_not_requeued(cluster: Cluster) -> None:
+    copy_script(cluster, WAITING)
+    cluster.run("mkdir -p 'my runs'/checkpoint-{90,100,110}; touch 'my runs'/checkpoint-{90,100}/trainer_state.json")
+    cluster.run("sbatch slurm.sh --no-python bash worker.sh --output_dir='my runs'")
+    cluster.wait_for_output("of 8 resumes from <my runs/checkpoint-100>", 8)
+    cluster.run("scancel --batch --signal USR1 1; sleep 2; touch stop")
+    check_completed(cluster, requeues=0)
+
+
+@pytest.mark.parametrize(("failures", "state"), [(1, "COMPLETED"), (9, "FAILED")])
+def test_a_failed_run_restarts_from_its_checkpoint_up_to_the_limit(cluster: Cluster, failures: int, state: str) -> None:
+    copy_script(cluster, FAILING, RESTARTS=1)
+    cluster.run(f"mkdir runs; FAILURES={failures} sbatch slurm.sh --no-python bash worker.sh --output_dir runs")
+    cluster.wait_until(cluster.is_idle)
+    starts = re.findall("started with --output_dir runs(.*)", cluster.log())
+    assert starts == ["", " --resume_from_checkpoint runs/checkpoint-0"], cluster.log()
+    assert f"JobState={state}" in cluster.run("scontrol show job 1")
