@@ -28,6 +28,7 @@ from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import Source
 from decent_opt.config.layers import Layers, as_layers
 from decent_opt.config.merge import merge
+from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import prepare_allreduce
 from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import prepare_sharded
@@ -43,7 +44,6 @@ from decent_opt.integrations._internal.hugging_face.saving import Saving, give_u
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding, preparing_by_host
 from decent_opt.integrations._internal.hugging_face.trackers import report_rounds
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
-from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 
 __all__ = ["attach_deepspeed", "averaged", "check_accelerator", "decentralized", "prepare", "shard_within_hosts"]
@@ -66,7 +66,7 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
         ConfigError: If a setting is not supported. The message names an alternative, and docs/python-api.md lists them.
         ConfigError, Disagreement: See `Decentralized`.
     """
-    refuse_to_meet("Accelerate")
+    check_not_elastic("Accelerate")
     check_accelerator(accelerator)
     optimizers = [item for item in objects if isinstance(item, torch.optim.Optimizer)]
     if any(isinstance(optimizer, AcceleratedOptimizer) for optimizer in optimizers):

@@ -31,7 +31,7 @@ from decent_opt.communication import DistributedTransport, Hosts, connect, host_
 from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
-from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
+from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync, is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
 from decent_opt.integrations._internal.ddp.script_hooks import warn_if_hook_is_lost
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
@@ -157,7 +157,10 @@ def _take_over(model: nn.Module, optimizer: Decentralized, hosts: Hosts | None) 
     # A script that sets no options may rely on DDP not communicating: to skip a step on one rank, or to leave
     # parameters unused.
     if (worker := optimizer.allreduce_worker) is not None and not optimizer.defaulted_to_allreduce:
-        register_quantized_hook(model, worker, inside_hosts=hosts is not None)
+        register_quantized_hook(model, worker.allreduce, worker.config, inside_hosts=hosts is not None)
+        if not is_grad_sync_disabled(model):
+            reduced = [p for p in model.module.parameters() if p.requires_grad]
+            worker.leave_averaging_to_hook(reduced, model.join if hosts is None else None)
     elif hosts is None:
         warn_if_hook_is_lost(model)
         disable_grad_sync(model)

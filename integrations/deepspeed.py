@@ -25,13 +25,14 @@ from decent_opt.communication import connect, time_limit
 from decent_opt.communication.hosts import groups_of
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.config.method import resolve_method
+from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import island
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
-from decent_opt.integrations._internal.deepspeed.block_options import blocks_options, keeps_blocks, with_block
+from decent_opt.integrations._internal.deepspeed.block_options import blocks_options, keeps_blocks, stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.blocks import BlockGradients, check_blocks
 from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
-from decent_opt.integrations._internal.deepspeed.checks import check, check_world, keeps_own_layout, stage_of
+from decent_opt.integrations._internal.deepspeed.checks import check, check_world, keeps_own_layout
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences
@@ -42,7 +43,7 @@ from decent_opt.integrations._internal.deepspeed.private_api import check_engine
 from decent_opt.integrations._internal.deepspeed.sharded.engine import ShardedEngine
 from decent_opt.integrations._internal.deepspeed.sharding import check_same_slices, reshard
 from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks, shard_ranks
-from decent_opt.islands import VARIABLE, refuse_to_meet
+from decent_opt.islands import VARIABLE
 from decent_opt.worker.base import wait_as_long_as
 
 __all__ = [
@@ -161,7 +162,7 @@ def attach(engine: Any, config: Source = None) -> Any:
             raise ConfigError(f"config must match the engine's existing options, {present.config!r}, got {resolved!r}.")
         return engine
     with raise_on_all_ranks() as fingerprint:
-        refuse_to_meet("DeepSpeed")
+        check_not_elastic("DeepSpeed")
         ready = _ready(resolved)
         fingerprint.update(_method(ready))
         fingerprint["gradient_accumulation_steps"] = str(engine.gradient_accumulation_steps())

@@ -45,12 +45,12 @@ from decent_opt.config.method import (
     resolve_method,
 )
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.fsdp.allreduce import is_one_replica, quantize_all_reduce
+from decent_opt.integrations._internal.fsdp.allreduce import check_for_allreduce, is_one_replica, quantize_all_reduce
 from decent_opt.integrations._internal.fsdp.export import export_weights
 from decent_opt.integrations._internal.fsdp.full_model import WholeModel, free_gathered
 from decent_opt.integrations._internal.fsdp.groups import mesh_of, shard_groups
 from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
-from decent_opt.integrations._internal.fsdp.shards import ShardedModel, check_parameters
+from decent_opt.integrations._internal.fsdp.shards import ShardedModel
 from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.islands import VARIABLE, decentralize_shards
 from decent_opt.monitoring import RoundRecord
@@ -138,7 +138,7 @@ def decentralize(
             method = _gradient_method(optimizer, config, options, choose_method, is_one_replica(model, mesh))
             fingerprint["algorithm"] = "pd or cpd" if method is None else method.name
             if method is not None:
-                _check_for_allreduce(model, optimizer, method.name)
+                check_for_allreduce(model, optimizer, method.name)
         if method is not None:
             return _with_allreduce(model, optimizer, mesh, method, options.get("sinks", ()))
         with agreement(transport) as fingerprint:
@@ -213,17 +213,6 @@ def _gradient_method(
     entry_point = EntryPoint.DECENTRALIZE if choose_method and names & _BY_MATRIX else EntryPoint.OTHER
     method = resolve_method(settings, entry_point, OptimizerTraits("other", "this optimizer under FSDP2"))
     return None if method.config.has_rounds else method
-
-
-def _check_for_allreduce(model: nn.Module, optimizer: Any, algorithm: str) -> None:
-    """Raise `ConfigError` unless `optimizer` is a torch optimizer for the model, or a nonempty list of them."""
-    for base in optimizer if isinstance(optimizer, Sequence) and optimizer else [optimizer]:
-        if not isinstance(base, torch.optim.Optimizer) or isinstance(base, Decentralized):
-            raise ConfigError(
-                f'optimizer must be a plain torch optimizer with algorithm="{algorithm}", got {type(base).__name__}. '
-                "Pass one such as torch.optim.AdamW(model.parameters())."
-            )
-        check_parameters(base, model.parameters())
 
 
 def _with_allreduce(

@@ -25,12 +25,12 @@ import torch
 from torch import nn
 
 from decent_opt.config import Source, resolve
+from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.compression import SharedCompression
 from decent_opt.integrations._internal.horovod.gather import GatheredCompression, gather_compressed
 from decent_opt.integrations._internal.horovod.quantized import QuantizedCompression, quantize_gradients
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
-from decent_opt.islands import refuse_to_meet
 from decent_opt.monitoring import engine_info
 from decent_opt.optim import Decentralized
 
@@ -69,7 +69,7 @@ def decentralize(
     Raises:
         ConfigError, Disagreement: As in `Decentralized`, or if Horovod is not initialized.
     """
-    refuse_to_meet("Horovod")
+    check_not_elastic("Horovod")
     if hasattr(optimizer, "_allreduce_grad_async"):
         raise ConfigError(
             "optimizer must be a plain torch optimizer, got an hvd.DistributedOptimizer, which averages gradients at "

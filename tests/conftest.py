@@ -18,7 +18,7 @@ from emulated_gpu import activation, build
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from decent_opt.monitoring import report
+from decent_opt.monitoring.process import process as monitoring
 from decent_opt.testing import RankPool
 from tests.helpers import preload
 
@@ -131,7 +131,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_sessionfinish() -> None:
-    report._process.leader = None  # A run that some test has left open must not print after pytest's summary.
+    monitoring.leader = None  # A run that some test has left open must not print after pytest's summary.
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -37,6 +37,7 @@ LAYERS: list[set[str]] = [
 ]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
 INTEGRATION_LAYERS: list[set[str]] = [
+    {"launcher_state"},
     {"distributed", "divergence", "fallback", "memory_advice", "replacements"},
     {"attachment", "forward_passes"},
     {"ddp", "block_files"},

@@ -10,7 +10,6 @@ model in 1-bit sync. Both algorithms hold the three objects of this file:
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import math
 from collections.abc import Collection
@@ -20,7 +19,7 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Fragment, bytes_of, flatten, not_finite
+from decent_opt.buckets.bucket import Fragment, flatten, not_finite
 from decent_opt.buckets.compressed import BucketState, Mixable, cut, restart
 from decent_opt.buckets.fused_ops import has_sign_kernels
 from decent_opt.buckets.host_copy import HostCopy
@@ -369,13 +368,3 @@ def transport_for_deltas(transports: Transports) -> Transport:
     if transports.intra_node is not None and transports.each_holds_all:
         return HostTransport(transports.inter_node, transports.intra_node)
     return transports.inter_node
-
-
-def digests(parameters: dict[str, Tensor]) -> dict[str, str]:
-    """Return a fingerprint of the parameters' values. Copies start from them, so they must be equal on all ranks."""
-    return {f"sync_init=False, start of {name}": _digest(p.detach()) for name, p in parameters.items()}
-
-
-def _digest(tensor: Tensor) -> str:
-    data = bytes_of(tensor.cpu()).numpy()
-    return hashlib.sha256(data.tobytes()).hexdigest()[:12]

@@ -13,6 +13,7 @@ from decent_opt.config.layers import first_process_layer
 from decent_opt.config.sources import OFF
 from decent_opt.errors import ConfigError
 
+MEET = "DECENT_OPT_MEET"  # The variable with the address of an elastic run.
 _ON = ("1", "true", "yes", "on")
 _OFF = ("", "0", "false", "no", "off")
 
@@ -70,3 +71,12 @@ def why_off() -> str | None:
         return "the launcher" if Switch.DISABLE.is_exported else f"{Switch.DISABLE.value}={Switch.DISABLE.text}"
     layer = first_process_layer()
     return layer.name if layer is not None and layer.source == OFF else None
+
+
+def check_not_elastic(framework: str) -> None:
+    """Raise `ConfigError` if `DECENT_OPT_MEET` is set, for a framework that does not support islands yet."""
+    if address := os.environ.get(MEET):
+        raise ConfigError(
+            f"{MEET} must be unset with {framework}, which does not support islands yet, got {address!r}. Use "
+            "decentralize() from decent_opt.integrations.ddp or initialize() from decent_opt.integrations.deepspeed."
+        )

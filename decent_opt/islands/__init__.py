@@ -11,13 +11,13 @@ rendezvous, state, training                         starting or joining a run, s
 ranks, sharded                                      islands with several ranks
 """
 
+from decent_opt.config.switches import check_not_elastic as refuse_to_meet
 from decent_opt.islands.rendezvous import (
     VARIABLE,
     decentralize,
     decentralize_copies,
     decentralize_shards,
     hand_over,
-    refuse_to_meet,
     shard,
 )
 from decent_opt.islands.state import HasState

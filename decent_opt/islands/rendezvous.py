@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import time
 from functools import partial
 from typing import Any
@@ -16,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt._version import __version__
 from decent_opt.communication import DistributedTransport, LoopbackTransport, Transport
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.switches import MEET
 from decent_opt.errors import ConfigError
 from decent_opt.islands.connections import MembersChanging
 from decent_opt.islands.island import Island
@@ -30,7 +30,7 @@ from decent_opt.worker.base import BaseWorker
 from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
-VARIABLE = "DECENT_OPT_MEET"
+VARIABLE = MEET
 PAUSES = (1.0, 2.0, 4.0, 8.0, 8.0)  # seconds between retries; a silent machine is dropped after `island.SILENCE`
 _MAY_DIFFER = {"timeout", "sync_init", "on_peer_loss", "shard_group_size", "report"}
 
@@ -164,15 +164,6 @@ def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: s
             f"No island is listening at {address}. Start the first island on the machine that has this address."
         )
     return IslandTraining(optimizer, model, make_island, f"{own_address(link)}:{read_address(address)[1]}", link)
-
-
-def refuse_to_meet(framework: str) -> None:
-    """Raise `ConfigError` if `DECENT_OPT_MEET` is set, for a framework that does not support islands yet."""
-    if address := os.environ.get(VARIABLE):
-        raise ConfigError(
-            f"{VARIABLE} must be unset with {framework}, which does not support islands yet, got {address!r}. Use "
-            "decentralize() from decent_opt.integrations.ddp or initialize() from decent_opt.integrations.deepspeed."
-        )
 
 
 def hand_over(optimizer: Decentralized, **extra: HasState) -> None:

@@ -12,28 +12,15 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
-from weakref import WeakSet
 
 import torch.distributed as dist
-from torch.optim import Optimizer
 
 from decent_opt.config.switches import why_off
+from decent_opt.monitoring.process import process
 
 MARKER = "PYTHON_DECENT_OPT_MARKER"  # The variable that holds the file's path.
 ENABLED = "PYTHON_DECENT_OPT_ENABLED"  # Set by `decent_opt.enable`.
-
-
-@dataclass
-class _Process:
-    is_active: bool = False
-    misses_ranks: bool = False
-    marker_creator: int | None = None  # A process ID, because forked children inherit this object.
-
-
-_process = _Process()
-connected_optimizers: WeakSet[Optimizer] = WeakSet()  # The launcher adds no all-reduce to the models that these train.
 
 
 def create_marker() -> str:
@@ -41,19 +28,19 @@ def create_marker() -> str:
     descriptor, path = tempfile.mkstemp(prefix="decent-opt-")
     os.close(descriptor)
     os.environ[MARKER] = path
-    _process.marker_creator = os.getpid()
+    process.marker_creator = os.getpid()
     return path
 
 
 def record_active() -> None:
     """Record that this process uses decent-opt, and warn once if it does so although decent-opt is turned off."""
-    if not _process.is_active and is_first_rank() and (setting := why_off()):
+    if not process.is_active and is_first_rank() and (setting := why_off()):
         print(
             f"decent-opt: turned off by {setting}, but the script calls decent-opt itself. Those calls are part of "
             "its training and still apply. Remove them for a plain run.",
             file=sys.stderr,
         )
-    _process.is_active = True
+    process.is_active = True
     mark_active()
 
 
@@ -64,7 +51,7 @@ def mark_active() -> None:
 
 def record_missing_ranks(ranks: Sequence[int]) -> None:
     """Record the ranks that have not started under decent-opt so far, which are to blame if the job fails now."""
-    _process.misses_ranks = bool(ranks)
+    process.misses_ranks = bool(ranks)
     _append(f"missing:{','.join(map(str, ranks))}")
 
 
@@ -89,13 +76,13 @@ def is_ray_worker() -> bool:
 
 def is_active() -> bool:
     """Return whether this process uses decent-opt, through a patch or because the script calls it."""
-    return _process.is_active
+    return process.is_active
 
 
 def report_as_first_rank() -> None:
     """Make this process, which has become rank 0, report at its exit unless a launcher on this host will."""
     marker = os.environ[MARKER]
-    if _process.marker_creator == os.getpid():
+    if process.marker_creator == os.getpid():
         Path(marker).unlink(missing_ok=True)  # Ranks are often killed, which would leave the file behind.
     if not (Path(marker).is_file() or is_ray_worker()):  # The ranks of an inference engine never train.
         atexit.unregister(_report)
@@ -103,7 +90,7 @@ def report_as_first_rank() -> None:
 
 
 def _report(program: str) -> None:
-    if not (is_active() or why_off() or _process.misses_ranks):
+    if not (is_active() or why_off() or process.misses_ranks):
         print(
             f"decent-opt: never became active in {program}, which trained no model with the Trainer, Accelerate, "
             "DistributedDataParallel, FSDP, DeepSpeed or Horovod.",

@@ -7,41 +7,12 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass, field
 
 from decent_opt.monitoring.activity import ENABLED, is_ray_worker
 from decent_opt.monitoring.estimate import Usage
+from decent_opt.monitoring.process import Announcement, Introduction, process
 
 VARIABLE = "DECENT_OPT_REPORT"
-
-
-@dataclass(frozen=True)
-class Introduction:
-    """The method that the launcher has named, and the reason if it has also chosen it."""
-
-    reason: str | None
-    method: str | None
-
-
-@dataclass(frozen=True)
-class _Announcement:
-    line: str | None
-    method: str
-    report: object
-
-
-@dataclass
-class _Process:
-    is_attached: bool = False
-    has_started: bool = False
-    introduction: Introduction | None = None  # for the next report that starts
-    announcements: list[_Announcement] = field(default_factory=list)  # which no report has confirmed yet
-    said: set[str] = field(default_factory=set)  # the keys of `say_once`
-    has_warned: bool = False  # that nothing is compressed
-    paused: list[object] = field(default_factory=list)  # the reports of models that use the framework's collectives
-
-
-_process = _Process()
 
 
 def is_enabled() -> bool:
@@ -57,20 +28,20 @@ def say(sentence: str) -> None:
 def say_once(sentence: str, key: str | None = None) -> None:
     """Print a line unless this process has printed one with the same key, which defaults to the line itself."""
     key = key or sentence
-    if key not in _process.said:
-        _process.said.add(key)
+    if key not in process.said:
+        process.said.add(key)
         say(sentence)
 
 
 def introduced_by_launcher(reason: str | None, method: str | None = None) -> None:
     """Note that `decent-opt run` has named the method of the run that starts next, and why if it has chosen it."""
-    _process.introduction = Introduction(reason, method)
+    process.introduction = Introduction(reason, method)
 
 
 def take_introduction() -> Introduction | None:
     """Return what the launcher has said about the run that starts now, if it has said anything."""
-    introduction = _process.introduction
-    _process.introduction = None
+    introduction = process.introduction
+    process.introduction = None
     return introduction
 
 
@@ -81,8 +52,8 @@ def announce_when_counted(line: str | None, method: str, report: object) -> None
         line: None if the report is silenced. The user is still warned if the method does not run.
         report: The one that must confirm it. Otherwise any can.
     """
-    if (held := _Announcement(line, method, report)) not in _process.announcements:
-        _process.announcements.append(held)
+    if (held := Announcement(line, method, report)) not in process.announcements:
+        process.announcements.append(held)
 
 
 def confirm(report: object, method: str) -> None:
@@ -93,58 +64,58 @@ def confirm(report: object, method: str) -> None:
 
 def take_lines(report: object, method: str) -> list[str]:
     """Return the lines that `confirm` would print, which are then no longer held."""
-    own = [held for held in _process.announcements if held.report in (None, report) and held.method == method]
+    own = [held for held in process.announcements if held.report in (None, report) and held.method == method]
     withdraw(report)
     return [held.line for held in own if held.line is not None]
 
 
 def withdraw(report: object) -> None:
     """Drop the lines that this report could confirm."""
-    _process.announcements = [held for held in _process.announcements if held.report not in (None, report)]
+    process.announcements = [held for held in process.announcements if held.report not in (None, report)]
 
 
 def note_attached() -> None:
     """Record that a method is attached whose report this process prints."""
-    _process.is_attached = True
+    process.is_attached = True
 
 
 def note_started() -> None:
     """Record that a method has run whose report this process prints."""
-    _process.has_started = True
+    process.has_started = True
 
 
 def note_paused(report: object) -> None:
     """Record that the gradients of this report's model bypass its method on purpose."""
-    if report not in _process.paused:
-        _process.paused.append(report)
+    if report not in process.paused:
+        process.paused.append(report)
 
 
 def note_pause_ended(report: object) -> None:
     """Undo `note_paused`, if it was called for this report."""
-    if report in _process.paused:
-        _process.paused.remove(report)
+    if report in process.paused:
+        process.paused.remove(report)
 
 
 def is_paused() -> bool:
     """Return whether any report of this process is paused."""
-    return bool(_process.paused)
+    return bool(process.paused)
 
 
 def is_awaiting_gradients() -> bool:
     """Return whether the launcher has attached a method, and the user has not yet been told whether any has run."""
-    return bool(_process.announcements) and not _process.has_started and not _process.has_warned
+    return bool(process.announcements) and not process.has_started and not process.has_warned
 
 
 def may_be_bypassed() -> bool:
     """Return whether a method is attached, with or without the launcher, and none has run or been warned about."""
-    if _process.has_started or _process.has_warned or is_paused():
+    if process.has_started or process.has_warned or is_paused():
         return False
-    return _process.is_attached or is_awaiting_gradients()
+    return process.is_attached or is_awaiting_gradients()
 
 
 def warn_nothing_compressed(sentence: str) -> None:
     """Say that gradients bypass the method, even if the report is silenced."""
-    _process.has_warned = True
+    process.has_warned = True
     say(sentence)
 
 

@@ -4,41 +4,37 @@ from __future__ import annotations
 
 from collections import Counter
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decent_opt.config.switches import Switch, raise_if_required
-from decent_opt.monitoring.activity import connected_optimizers
 from decent_opt.monitoring.announcements import is_awaiting_gradients, is_paused, warn_nothing_compressed
+from decent_opt.monitoring.process import is_decentralized, process
 from decent_opt.monitoring.report import RunReport
 
 # A step may precede the record of its exchange, and torch calls its hooks twice if a subclass extends `step`.
 CHECKED_STEP = 3
 
-_ddp_modules: WeakKeyDictionary[nn.Module, RunReport] = WeakKeyDictionary()  # until they exchange gradients
-_steps: WeakKeyDictionary[Optimizer, Counter[int]] = WeakKeyDictionary()
-
 
 def watch_ddp(module: nn.Module, report: RunReport) -> None:
     """Expect the gradients of the module inside a DDP wrapper in this report, instead of in any earlier one."""
-    _ddp_modules[module] = report
+    process.ddp_reports[module] = report
 
 
 def check_step(optimizer: Optimizer) -> None:
     """Warn if this optimizer has taken its first steps without an exchange. Under `--require`, raise for DDP."""
     if is_paused():  # Such a step is expected to have no exchange, so it is not one of the first steps.
         return
-    for module, report in list(_ddp_modules.items()):
+    for module, report in list(process.ddp_reports.items()):
         if not (report.is_new if Switch.REQUIRE.is_on else report.is_awaiting_gradients):  # All ranks must raise.
-            del _ddp_modules[module]
-    if not (_ddp_modules or is_awaiting_gradients()) or not _is_checked_step(optimizer):
+            del process.ddp_reports[module]
+    if not (process.ddp_reports or is_awaiting_gradients()) or not _is_checked_step(optimizer):
         return
     fact = f"the first steps of {type(optimizer).__name__} sent no gradients"
-    for module in list(_ddp_modules):
+    for module in list(process.ddp_reports):
         if trains(optimizer, module) and not _has_other_method(module):
-            del _ddp_modules[module]
+            del process.ddp_reports[module]
             name = type(module).__name__
             warning = (
                 f"{name} is not compressed: {fact} through decent-opt. Most likely the script does not call its "
@@ -70,7 +66,7 @@ def has_gradient(optimizer: Optimizer) -> bool:
 
 def _is_checked_step(optimizer: Optimizer) -> bool:
     """Count a step unless it only creates the optimizer's state, and return whether it is the one to check."""
-    steps = _steps.setdefault(optimizer, Counter())
+    steps = process.first_steps.setdefault(optimizer, Counter())
     if CHECKED_STEP in steps.values() or not has_gradient(optimizer):  # The latter waits for the GPU.
         return False
     # ZeRO takes one step in many calls, each with other parameters.
@@ -81,5 +77,5 @@ def _is_checked_step(optimizer: Optimizer) -> bool:
 
 def _has_other_method(module: nn.Module) -> bool:
     """Return whether one of our optimizers synchronizes the module in its own step, which needs no wrapper."""
-    ours: list[Any] = [optimizer for optimizer in connected_optimizers if trains(optimizer, module)]
+    ours: list[Any] = [one for one in process.served_optimizers if is_decentralized(one) and trains(one, module)]
     return any(not optimizer.monitor.report.is_new for optimizer in ours)

@@ -4,25 +4,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from statistics import median
 
 from decent_opt.monitoring.bandwidth import BandwidthEstimate, Network
 from decent_opt.monitoring.estimate import REPLICATED, Assumptions, Costs, speedup
 from decent_opt.monitoring.host_traffic import HostBytes, HostTraffic, Progress
+from decent_opt.monitoring.process import process
 
 UNTIMED_STEPS = 5  # the first steps allocate, compile and connect
 _SHARING_STEP = 12  # at which ranks publish their bandwidth, early enough for rank 0's first summary
 _OUTLIER_RATIO = 10  # a step that computes this many times longer than usual contains other work, such as an evaluation
 _MIN_OUTLIER_SECONDS = 1.0
-
-
-@dataclass
-class _Process:
-    host_bytes: int = 0  # that have left this host through decent-opt, for all models
-
-
-_process = _Process()
 
 
 class Measurement:
@@ -175,11 +167,11 @@ class Measurement:
         return (self.clock() if self._paused_at is None else self._paused_at) - self._paused_seconds
 
     def _progress(self) -> Progress:
-        return Progress(self._now(), self.steps, _process.host_bytes)
+        return Progress(self._now(), self.steps, process.host_bytes)
 
     def _count_for_host(self, costs: Costs) -> None:
         if self.network.hosts > 1:
-            _process.host_bytes += round(costs.sent_bytes * self.network.ranks_on_host * self.network.remote_share)
+            process.host_bytes += round(costs.sent_bytes * self.network.ranks_on_host * self.network.remote_share)
 
     def _is_outlier(self, step: Costs) -> bool:
         seconds = step.seconds - step.wait_seconds - step.codec_seconds

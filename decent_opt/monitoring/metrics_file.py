@@ -10,16 +10,15 @@ import json
 import math
 import os
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
-from itertools import count
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
-from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
 from decent_opt.config.switches import Switch
 from decent_opt.monitoring.announcements import say
+from decent_opt.monitoring.process import process
 
 _RANKS = ("RANK", "HOROVOD_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK")  # Horovod has no process group.
 
@@ -53,16 +52,6 @@ class _File:
             return file.read(1) != b"\n"
 
 
-@dataclass
-class _Process:
-    files: dict[str, _File] = field(default_factory=dict)  # by the switch's text, because scripts change directories
-    models: WeakKeyDictionary[object, int] = field(default_factory=WeakKeyDictionary)
-    numbers: Iterator[int] = field(default_factory=count)
-
-
-_process = _Process()
-
-
 def is_writing_rank() -> bool:
     """Return whether this process is rank 0 of its job."""
     if dist.is_initialized():
@@ -77,9 +66,9 @@ def is_wanted() -> bool:
 
 def model_number(report: object) -> int:
     """Return the number of this report's model. A process counts its models from 0, in the order of their events."""
-    if report not in _process.models:
-        _process.models[report] = next(_process.numbers)
-    return _process.models[report]
+    if report not in process.models:
+        process.models[report] = next(process.numbers)
+    return process.models[report]
 
 
 def write_event(kind: str, values: Mapping[str, object]) -> None:
@@ -90,10 +79,10 @@ def write_event(kind: str, values: Mapping[str, object]) -> None:
     if not is_wanted():
         return
     name = Switch.METRICS.text
-    if name not in _process.files:
-        _process.files[name] = _File(Path(os.path.abspath(os.path.expanduser(name))))
+    if name not in process.files:
+        process.files[name] = _File(Path(os.path.abspath(os.path.expanduser(name))))
     event = {"event": kind, "time": round(time.time(), 3), **values}
-    _process.files[name].append(json.dumps(_finite(event), default=str))
+    process.files[name].append(json.dumps(_finite(event), default=str))
 
 
 def _finite(value: object) -> object:

@@ -9,8 +9,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from decent_opt._compile import untraced
 from decent_opt._patching import add_global_hook, once
 from decent_opt.monitoring import bypass
-from decent_opt.monitoring.activity import connected_optimizers
 from decent_opt.monitoring.announcements import may_be_bypassed
+from decent_opt.monitoring.process import is_decentralized
 from decent_opt.monitoring.steps import note_compiled_step, note_step_of
 
 
@@ -30,7 +30,7 @@ def _after_step(optimizer: Optimizer, *_: object) -> None:
 
 @untraced
 def _end_step(optimizer: Optimizer) -> None:
-    if optimizer in connected_optimizers:  # Its base optimizer has just taken the same step.
+    if is_decentralized(optimizer):  # Its base optimizer has just taken the same step.
         return
     note_step_of(optimizer)
     bypass.check_step(optimizer)

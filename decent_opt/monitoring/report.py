@@ -11,12 +11,11 @@ report of the first to communicate is the leader: it includes the costs of the o
 from __future__ import annotations
 
 import atexit
-import math
 import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from decent_opt.config.fields import DecentConfig
@@ -28,6 +27,7 @@ from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.engine_info import HOROVOD, UNKNOWN, EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage, assumptions_for, baseline
 from decent_opt.monitoring.measurement import Measurement
+from decent_opt.monitoring.process import process
 from decent_opt.monitoring.steps import count_compiled_step
 from decent_opt.monitoring.summary import Summary, summarize
 from decent_opt.monitoring.wording import (
@@ -45,30 +45,19 @@ _CALL_SECONDS = 60.0  # between the summaries that follow an actor's calls
 _IDLE_LEADER_STEPS = 8  # A report becomes the leader after this many steps in which its leader took none.
 
 
-@dataclass
-class _Process:
-    leader: RunReport | None = None  # the report that prints
-    unrecorded: Costs = field(default_factory=Costs)  # of forward passes, which the next step of any model includes
-    training_thread: threading.Thread | None = None  # which has taken a step since `summarize_between_calls` printed
-    call_summary_time: float = -math.inf
-
-
-_process = _Process()
-
-
 def summarize_between_calls() -> None:
     """Print the summary so far in a process that serves remote calls, and may be killed after any of them.
 
     It does so at most once a minute, unless a thread has trained and ended, and never while another thread trains.
     """
-    thread = _process.training_thread
-    if thread is None or _process.leader is None:
+    thread = process.training_thread
+    if thread is None or process.leader is None:
         return
-    is_due = thread is threading.current_thread() and time.monotonic() - _process.call_summary_time >= _CALL_SECONDS
+    is_due = thread is threading.current_thread() and time.monotonic() - process.call_summary_time >= _CALL_SECONDS
     if is_due or not thread.is_alive():
-        _process.training_thread = None
-        _process.call_summary_time = time.monotonic()
-        _process.leader.summarize_so_far()
+        process.training_thread = None
+        process.call_summary_time = time.monotonic()
+        process.leader.summarize_so_far()
 
 
 class RunReport:
@@ -137,7 +126,7 @@ class RunReport:
         self._method = None
         self._is_running = False
         self._measurement.connect(network)
-        leader = _process.leader
+        leader = process.leader
         self._earlier = leader if leader is not None and leader._steps > 1 else None
         if network.prints:
             announcements.note_attached()
@@ -202,7 +191,7 @@ class RunReport:
 
     def add_unrecorded(self, costs: Costs) -> None:
         """Count all costs since the last record of a model that may never have another, such as a reference model."""
-        _process.unrecorded.include(self._measurement.count_unrecorded(costs))
+        process.unrecorded.include(self._measurement.count_unrecorded(costs))
 
     def end_exchange(self, method: Method) -> None:
         """End an exchange of gradients. A step has several if the script sends them in every micro-batch."""
@@ -285,7 +274,7 @@ class RunReport:
         return found
 
     def _count_step(self, is_steady: bool) -> None:
-        _process.training_thread = threading.current_thread()
+        process.training_thread = threading.current_thread()
         self._measurement.count_step(self._take_step(), is_steady)
         if self._steps >= _TRAFFIC_STEPS:
             self._note_foreign_traffic()
@@ -318,13 +307,13 @@ class RunReport:
     def _take_step(self) -> Costs:
         step = self._measurement.take_step()
         self._exchanges = 0
-        if _process.leader in (None, self):
-            step.include(_process.unrecorded)
-            _process.unrecorded = Costs()
+        if process.leader in (None, self):
+            step.include(process.unrecorded)
+            process.unrecorded = Costs()
         return step
 
     def _lead_or_follow(self) -> None:
-        leader = _process.leader
+        leader = process.leader
         earlier = self._earlier
         self._earlier = None
         if leader is self or self._leader is not None:
@@ -335,7 +324,7 @@ class RunReport:
             return
         if leader is not None:
             leader.finish()
-        _process.leader = self
+        process.leader = self
 
     def _leave_idle_leader(self) -> None:
         """Become the leader if the models turn out to train one after the other."""
@@ -344,11 +333,11 @@ class RunReport:
             return
         self._steps_alone = self._steps_alone + 1 if leader._steps == self._leader_steps else 0
         self._leader_steps = leader._steps
-        if self._steps_alone >= _IDLE_LEADER_STEPS and leader is _process.leader:
+        if self._steps_alone >= _IDLE_LEADER_STEPS and leader is process.leader:
             leader.finish()
             self._leader = None
             self._method = None  # so that it is printed
-            _process.leader = self
+            process.leader = self
 
     # -- printing ------------------------------------------------------------------------------------------------
 
@@ -486,7 +475,7 @@ class RunReport:
 @atexit.register
 def _finish_at_exit() -> None:
     # No signal handler is needed: Ctrl-C raises KeyboardInterrupt in the script, after which Python runs this hook.
-    leader = _process.leader
+    leader = process.leader
     if leader is None:
         return
     error = getattr(sys, "last_value", None)

@@ -14,10 +14,11 @@ accumulation themselves end each step on all ranks, and need no vote.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from torch.optim import Optimizer
+
+from decent_opt.monitoring.process import process
 
 Vote = Callable[[bool], Callable[[], bool]]
 """Starts a logical OR over the ranks, and returns a function that waits for the result."""
@@ -58,11 +59,11 @@ class StepCounter:
 
     def follow_optimizers(self) -> None:
         """Let torch's optimizers end the steps."""
-        _process.counters.add(self)
+        process.counters.add(self)
 
     def follow_engine(self) -> None:
         """Ignore torch's optimizers, because the engine calls `end_step` on all ranks."""
-        _process.counters.discard(self)
+        process.counters.discard(self)
 
     def agree_by(self, vote: Vote, trains_model: Callable[[Optimizer], bool]) -> None:
         """Connect the counter to those of the model's other ranks, and tell it how to recognize its optimizers."""
@@ -105,29 +106,20 @@ class StepCounter:
             self.end_step()
 
 
-@dataclass
-class _Process:
-    counters: WeakSet[StepCounter] = field(default_factory=WeakSet)  # those that follow torch's optimizers
-    has_compiled_step: bool = False
-
-
-_process = _Process()
-
-
 def note_step_of(optimizer: Optimizer) -> None:
     """Pass an optimizer's step to the counters of all models."""
-    for counter in list(_process.counters):
+    for counter in list(process.counters):
         counter.note_step_of(optimizer)
 
 
 def note_compiled_step() -> None:
     """Have an optimizer's step counted later. This reads nothing, so `torch.compile` never has to recompile."""
-    _process.has_compiled_step = True
+    process.has_compiled_step = True
 
 
 def count_compiled_step() -> None:
     """End the step of all models, if a compiled optimizer has stepped since the last call."""
-    if _process.has_compiled_step:
-        _process.has_compiled_step = False
-        for counter in list(_process.counters):
+    if process.has_compiled_step:
+        process.has_compiled_step = False
+        for counter in list(process.counters):
             counter.end_step()

@@ -16,7 +16,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.activity import connected_optimizers
+from decent_opt.monitoring.process import process
 from decent_opt.optim.default_method import DefaultAllReduce, reason_for_allreduce
 from decent_opt.optim.wrapper import OptimizerWrapper
 from decent_opt.state.optimizer_state import apart_from_base
@@ -59,7 +59,7 @@ class ConnectedOptimizer(OptimizerWrapper):
             ConfigError: If both `process_group` and `transport` are given, or if the optimizer was created with one of
                 them and neither is given. They cannot be pickled, so they must be passed again.
         """
-        connected_optimizers.add(self)
+        process.served_optimizers.add(self)
         if model is not None:
             self._model = model
         if allreduce is not None:

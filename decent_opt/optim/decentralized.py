@@ -24,9 +24,12 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import Hosts, SurvivorsTransport, Transport
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.config.method import SavedMethod
-from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim.connection import ConnectedOptimizer
+from decent_opt.state.initial_sync import (
+    check_steps_alone,
+)
 from decent_opt.state.optimizer_state import BLOCKS, for_base, restore_own_entries, without_own_entries
 from decent_opt.state.param_groups import STEP
 from decent_opt.worker.allreduce import AllReduceWorker
@@ -34,7 +37,6 @@ from decent_opt.worker.local_step import Scaling
 
 Closure = Callable[[], Any]
 # These optimizers share work or parameters across ranks and require identical gradients.
-_COMMUNICATING = {"ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "_DistributedOptimizer"}
 
 
 class Decentralized(ConnectedOptimizer):
@@ -104,12 +106,7 @@ class Decentralized(ConnectedOptimizer):
             raise ConfigError(
                 f"base must be a torch optimizer that is not already decentralized, got {type(base).__name__}"
             )
-        if communicating := _COMMUNICATING.intersection(kind.__name__ for kind in type(base).__mro__):
-            raise Unsupported(
-                f"base must be an optimizer that steps without communication, got {communicating.pop()}, which needs "
-                "the same gradients on all ranks. Pass the optimizer that it wraps, and use shard_state to shard its "
-                "state inside each host."
-            )
+        check_steps_alone(base)
         if allreduce is not None and isinstance(merged := resolve(config, {}), DecentConfig):
             config = merged  # No source may override the method that is already attached.
         if allreduce is not None and allreduce.blocks is not None:

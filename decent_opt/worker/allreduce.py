@@ -18,26 +18,30 @@ from torch.nn.utils import clip_grad_norm_  # bound here because `decent_opt.run
 
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
-from decent_opt.algorithms.reference_copies import digests
 from decent_opt.communication import agreement
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError, PeerLost
 from decent_opt.monitoring import Monitor
-from decent_opt.state.buffer_rules import check_patterns
 from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.state.initial_sync import (
+    COMPARE_EVERY,
+    parameters_of,
+    replica_fingerprint,
+    shared_parameters,
+    take_values_of_rank_0,
+)
 from decent_opt.state.param_groups import STEP
-from decent_opt.state.replica import PIPELINE_HINT, describe, place_in_model, wait_for_mixers_of
+from decent_opt.state.replica import PIPELINE_HINT, describe, wait_for_mixers_of
 from decent_opt.state.sharding import ShardedState, Transports, needs_closure
 from decent_opt.worker.base import Wrapper, wait_as_long_as
 from decent_opt.worker.gradient_exchange import GradientExchange
 from decent_opt.worker.local_step import Closure, Scaling, is_state_probe, scaled_step
 from decent_opt.worker.peer_loss import ElasticGroup
-from decent_opt.worker.replica_sync import COMPARE_EVERY, ReplicaSync, parameters_of, shared_parameters
+from decent_opt.worker.replica_sync import ReplicaSync
 
 Join = Callable[[], AbstractContextManager[object]]
-_COMPARED = ("buffers", "host_size", "sync_init")
 _CHECKED_STEP = 2  # by now every other optimizer has stepped once, whether before or after this one
 
 
@@ -51,7 +55,6 @@ class AllReduceWorker:
         layout: the transports for small collectives, and how a replica is laid out over the ranks of a host.
 
     Attributes:
-        requested: the user's options. The launcher sets them, because `config` includes its default.
         steps: the number of optimizer steps taken.
     """
 
@@ -70,7 +73,6 @@ class AllReduceWorker:
     ) -> None:
         self.optimizer = optimizer
         self.config = config
-        self.requested = config
         self.allreduce = allreduce
         self.transport = layout.inter_node
         self.transports = [one for one in (layout.inter_node, layout.intra_node) if one is not None]
@@ -79,6 +81,7 @@ class AllReduceWorker:
         self.shards = layout.shards
         self._layout = layout
         self.alone = all(transport.size == 1 for transport in self._sync.replicas)
+        self._sync.syncs_buffers = "buffers" in config.model_fields_set and not self.alone
         self.bucket_bytes = bytes_of_buckets(config)
         self.steps = 0
         self._exchange: GradientExchange | None = None  # None with a single rank, or if an integration does it all
@@ -118,10 +121,9 @@ class AllReduceWorker:
             return worker
         worker._exchange = GradientExchange(worker.allreduce, worker._sync.replicas, optimizer, model)
         worker._sync.is_plain_module = True
-        worker._sync.syncs_buffers = "buffers" in config.model_fields_set
         worker.allreduce.index([*(() if model is None else model.parameters()), *parameters_of(optimizer)])
         if fresh and config.sync_init:
-            worker._sync.take_values_of_rank_0()
+            take_values_of_rank_0(worker._sync.replicas, parameters_of(optimizer), model, worker.bucket_bytes)
         return worker
 
     def leave_averaging_to_hook(self, parameters: Iterable[Tensor], join: Join | None) -> None:
@@ -264,7 +266,7 @@ class AllReduceWorker:
 
     def _shards_of(self, parameters: list[Tensor]) -> list[Tensor]:
         """Return the local shards that stand for these DTensors in the optimizer."""
-        local = shared_parameters(self.optimizer, self._model).values()
+        local = shared_parameters(parameters_of(self.optimizer), self._model).values()
         shard_of = {getattr(shard, "whole", shard): shard for shard in local}
         return [shard_of.get(parameter, parameter) for parameter in parameters]
 
@@ -380,16 +382,5 @@ def _fingerprint(
             f'algorithm must be "pd" or "cpd" with LocalAdamW, which takes local steps, got "{config.algorithm}". '
             "Use decentralize() with torch.optim.AdamW."
         )
-    check_patterns(config.buffers, [] if model is None else dict(model.named_buffers()))
-    parameters = shared_parameters(optimizer, model)
-    fingerprint = method_fingerprint(config)
-    fingerprint |= {name: repr(getattr(config, name)) for name in _COMPARED}
-    fingerprint["base optimizer"] = " and ".join(
-        type(o).__name__ for o in getattr(optimizer, "optimizers", [optimizer])
-    )
-    fingerprint |= describe(parameters)
-    fingerprint |= place_in_model(model)
-    fingerprint["order of the parameters"] = ", ".join(parameters)
-    if fresh and not config.sync_init:
-        fingerprint |= digests(parameters)  # replicas that start apart would stay apart
-    return fingerprint
+    optimizers = getattr(optimizer, "optimizers", [optimizer])
+    return method_fingerprint(config) | replica_fingerprint(optimizers, config, model, fresh)

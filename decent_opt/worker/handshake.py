@@ -14,7 +14,6 @@ from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam, stepp
 from decent_opt.algorithms.base import AlgorithmSetup
 from decent_opt.algorithms.onebit.first_moment import corrected_groups
 from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
-from decent_opt.algorithms.reference_copies import digests
 from decent_opt.algorithms.setup import make_setup
 from decent_opt.communication import Transport, agreement
 from decent_opt.config import DecentConfig
@@ -23,7 +22,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.state import param_groups
 from decent_opt.state.consistency import digest_of, fingerprint_of
 from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.state.initial_sync import broadcast_differing_
+from decent_opt.state.initial_sync import broadcast_differing_, digests
 from decent_opt.state.replica import PIPELINE_HINT, Replica, describe
 from decent_opt.state.sharding import Transports, check_layout
 from decent_opt.topology.factory import COMMON

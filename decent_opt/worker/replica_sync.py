@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 import logging
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, cast
 
@@ -20,15 +20,19 @@ from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig, short_repr
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.state.buffer_rules import asked_rule, persistent_buffers
-from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
-from decent_opt.state.initial_sync import broadcast_differing_, differing
+from decent_opt.state.initial_sync import (
+    COMPARE_EVERY,
+    broadcast_differing_,
+    differing,
+    matching_buffers,
+    parameters_of,
+    shared_parameters,
+)
 from decent_opt.state.replica import mixer_of
 from decent_opt.state.sharding import Transports
 from decent_opt.worker.averaging import distance, restored
 
 logger = logging.getLogger(__name__)
-
-COMPARE_EVERY = 100  # steps between comparisons of checksums, each of which synchronizes with an accelerator
 
 
 class ReplicaSync:
@@ -54,11 +58,6 @@ class ReplicaSync:
         self.syncs_buffers = False
         self._model = model
         self._has_warned = False
-
-    def take_values_of_rank_0(self) -> None:
-        """Broadcast the parameters and buffers that differ from rank 0's."""
-        buffers = self._matching({} if self._model is None else dict(self._model.named_buffers()))
-        self.broadcast_(shared_parameters(self.optimizer, self._model) | buffers)
 
     @torch.no_grad()
     def consensus_(self) -> None:
@@ -104,7 +103,7 @@ class ReplicaSync:
     def warn_about_other_parameters(self) -> None:
         """Warn if an optimizer that is not wrapped trains part of the model on local gradients."""
         own = set(parameters_of(self.optimizer))
-        named = shared_parameters(self.optimizer, self._model).items()
+        named = shared_parameters(parameters_of(self.optimizer), self._model).items()
         others = {name: p for name, p in named if p.requires_grad and p not in own and mixer_of(p) is None}
         if others and (names := differing(self.transport, others)) and self.transport.rank == 0:
             logger.warning(
@@ -119,7 +118,12 @@ class ReplicaSync:
         if min(steps) == max(steps):
             return step
         source = steps.index(max(steps))
-        broadcast_(transport, list(shared_parameters(self.optimizer, self._model).values()), self.bucket_bytes, source)
+        broadcast_(
+            transport,
+            list(shared_parameters(parameters_of(self.optimizer), self._model).values()),
+            self.bucket_bytes,
+            source,
+        )
         for base in bases:
             _broadcast_state_(base, transport, source, self.bucket_bytes)
         return max(steps)
@@ -137,7 +141,7 @@ class ReplicaSync:
         """Return the parameters of a plain module whose checksums differ between workers."""
         if not self.is_plain_module:
             return []
-        named = shared_parameters(self.optimizer, self._model)
+        named = shared_parameters(parameters_of(self.optimizer), self._model)
         mixable = {name: p for name, p in named.items() if p.is_floating_point() or p.is_complex()}
         names = set(differing(self.transport, mixable))
         if self.copies is not None:
@@ -152,7 +156,7 @@ class ReplicaSync:
             return
         averaged: dict[str, Tensor] = {}
         broadcast: dict[str, Tensor] = {}
-        for name, buffer in self._matching(buffers).items():
+        for name, buffer in matching_buffers(self.replicas, buffers).items():
             is_statistic = name.rpartition(".")[2].startswith("running_")
             rule = asked_rule(self.config.buffers, name) or ("average" if is_statistic else "broadcast")
             (averaged if rule == "average" and buffer.is_floating_point() else broadcast)[name] = buffer
@@ -165,27 +169,6 @@ class ReplicaSync:
             return {}
         named = persistent_buffers(self._model).items()
         return {name: buffer for name, buffer in named if asked_rule(self.config.buffers, name) != "local"}
-
-    def _matching(self, buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the shared buffers that have the same shape and dtype on all ranks, unlike a cache."""
-        layouts = {name: (tuple(b.shape), b.dtype) for name, b in buffers.items() if not is_ddp_ignored(b)}
-        for transport in reversed(self.replicas):
-            everyone = cast("list[dict[str, object]]", transport.gather(layouts))
-            layouts = {name: own for name, own in layouts.items() if all(one.get(name) == own for one in everyone)}
-        return {name: buffers[name] for name in layouts}
-
-
-def parameters_of(optimizer: torch.optim.Optimizer) -> list[Tensor]:
-    """Return the parameters of all groups."""
-    return [p for group in optimizer.param_groups for p in group["params"]]
-
-
-def shared_parameters(optimizer: torch.optim.Optimizer, model: nn.Module | None) -> dict[str, Tensor]:
-    """Return the parameters that all ranks share: the optimizer's in its order, and then the rest of the model's."""
-    ddp_ignored_tensors(model)  # marks those that the model lists only by name
-    of_model: dict[Tensor, str] = {} if model is None else {p: name for name, p in model.named_parameters()}
-    names = {p: of_model.get(p, str(index)) for index, p in enumerate(parameters_of(optimizer))} | of_model
-    return {name: p for p, name in names.items() if not is_ddp_ignored(p)}
 
 
 def _broadcast_state_(optimizer: torch.optim.Optimizer, transport: Transport, source: int, bucket_bytes: int) -> None:

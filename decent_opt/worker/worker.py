@@ -31,7 +31,6 @@ from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
 from decent_opt.algorithms.presets import preset_of
 from decent_opt.algorithms.records import exact_average_stats
-from decent_opt.algorithms.reference_copies import digests
 from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
@@ -44,6 +43,7 @@ from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.estimate import Method
 from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
+from decent_opt.state.initial_sync import digests
 from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, PRESET, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
 from decent_opt.state.saved_options import record_options, saved_method

@@ -13,7 +13,7 @@ gradients, and how held parts are added to them. `docs/architecture.md` shows ho
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -23,13 +23,17 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from decent_opt._private_api import ALLREDUCE
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.communication import DistributedTransport, Transport, time_limit, votes
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.hosts import consecutive_ranks
+from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Unsupported
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.bypass import trains
@@ -37,9 +41,6 @@ from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
 
 _ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the attachment lives as long as the model
-
-observers: list[Callable[[Attachment], None]] = []
-"""The launcher's functions that see each new attachment before its adapter is installed, and may pause it."""
 
 
 class ExchangeObserver(Protocol):
@@ -154,8 +155,8 @@ def attach(
             earlier.close()
     attachment = Attachment(adapter, layout, config, monitor, allreduce)
     try:
-        for observer in observers:
-            observer(attachment)
+        if script.on_attach is not None:
+            script.on_attach(attachment)
         if attachment.is_active:
             attachment._install()
     except Unsupported:
@@ -175,7 +176,7 @@ class Attachment:
     """Owns one model's collectives, and decides when its gradients are held. Create it with `attach`.
 
     Attributes:
-        allreduce: Averages gradients over the replicas, of which there may be only one.
+        state: The current method, the meter and the records, which all of the model's collectives share.
         sharded: The all-gathers and reduce-scatters of the shard groups that span hosts.
         replacements: The adapter's changes to the engine's objects.
         step_hooks: The changes that report exchanges, which pausing does not suspend.
@@ -204,17 +205,20 @@ class Attachment:
         self.observer: ExchangeObserver | None = None
         self.is_retired = False
         self.is_closed = False
-        self.allreduce = allreduce or connect_replicas(layout.replicas, config, monitor)
-        self.steps = self.allreduce.state.steps
-        self.monitor = self.allreduce.monitor
+        self._owns_allreduce = allreduce is None
+        if allreduce is None and layout.replicas is not None:
+            allreduce = connect_replicas(layout.replicas, config, monitor)
+        self._allreduce = allreduce
+        self.state = _state_without_replicas(config, monitor) if allreduce is None else allreduce.state
+        self.steps = self.state.steps
+        self.monitor = self.state.monitor
         self.monitor.report.info = adapter.info
-        self.sharded = ShardedCollectives(config, self.allreduce.state, layout.reserved_bytes)
+        self.sharded = ShardedCollectives(config, self.state, layout.reserved_bytes)
         for process_group in layout.shard_groups:
             self.sharded.over(process_group)
         self.accumulation_advice = AccumulationAdvice(self.monitor.report, config.micro_batches)
         # Weak, because a DDP wrapper that is part of a cycle would keep reducing gradients after the script drops it.
         self._modules = list(map(ref, layout.modules))
-        self._owns_allreduce = allreduce is None
         self._is_installed = False
         self._is_in_backward = False
         self._backward_passes = 0  # since gradients were last complete
@@ -231,9 +235,16 @@ class Attachment:
         return [module for module in (reference() for reference in self._modules) if module is not None]
 
     @property
+    def allreduce(self) -> QuantizedAllReduce:
+        """Averages gradients over the replicas. A model without any gets one only if the public API must return it."""
+        if self._allreduce is None:
+            self._allreduce = QuantizedAllReduce(LoopbackTransport(), state=self.state)
+        return self._allreduce
+
+    @property
     def has_collectives(self) -> bool:
         """Whether the model has any collective to compress."""
-        return self.allreduce.size > 1 or bool(self.sharded.active)
+        return self.state.has_replicas or bool(self.sharded.active)
 
     @property
     def is_active(self) -> bool:
@@ -324,8 +335,8 @@ class Attachment:
         self._backward_passes = 0
         if self.sharded.active:
             self.sharded.end_step(self.device)
-        else:
-            self.allreduce.end_step()
+        elif self._allreduce is not None:
+            self._allreduce.end_step()
 
     # -- the lifecycle, between forward and backward passes ------------------------------------------------------
 
@@ -382,8 +393,8 @@ class Attachment:
             vars(module).pop(_ATTRIBUTE, None)
         self.monitor.report.finish()
         announcements.withdraw(self.monitor.report)
-        if self._owns_allreduce:
-            self.allreduce.close()
+        if self._owns_allreduce and self._allreduce is not None:
+            self._allreduce.close()
 
     def _install(self) -> None:
         """Install the adapter at first need, so that a model that is retired from the start stays untouched."""
@@ -405,12 +416,13 @@ class Attachment:
         for group in distinct_groups(self.shard_groups):
             if (collectives := self.sharded.over(group)) is not None:
                 transports.append(collectives.group.control)
-            elif self.allreduce.size > 1:
+            elif self.state.has_replicas:
                 timeout = self.config.explicit_timeout or time_limit(group) or self.config.timeout
                 inside_host = DistributedTransport(group, timeout, cpu_only=True)
                 self.allreduce.on_close.append(inside_host.close)
                 transports.append(inside_host)
-        transports += [self.allreduce.intra_node, self.allreduce.transport]
+        if self.state.has_replicas:
+            transports += [self.allreduce.intra_node, self.allreduce.transport]
         return [one for one in transports if isinstance(one, DistributedTransport) and one.size > 1]
 
     def _suspend(self) -> None:
@@ -423,7 +435,15 @@ class Attachment:
     def _check_all_ranks(self, action: str) -> None:
         for collectives in self.sharded.active:
             collectives.group.check_collective_pause()
-        self.allreduce.check_same({"the next action of decent-opt": action})
+        if self.state.has_replicas:
+            self.allreduce.check_same({"the next action of decent-opt": action})
+
+
+def _state_without_replicas(config: DecentConfig, monitor: Monitor | None) -> ExchangeState:
+    ALLREDUCE.check()
+    state = ExchangeState(config.bits, config.lossless, monitor)
+    state.monitor.report.configure(config)
+    return state
 
 
 def _trains_any(modules: Sequence[ref[nn.Module]], optimizer: torch.optim.Optimizer) -> bool:
@@ -431,11 +451,9 @@ def _trains_any(modules: Sequence[ref[nn.Module]], optimizer: torch.optim.Optimi
 
 
 def connect_replicas(
-    replicas: dist.ProcessGroup | None, config: DecentConfig, monitor: Monitor | None = None
+    replicas: dist.ProcessGroup, config: DecentConfig, monitor: Monitor | None = None
 ) -> QuantizedAllReduce:
     """Return the all-reduce over a group that may have only some ranks of each host. Collective over its ranks."""
-    if replicas is None:
-        return QuantizedAllReduce.of_one_replica(config, monitor)
     return QuantizedAllReduce.from_config(config, replicas, monitor, _ranks_per_host(replicas, config))
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.communication import place
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
@@ -17,36 +17,36 @@ from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 logger = logging.getLogger(__name__)
 
 
-def save_blocks(allreduce: QuantizedAllReduce, folder: str | os.PathLike[str], model: int = 0) -> None:
+def save_blocks(exchange: ExchangeState, folder: str | os.PathLike[str], model: int = 0) -> None:
     """Write this rank's file for the model with this number, without communication. Other methods have none."""
     file = _file(folder, model)
     file.unlink(missing_ok=True)  # of a checkpoint that is being overwritten
-    if allreduce.blocks is None:
+    if exchange.blocks is None:
         return
-    state = allreduce.blocks.state_dict()
-    if not allreduce.blocks.config.exact_checkpoints:
+    state = exchange.blocks.state_dict()
+    if not exchange.blocks.config.exact_checkpoints:
         state["memory"] = {}
     file.parent.mkdir(parents=True, exist_ok=True)
     torch.save(state, file.with_suffix(".tmp"))
     os.replace(file.with_suffix(".tmp"), file)
 
 
-def load_blocks(allreduce: QuantizedAllReduce, folder: str | os.PathLike[str], model: int = 0) -> None:
+def load_blocks(exchange: ExchangeState, folder: str | os.PathLike[str], model: int = 0) -> None:
     """Load this rank's file. If any rank has none, the estimator restarts on all. Collective.
 
     Raises:
         ConfigError, Disagreement: On every rank, if a file is damaged.
     """
     file = _file(folder, model)
-    if allreduce.blocks is None:
+    if exchange.blocks is None:
         if place()[0] == 0 and file.exists():
             logger.warning('%s is ignored, because this run does not use algorithm="blocks".', file.parent)
         return
     with raise_on_all_ranks():
         try:
-            allreduce.blocks.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))
+            exchange.blocks.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))
         except FileNotFoundError:
-            allreduce.blocks.load_state_dict(None)
+            exchange.blocks.load_state_dict(None)
         except (EOFError, LookupError, OSError, RuntimeError, pickle.UnpicklingError) as error:
             raise ConfigError(
                 f"{os.fspath(file)!r} must hold the state of m/n blocks, got a damaged file. Delete it to resume "

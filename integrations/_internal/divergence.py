@@ -13,8 +13,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.buckets.bucket import flatten
 from decent_opt.errors import Disagreement
 from decent_opt.state.checksums import checksums
-from decent_opt.state.initial_sync import differing
-from decent_opt.worker.replica_sync import COMPARE_EVERY
+from decent_opt.state.initial_sync import COMPARE_EVERY, differing
 
 
 class DivergenceCheck:

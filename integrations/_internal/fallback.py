@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from weakref import WeakSet
 
 from torch import nn
 
@@ -20,13 +19,9 @@ from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_metho
 from decent_opt.config.method_rules import GENERAL_OPTIONS, SHARDING_OPTIONS
 from decent_opt.config.switches import Switch
 from decent_opt.errors import ConfigError, Disagreement, Unsupported
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank, record_active
-
-differing_versions: dict[str, str] = {}
-"""For each package whose version is not the same on all ranks, two of the versions and their ranks."""
-
-_plain_models: WeakSet[nn.Module] = WeakSet()
 
 
 def is_default_method(source: Source = None) -> bool:
@@ -55,9 +50,10 @@ def fall_back(what: str, error: Unsupported, source: Source = None) -> None:
     """
     if Switch.REQUIRE.is_on or not is_default_method(source):
         raise error
-    if error.package in differing_versions:
+    if error.package in script.differing_versions:
+        versions = script.differing_versions[error.package]
         raise Disagreement(
-            f"All ranks must have the same version of {error.package}, got {differing_versions[error.package]}. {error}"
+            f"All ranks must have the same version of {error.package}, got {versions}. {error}"
         ) from None
     record_active()  # The warning takes the place of "never became active".
     if is_first_rank():
@@ -67,9 +63,13 @@ def fall_back(what: str, error: Unsupported, source: Source = None) -> None:
 
 def leave_plain(*models: object) -> None:
     """Keep the launcher's other patches away from these models. Objects that are not modules are ignored."""
-    _plain_models.update(model for model in models if isinstance(model, nn.Module))
+    script.plain_models.update(model for model in models if isinstance(model, nn.Module))
 
 
 def is_left_plain(model: object) -> bool:
     """Return whether `leave_plain` was called for a model or a part of it."""
-    return bool(_plain_models) and isinstance(model, nn.Module) and any(m in _plain_models for m in model.modules())
+    return (
+        bool(script.plain_models)
+        and isinstance(model, nn.Module)
+        and any(m in script.plain_models for m in model.modules())
+    )

@@ -4,16 +4,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from decent_opt.monitoring import announcements, job_sinks, metrics_file, report
+from decent_opt.monitoring.process import Process, process
+
+
+def forget_reports() -> None:
+    """Report as if no method had been announced or run in this process. Existing models keep counting their steps."""
+    vars(process).update(vars(Process(counters=process.counters, served_optimizers=process.served_optimizers)))
 
 
 @contextmanager
 def fresh_reports() -> Iterator[None]:
-    """Report as if no method had been announced or run in this process."""
-    with (
-        mock.patch.object(report, "_process", report._Process()),
-        mock.patch.object(announcements, "_process", announcements._Process()),
-        mock.patch.object(metrics_file, "_process", metrics_file._Process()),
-        mock.patch.object(job_sinks, "_process", job_sinks._Process()),
-    ):
+    """Run `forget_reports` for the duration of the block."""
+    with mock.patch.dict(vars(process)):
+        forget_reports()
         yield

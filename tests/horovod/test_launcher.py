@@ -27,6 +27,7 @@ from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations.horovod import decentralize, gather_compressed, quantize_gradients
 from decent_opt.monitoring import activity, report
+from decent_opt.monitoring.process import process
 from tests.helpers.reports import fresh_reports
 from tests.horovod.pool import HorovodPool
 from tests.horovod.quantized_checks import TOLERANCE, Worlds, backward, common, error_of
@@ -58,7 +59,7 @@ assert torch.equal(*hvd.allgather_object(model.weight))
 def under_launcher(**options: Any) -> Iterator[StringIO]:
     with (
         mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps({"timeout": 20, **options})),
-        mock.patch.object(activity._process, "is_active", False),
+        mock.patch.object(process, "is_active", False),
         redirect_stderr(StringIO()) as told,
     ):
         apply_patches()

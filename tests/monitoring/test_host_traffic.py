@@ -14,11 +14,12 @@ import pytest
 
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.communication import survey
-from decent_opt.monitoring import announcements, host_traffic, report
+from decent_opt.monitoring import host_traffic
 from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage
 from decent_opt.monitoring.report import RunReport
+from tests.helpers.reports import forget_reports
 
 MB = 10**6
 NETWORK = Network(workers=2, hosts=2, prints=True, interfaces=["eth0", "eth1", "bond0"], ranks_on_host=2)
@@ -28,8 +29,7 @@ UNCOUNTED = "only decent-opt's own messages are counted"
 
 @pytest.fixture(autouse=True)
 def new_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(report, "_process", report._Process())
-    monkeypatch.setattr(announcements, "_process", announcements._Process())
+    forget_reports()
     monkeypatch.setattr(host_traffic, "COUNTERS", tmp_path / "dev")
 
 

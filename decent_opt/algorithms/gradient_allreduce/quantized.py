@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from functools import lru_cache, partial
 from itertools import pairwise
 from numbers import Integral
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -30,7 +31,6 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
-from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
 from decent_opt.algorithms.gradient_allreduce.flatten import buckets_of, flat_buckets
 from decent_opt.algorithms.gradient_allreduce.intra_node import all_gather_, reduce_scatter_
 from decent_opt.algorithms.gradient_allreduce.partition import Partition, chunks, partition
@@ -38,17 +38,20 @@ from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
 from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.communication import Traffic, Transport, agreement
 from decent_opt.communication.background import Background
-from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.survey import survey
 from decent_opt.communication.two_levels import connect_two_levels
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.config.method import TITLES, ResolvedMethod
+from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.estimate import baseline
+
+if TYPE_CHECKING:
+    from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
+
 
 logger = logging.getLogger(__name__)
 
@@ -65,10 +68,10 @@ class QuantizedAllReduce:
         monitor: Receives one record per `end_step`.
         bucket_bytes: Bounds the scratch memory. One exchange covers at most this many elements, so that its two
             messages together take about this many bytes.
+        state: That of a model without replicas, if this object only represents it to the user.
 
     Attributes:
         state: The method and the records, which the model's sharded collectives share.
-        on_method_change: Called once, if a checkpoint changes the method.
         on_close: Functions that release the model's other connections.
         timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
             side stream of its own wraps the wait for that stream in `timer.span("exposed")`.
@@ -85,6 +88,7 @@ class QuantizedAllReduce:
         intra_node: Transport | None = None,
         monitor: Monitor | None = None,
         bucket_bytes: int = BUCKET_BYTES,
+        state: ExchangeState | None = None,
     ) -> None:
         self.transport = transport
         self.intra_node = intra_node if intra_node is not None and intra_node.size > 1 else None
@@ -92,16 +96,18 @@ class QuantizedAllReduce:
         for level in self._levels:
             with agreement(level) as fingerprint:
                 fingerprint.update(_checked_options(bits, bucket_bytes))
-        self.state = ExchangeState(int(bits), monitor=monitor)
-        self.state.has_replicas = self.size > 1
-        self.state.connect(survey(transport, self.intra_node))
+        if state is None:
+            state = ExchangeState(int(bits), monitor=monitor)
+            state.has_replicas = self.size > 1
+            state.connect(survey(transport, self.intra_node))
+        self.state = state
         self.monitor = self.state.monitor
         self.meter = self.state.meter
         self.timer = self.meter.timer
-        self.on_method_change: Callable[[], None] | None = None
         self.on_close: list[Callable[[], None]] = []
         self._background = Background(transport)
         self._scratch = Scratch()
+        state.make_blocks = partial(_make_blocks, transport, self.intra_node, self._scratch)
         self._indices: dict[Hashable, int] = {}
         self._check_layout = lru_cache(maxsize=4096)(self._compare_layout)
         self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
@@ -145,38 +151,12 @@ class QuantizedAllReduce:
             ranks[0], config.bits, intra_node=ranks[1], monitor=monitor, bucket_bytes=bytes_of_buckets(config)
         )
         allreduce.monitor.report.configure(config)
-        allreduce._configure(config)
+        allreduce.state.configure(config)
         return allreduce
-
-    @classmethod
-    def of_one_replica(cls, config: DecentConfig, monitor: Monitor | None = None) -> QuantizedAllReduce:
-        """Create the all-reduce of a model without replicas, which has nothing to average."""
-        return cls.from_config(config, (LoopbackTransport(), None), monitor)
 
     def resume_with(self, method: ResolvedMethod) -> None:
         """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
-        if method.name == "blocks" and self.state.is_sharded:
-            raise ConfigError(
-                'algorithm must be "blocks" to resume a sharded model from a checkpoint of m/n blocks, which needs one '
-                'replica per host, got none. Set it, or set "allreduce" to change the method.'
-            )
-        self.monitor.report.reason = method.reason
-        before = self.method
-        if self.blocks is None or self.blocks.config != method.config:
-            self._configure(method.config)
-        if self.method != before:
-            self.monitor.report.announce_resumed(TITLES[method.name], self.method.partition(":")[2])
-            if (notify := self.on_method_change) is not None:
-                self.on_method_change = None
-                notify()
-
-    def _configure(self, config: DecentConfig) -> None:
-        self.state.bits = config.bits
-        self.state.lossless = config.lossless
-        self.state.blocks = None
-        if config.algorithm == "blocks":
-            self.state.blocks = BlockAllReduce(config, self.transport, self.intra_node, self._scratch)
-        self._partitions.cache_clear()
+        self.state.resume_with(method)
 
     def index(self, parameters: Iterable[Hashable]) -> list[int]:
         """Return the indices by which m/n blocks know these parameters. Pass all of a model's first, in its order."""
@@ -224,7 +204,7 @@ class QuantizedAllReduce:
         if self.blocks is not None:
             self._average_blocks(self.blocks, buffer, matrices, parameters)
             return
-        for part in self._partitions(matrices, buffer.dtype, buffer.device):
+        for part in self._partitions(matrices, self.bits, buffer.dtype, buffer.device):
             if self.intra_node is not None:
                 with self.meter.inside_host():
                     reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
@@ -386,12 +366,12 @@ class QuantizedAllReduce:
         self.meter.time_on(device, self.transport)
 
     def _make_partitions(
-        self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device
+        self, matrices: tuple[Matrix, ...], bits: int, dtype: torch.dtype, device: torch.device
     ) -> list[Partition]:
         """Divide a layout among the ranks."""
         host = (0, 1) if self.intra_node is None else (self.intra_node.rank, self.intra_node.size)
         bands = chunks(matrices, self.bucket_bytes)
-        return [partition(chunk, self.bits, dtype, self.transport.size, *host) for chunk in bands]
+        return [partition(chunk, bits, dtype, self.transport.size, *host) for chunk in bands]
 
     def _average_sparse(self, tensor: Tensor) -> None:
         for level in self._levels:
@@ -426,6 +406,14 @@ def method_fingerprint(config: DecentConfig) -> dict[str, str]:
     """Return the options of a method that averages gradients, to compare between ranks."""
     names = ("algorithm", "bits", "lossless", "tau", "estimator", "seed", "warmup_steps", "bucket_mb")
     return {name: str(getattr(config, name)) for name in names}
+
+
+def _make_blocks(
+    transport: Transport, intra_node: Transport | None, scratch: Scratch, config: DecentConfig
+) -> BlockAllReduce:
+    from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce  # The default method never loads it.
+
+    return BlockAllReduce(config, transport, intra_node, scratch)
 
 
 def _checked_options(bits: object, bucket_bytes: int) -> dict[str, str]:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
-from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
 from decent_opt.algorithms.gradient_allreduce.meter import Meter
+from decent_opt.config import DecentConfig
+from decent_opt.config.method import TITLES, ResolvedMethod
+from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.estimate import Method
 from decent_opt.monitoring.optimizer_steps import observe_optimizers
 from decent_opt.monitoring.steps import StepCounter
+
+if TYPE_CHECKING:
+    from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
 
 
 class ExchangeState:
@@ -19,6 +26,8 @@ class ExchangeState:
     Attributes:
         lossless: Whether gradients are sent without quantization, so that `bits` does not apply.
         blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
+        make_blocks: Creates `blocks`. Only a model with an all-reduce has it.
+        on_method_change: Called once, if a checkpoint changes the method.
         step: The number of calls of `end_step`. It only labels the records.
         steps: The model's optimizer steps.
         network: The workers that the records and the report describe.
@@ -30,6 +39,8 @@ class ExchangeState:
         self.bits = bits
         self.lossless = lossless
         self.blocks: BlockAllReduce | None = None
+        self.make_blocks: Callable[[DecentConfig], BlockAllReduce] | None = None
+        self.on_method_change: Callable[[], None] | None = None
         self.monitor = Monitor() if monitor is None else monitor
         self.meter = Meter()
         self.step = 0
@@ -44,6 +55,31 @@ class ExchangeState:
         if self.lossless:
             return "exact:lossless=True"
         return f"hadamard:bits={self.bits}" if self.blocks is None else f"blocks:tau={self.blocks.tau:g}"
+
+    def configure(self, config: DecentConfig) -> None:
+        """Take the method from these options."""
+        self.bits = config.bits
+        self.lossless = config.lossless
+        self.blocks = None
+        if config.algorithm == "blocks" and self.make_blocks is not None:
+            self.blocks = self.make_blocks(config)
+
+    def resume_with(self, method: ResolvedMethod) -> None:
+        """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
+        if method.name == "blocks" and self.is_sharded:
+            raise ConfigError(
+                'algorithm must be "blocks" to resume a sharded model from a checkpoint of m/n blocks, which needs one '
+                'replica per host, got none. Set it, or set "allreduce" to change the method.'
+            )
+        self.monitor.report.reason = method.reason
+        before = self.method
+        if self.blocks is None or self.blocks.config != method.config:
+            self.configure(method.config)
+        if self.method != before:
+            self.monitor.report.announce_resumed(TITLES[method.name], self.method.partition(":")[2])
+            if (notify := self.on_method_change) is not None:
+                self.on_method_change = None
+                notify()
 
     def connect(self, network: Network) -> None:
         """Set `network`, and tell the report."""

@@ -7,12 +7,13 @@ from weakref import WeakKeyDictionary
 
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import hook_of, install_hook, is_installed
 from decent_opt.integrations.ddp_quantized import QuantizedState
 from decent_opt.monitoring.bypass import watch_ddp
-from decent_opt.worker.allreduce import AllReduceWorker
 
 logger = logging.getLogger(__name__)
 
@@ -21,8 +22,10 @@ logger = logging.getLogger(__name__)
 _states: WeakKeyDictionary[DistributedDataParallel, QuantizedState] = WeakKeyDictionary()
 
 
-def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorker, inside_hosts: bool) -> None:
-    """Make DDP average its gradients with the worker's all-reduce, during the backward pass.
+def register_quantized_hook(
+    ddp: DistributedDataParallel, allreduce: QuantizedAllReduce, config: DecentConfig, inside_hosts: bool = False
+) -> None:
+    """Make DDP average its gradients with this all-reduce, during the backward pass.
 
     Args:
         inside_hosts: whether DDP's process group has only the ranks of one host.
@@ -33,20 +36,20 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
     """
     if is_grad_sync_disabled(ddp):
         return  # it is a plain module now, so the worker averages the gradients in the step
-    algorithm = worker.config.algorithm
+    algorithm = config.algorithm
     if inside_hosts and (ddp.find_unused_parameters or ddp.static_graph):
         raise ConfigError(
             f'hosts must be None with algorithm="{algorithm}" and find_unused_parameters or static_graph. '
             "Build DistributedDataParallel on all ranks; hosts are then detected automatically."
         )
     if ddp in _states and is_installed(ddp):
-        if _states[ddp].allreduce.method != worker.allreduce.method:
+        if _states[ddp].allreduce.method != allreduce.method:
             logger.warning(
                 "A DDP model has only one hook, so all its gradients now use %s instead of %s.",
-                worker.allreduce.method.removeprefix("hadamard:"),
+                allreduce.method.removeprefix("hadamard:"),
                 _states[ddp].allreduce.method.removeprefix("hadamard:"),
             )
-        _states[ddp].use(worker.allreduce)
+        _states[ddp].use(allreduce)
     else:
         hook = hook_of(ddp)
         # Inside hosts, only our hook would connect them.
@@ -55,9 +58,7 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
                 f'model must not have a communication hook with algorithm="{algorithm}", which registers its own, got '
                 f"{hook.name}. Remove the call of register_comm_hook."
             )
-        _states[ddp] = QuantizedState.around(worker.allreduce)
-    if install_hook(ddp, _states[ddp], None if inside_hosts else worker.config):
-        watch_ddp(ddp.module, worker.allreduce.monitor.report)
-    worker.allreduce.index(ddp.module.parameters())
-    reduced = [p for p in ddp.module.parameters() if p.requires_grad]
-    worker.leave_averaging_to_hook(reduced, None if inside_hosts else ddp.join)
+        _states[ddp] = QuantizedState.around(allreduce)
+    if install_hook(ddp, _states[ddp], None if inside_hosts else config):
+        watch_ddp(ddp.module, allreduce.monitor.report)
+    allreduce.index(ddp.module.parameters())

@@ -8,6 +8,7 @@ from typing import Any
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.layers import Layer, Layers, Priority, as_layers, process_layers
 from decent_opt.config.merge import merge
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
 
 _SHARED_WITH_BLOCKS = frozenset({"estimator", "seed", "tau", "warmup_steps"})  # They are in `DecentConfig` too.
@@ -56,3 +57,18 @@ def _blocks_layer(settings: Mapping[str, Any]) -> Layer:
 
 def _layer(key: str, options: object) -> Layer:
     return Layer(Priority.BLOCK, f'"{key}" in DeepSpeed\'s config', options)
+
+
+def stage_of(settings: dict[str, Any]) -> int:
+    """Return the ZeRO stage of a DeepSpeed config, or 0 if ZeRO is disabled.
+
+    Raises:
+        ConfigError: if `zero_optimization` uses the legacy non-dict format, or the stage does not exist.
+    """
+    zero = settings.get("zero_optimization", {})
+    if not isinstance(zero, dict):
+        raise Unsupported(f'zero_optimization must be a mapping such as {{"stage": 2}}, got {zero!r}.')
+    stage = zero.get("stage", 0)
+    if isinstance(stage, bool) or stage not in (0, 1, 2, 3):
+        raise ConfigError(f"zero_optimization.stage must be 0, 1, 2 or 3, got {stage!r}.")
+    return int(stage)

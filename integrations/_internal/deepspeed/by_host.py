@@ -23,7 +23,8 @@ from decent_opt._private_api import DEEPSPEED
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import deepspeed as integration
-from decent_opt.integrations._internal.deepspeed.checks import check, has_optimizer, keeps_own_layout, stage_of
+from decent_opt.integrations._internal.deepspeed.block_options import stage_of
+from decent_opt.integrations._internal.deepspeed.checks import check, has_optimizer, keeps_own_layout
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, equalize
 from decent_opt.integrations._internal.deepspeed.extension import give_each_rank_own_data
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits

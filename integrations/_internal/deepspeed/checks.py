@@ -15,7 +15,8 @@ import torch.distributed as dist
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.compression import make_compressor
 from decent_opt.config import DecentConfig
-from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.deepspeed.block_options import stage_of
 from decent_opt.integrations._internal.distributed import group_size
 from decent_opt.optim import Decentralized
 from decent_opt.topology import make_topology
@@ -38,21 +39,6 @@ _SETTINGS: list[tuple[str, tuple[object, ...], str]] = [
 
 # These restrictions exist only because replicas differ, so they do not apply to the quantized all-reduce.
 _ONLY_WITH_ROUNDS = ("hybrid_engine.enabled", "checkpoint.load_universal")
-
-
-def stage_of(settings: dict[str, Any]) -> int:
-    """Return the ZeRO stage of a DeepSpeed config, or 0 if ZeRO is disabled.
-
-    Raises:
-        ConfigError: if `zero_optimization` uses the legacy non-dict format, or the stage does not exist.
-    """
-    zero = settings.get("zero_optimization", {})
-    if not isinstance(zero, dict):
-        raise Unsupported(f'zero_optimization must be a mapping such as {{"stage": 2}}, got {zero!r}.')
-    stage = zero.get("stage", 0)
-    if isinstance(stage, bool) or stage not in (0, 1, 2, 3):
-        raise ConfigError(f"zero_optimization.stage must be 0, 1, 2 or 3, got {stage!r}.")
-    return int(stage)
 
 
 def has_optimizer(settings: dict[str, Any], optimizer: Any) -> bool:

@@ -14,7 +14,8 @@ from decent_opt import islands
 from decent_opt.communication import LoopbackTransport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.checks import check_settings, stage_of
+from decent_opt.integrations._internal.deepspeed.block_options import stage_of
+from decent_opt.integrations._internal.deepspeed.checks import check_settings
 from decent_opt.integrations._internal.deepspeed.init import init_distributed
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.islands.rendezvous import check as check_island

@@ -112,7 +112,7 @@ class PlainCheckpoints:
             method = resolve_method(self.decent.requested, saved=saved)
             self.decent.config = method.config
             self.decent.allreduce.resume_with(method)
-        load_blocks(self.decent.allreduce, Path(folder, tag))
+        load_blocks(self.decent.allreduce.state, Path(folder, tag))
 
     def _check_identical(self, load_dir: Any) -> None:
         """Raise on every rank if hosts have loaded different weights, which no later step would reconcile."""
@@ -173,7 +173,7 @@ def save_on_all_or_none(
 def _save_method(engine: Any, folder: Path, writes_options: bool) -> bool:
     """Write our own files into a checkpoint, and return False if the disk is full."""
     try:
-        save_blocks(engine.decent.allreduce, folder)
+        save_blocks(engine.decent.allreduce.state, folder)
         if writes_options:
             save_options(folder, engine.decent.config)
     except (OSError, RuntimeError) as error:

@@ -11,7 +11,7 @@ A model that is sharded over all ranks needs only the last step.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from itertools import chain
 from typing import Any
@@ -42,8 +42,10 @@ from decent_opt.integrations._internal.fsdp.groups import (
 )
 from decent_opt.integrations._internal.fsdp.private_api import DDPMeshInfo, FSDPParamGroup
 from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
+from decent_opt.integrations._internal.fsdp.shards import check_parameters
 from decent_opt.integrations._internal.fsdp.slices import shard_positions
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.process import is_decentralized
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.initial_sync import broadcast_differing_
 
@@ -81,6 +83,13 @@ def quantize_all_reduce(
     Raises:
         ConfigError, Disagreement: On every rank, if an option is invalid or the replicas do not match.
     """
+    return attach_to_all_ranks(model, mesh, config, options, Monitor(sinks)).allreduce
+
+
+def attach_to_all_ranks(
+    model: nn.Module, mesh: DeviceMesh | None, config: Source, options: dict[str, Any], monitor: Monitor | None = None
+) -> Attachment:
+    """Do the work of `quantize_all_reduce`, and return the attachment."""
     model = getattr(model, "_orig_mod", model)
     free_gathered(model)
     with closing(connect(cpu_only=True)) as world:
@@ -93,7 +102,7 @@ def quantize_all_reduce(
             has_one_replica = settings.keeps_sharding and is_one_replica(model, mesh)
             fingerprint["replicas"] = "one" if has_one_replica else "those of the mesh"
         if has_one_replica:
-            return compress_as_sharded(model, settings, Monitor(sinks)).allreduce
+            return compress_as_sharded(model, settings, monitor)
         with agreement(world) as fingerprint:
             _check_values(model, settings)
             mesh = mesh_of(model) if mesh is None else mesh
@@ -110,13 +119,14 @@ def quantize_all_reduce(
                 broadcast_differing_(transport, _local_tensors(model), bytes_of_buckets(settings))
     stand_in = QuantizedReplicateGroup(groups, replicas)
     adapter = FSDP2Adapter(model, stand_in, compresses_shards=settings.keeps_sharding, supports_local_steps=True)
-    allreduce = attach(adapter, settings, Monitor(sinks)).allreduce
+    attachment = attach(adapter, settings, monitor)
+    allreduce = attachment.allreduce
     managed = {parameter.sharded_param: parameter for parameter in fsdp_parameters(groups)}
     allreduce.index(managed.get(parameter, parameter) for parameter in model.parameters())
     if allreduce.size > 1:
         stand_in.check = _divergence_check(model, groups, replicas, allreduce)
     _warn_of_unsharded(model)
-    return allreduce
+    return attachment
 
 
 def compress_as_sharded(model: nn.Module, config: DecentConfig, monitor: Monitor | None = None) -> Attachment:
@@ -263,3 +273,14 @@ def _warn_of_unsharded(model: nn.Module) -> None:
             "FSDP2 does not manage %s, so their gradients are not averaged unless the script does it, as under HSDP.",
             short_repr(names),
         )
+
+
+def check_for_allreduce(model: nn.Module, optimizer: Any, algorithm: str) -> None:
+    """Raise `ConfigError` unless `optimizer` is a torch optimizer for the model, or a nonempty list of them."""
+    for base in optimizer if isinstance(optimizer, Sequence) and optimizer else [optimizer]:
+        if not isinstance(base, torch.optim.Optimizer) or is_decentralized(base):
+            raise ConfigError(
+                f'optimizer must be a plain torch optimizer with algorithm="{algorithm}", got {type(base).__name__}. '
+                "Pass one such as torch.optim.AdamW(model.parameters())."
+            )
+        check_parameters(base, model.parameters())

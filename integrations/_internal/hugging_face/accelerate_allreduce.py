@@ -18,7 +18,7 @@ from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.fsdp1.adapter import compress_other_models
-from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce
+from decent_opt.integrations._internal.hugging_face.allreduce import AttachedModel, attach_allreduce
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
@@ -29,7 +29,7 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
     write_run_file,
 )
 from decent_opt.integrations._internal.hugging_face.trackers import report_allreduce
-from decent_opt.worker.allreduce import AllReduceWorker
+from decent_opt.monitoring.bypass import trains
 
 
 def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config: DecentConfig) -> Any:
@@ -40,7 +40,7 @@ def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config
     """
     models = [item for item in objects if isinstance(item, nn.Module)]
     optimizers = [item for item in objects if isinstance(item, Optimizer)]
-    paired = [optimizer for optimizer in optimizers if any(_trains(optimizer, model) for model in models)]
+    paired = [optimizer for optimizer in optimizers if any(trains(optimizer, model) for model in models)]
     if not optimizers or len(paired) < len(optimizers):
         raise ConfigError(
             f"objects must include each optimizer together with its model, got {len(models)} models and "
@@ -50,22 +50,17 @@ def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config
     # Pair them again, because FSDP2 has replaced the parameters.
     bases = [item.optimizer for item in prepared if isinstance(item, AcceleratedOptimizer)]
     for model in prepared:
-        if isinstance(model, nn.Module) and (own := [base for base in bases if _trains(base, model)]):
+        if isinstance(model, nn.Module) and (own := [base for base in bases if trains(base, model)]):
             _RunState(accelerator, attach_allreduce(accelerator, model, own, config))
     if is_fsdp1(accelerator):
         compress_other_models(prepared, config)
     return prepared
 
 
-def workers_of(accelerator: Accelerator) -> list[AllReduceWorker]:
-    """Return the workers of the models that `prepare_allreduce` has prepared, in order."""
+def attached_models(accelerator: Accelerator) -> list[AttachedModel]:
+    """Return the models that `prepare_allreduce` has prepared, in order."""
     owners = (getattr(hook, "__self__", None) for hook in accelerator._load_model_state_pre_hook.values())
-    return [owner.worker for owner in owners if isinstance(owner, _RunState)]
-
-
-def _trains(optimizer: Optimizer, model: nn.Module) -> bool:
-    stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
-    return any(id(p) in stepped for p in model.parameters())
+    return [owner.attached for owner in owners if isinstance(owner, _RunState)]
 
 
 def _with_files_on_every_host(state_method: Callable[..., Any]) -> Callable[..., Any]:
@@ -83,11 +78,11 @@ class _RunState:
     There is one run file. It has each model's options, and the first one's counters, which also apply to the others.
     """
 
-    def __init__(self, accelerator: Accelerator, worker: AllReduceWorker) -> None:
+    def __init__(self, accelerator: Accelerator, attached: AttachedModel) -> None:
         self._accelerator = accelerator
-        self.worker = worker
-        self._metrics = report_allreduce(accelerator, worker.allreduce.monitor)
-        self._number = len(workers_of(accelerator))
+        self.attached = attached
+        self._metrics = report_allreduce(accelerator, attached.state.monitor)
+        self._number = len(attached_models(accelerator))
         if self._number == 0:
             if accelerator.is_fsdp2:
                 accelerator.save_state = _with_files_on_every_host(accelerator.save_state)
@@ -100,15 +95,15 @@ class _RunState:
         accelerator = self._accelerator
         each_node = accelerator.project_configuration.save_on_each_node
         if self._number == 0 and (accelerator.is_local_main_process if each_node else accelerator.is_main_process):
-            write_run_file(Path(folder), [worker.config for worker in workers_of(accelerator)], self._metrics)
-        save_blocks(self.worker.allreduce, folder, self._number)
+            write_run_file(Path(folder), [attached.config for attached in attached_models(accelerator)], self._metrics)
+        save_blocks(self.attached.state, folder, self._number)
 
     def _load(self, models: list[nn.Module], folder: str) -> None:
-        worker = self.worker
+        attached = self.attached
         if (saved := saved_method(folder, None, self._number)) is not None:
             # This raises for a checkpoint with local steps, and warns if the options override the saved ones.
-            agree_on_config(self._accelerator, worker.config if saved.has_rounds else worker.requested, saved=saved)
-            worker.configure(resolve_method(worker.requested, saved=saved))
+            agree_on_config(self._accelerator, attached.config if saved.has_rounds else attached.requested, saved=saved)
+            attached.configure(resolve_method(attached.requested, saved=saved))
         restore_metrics(folder, self._metrics, 0)
-        worker.resume_at(self._metrics.step)
-        load_blocks(worker.allreduce, folder, self._number)
+        attached.resume_at(self._metrics.step)
+        load_blocks(attached.state, folder, self._number)

@@ -1,13 +1,13 @@
 """Attach the quantized all-reduce to a model that Accelerate has prepared, and leave its optimizers untouched.
 
-The framework keeps stepping, scaling and saving the plain optimizer. Its `Decentralized` wrapper is kept beside it and
-is never stepped. It only gives scripts `monitor`, `averaged()` and the other methods that they use with any algorithm.
+The framework keeps stepping, scaling and saving the plain optimizer. A `Decentralized` wrapper is created only for a
+script that asks for it, to have `monitor`, `averaged()` and the other methods that it uses with any algorithm.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from accelerate import Accelerator, DistributedType
 from accelerate.optimizer import AcceleratedOptimizer
@@ -15,11 +15,16 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.communication import agreement
 from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import Unsupported
-from decent_opt.integrations import ddp
-from decent_opt.integrations._internal.attachment import attach
+from decent_opt.integrations._internal.attachment import Attachment, attach
+from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
 from decent_opt.integrations._internal.ddp.script_hooks import check_reducer
+from decent_opt.integrations._internal.distributed import connected, raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from decent_opt.integrations._internal.hugging_face.layout import (
     REPLICATE,
@@ -28,23 +33,94 @@ from decent_opt.integrations._internal.hugging_face.layout import (
     is_fsdp1,
     keeps_sharding,
 )
-from decent_opt.optim import Decentralized
-from decent_opt.optim.multi import together
-from decent_opt.worker.allreduce import AllReduceWorker
+from decent_opt.monitoring.process import is_decentralized, process
+from decent_opt.state.initial_sync import (
+    check_steps_alone,
+    parameters_of,
+    replica_fingerprint,
+    take_values_of_rank_0,
+)
+from decent_opt.state.replica import PIPELINE_HINT
 
-_WRAPPER = "_decent_wrapper"  # An attribute of the plain optimizer. Copies and pickles of an optimizer drop it.
+if TYPE_CHECKING:
+    from decent_opt.optim import Decentralized
+
+
+_ATTRIBUTE = "_decent_model"  # of the plain optimizer. Copies and pickles of an optimizer drop it.
+
+
+class AttachedModel:
+    """What the Trainer and Accelerate keep for a model whose gradients are averaged.
+
+    Args:
+        exchange: The attachment of an FSDP model, or the all-reduce of DDP's hook.
+
+    Attributes:
+        config: The options in force.
+        requested: The user's options. The launcher sets them, because `config` includes its default.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Any],
+        config: DecentConfig,
+        exchange: Attachment | QuantizedAllReduce,
+    ) -> None:
+        self.config = config
+        self.requested = config
+        self.state = exchange.state
+        self._model = model
+        self._optimizers = optimizers
+        self._exchange = exchange
+        self._steps = 0
+        self._wrappers: list[Any] = list(filter(is_decentralized, optimizers))
+        if not self._wrappers:  # The user's own wrapper counts its steps.
+            for optimizer in optimizers:
+                setattr(optimizer, _ATTRIBUTE, self)
+                process.served_optimizers.add(optimizer)
+            optimizers[-1].register_step_post_hook(lambda *_: self._set_steps(self._steps + 1))
+
+    def configure(self, method: ResolvedMethod) -> None:
+        """Continue with the method of a checkpoint."""
+        self.config = method.config
+        self.state.resume_with(method)
+        if self._wrappers:
+            self._wrappers[-1].rounds.config = method.config
+
+    def resume_at(self, steps: int) -> None:
+        """Continue counting steps, also in the records, from this number."""
+        self.state.step = steps
+        self._set_steps(steps)
+
+    def wrapper_of(self, optimizer: Optimizer) -> Decentralized:
+        """Return an optimizer's wrapper. This does not communicate, so one rank may ask alone."""
+        from decent_opt.optim.multi import together
+
+        if not self._wrappers:
+            ddp = self._model if isinstance(self._model, DistributedDataParallel) else None
+            model = self._model if ddp is None else ddp.module
+            allreduce = self._exchange.allreduce if isinstance(self._exchange, Attachment) else self._exchange
+            self._wrappers = together(self._optimizers, model=model, allreduce=allreduce, config=self.config)
+            self._set_steps(self._steps)
+            if ddp is not None:
+                self._wrappers[-1].rounds.leave_averaging_to_hook((), ddp.join)
+        wrapper: Decentralized = self._wrappers[self._optimizers.index(optimizer)]
+        return wrapper
+
+    def _set_steps(self, steps: int) -> None:
+        self._steps = steps
+        if self._wrappers:
+            self._wrappers[-1].rounds.steps = steps
 
 
 def attach_allreduce(
     accelerator: Accelerator, model: nn.Module, optimizers: Sequence[Optimizer], config: DecentConfig
-) -> AllReduceWorker:
+) -> AttachedModel:
     """Average the gradients of a prepared DDP or FSDP model with the quantized all-reduce. This is a collective call.
 
     Args:
         optimizers: The optimizers that train the model, without Accelerate's wrappers.
-
-    Returns:
-        The worker that the optimizers' wrappers share.
 
     Raises:
         ConfigError, Disagreement: If the model is not wrapped, and as in `ddp.decentralize` and `fsdp.decentralize`.
@@ -53,35 +129,30 @@ def attach_allreduce(
     is_ddp = isinstance(inner, DistributedDataParallel)
     if is_ddp:
         check_reducer(inner)
+    for optimizer in optimizers:
+        check_steps_alone(optimizer)
+    exchange: Attachment | QuantizedAllReduce
     if is_fsdp1(accelerator):
-        allreduce = attach(FSDP1Adapter(model), config).allreduce
-        wrappers = together(optimizers, model=model, allreduce=allreduce, config=config)
+        exchange = attach(FSDP1Adapter(model), config)
     elif keeps_sharding(accelerator) and has_own_parallelism(accelerator, model) and not is_ddp:
-        wrappers = _attach_to_own_mesh(inner, optimizers, config)
+        exchange = _attach_to_own_mesh(inner, config)
     elif accelerator.distributed_type == DistributedType.FSDP:
-        from decent_opt.integrations import fsdp  # Other runs must not depend on the private classes of FSDP2.
-
-        mesh = None if keeps_sharding(accelerator) else accelerator.torch_device_mesh[(REPLICATE, SHARD)]
-        wrappers = fsdp.decentralize(model, optimizers, mesh=mesh, config=config)
+        exchange = _attach_to_fsdp2(accelerator, inner, optimizers, config)
     elif accelerator.num_processes > 1 and not is_ddp:
         raise Unsupported(
             f'model must be wrapped in DistributedDataParallel with algorithm="{config.algorithm}", got '
             f"{type(model).__name__}. Let Accelerate or the Trainer wrap it, and check that it has trainable "
             "parameters."
         )
-    elif len(optimizers) == 1 and isinstance(optimizers[0], Decentralized):
-        return _worker_of(ddp.decentralize(model, optimizers[0]))  # The user's own wrapper is stepped.
+    elif any(map(is_decentralized, optimizers)):
+        from decent_opt.integrations import ddp
+
+        wrapper: Any = ddp.decentralize(model, optimizers[0] if len(optimizers) == 1 else optimizers)
+        config = wrapper.rounds.config
+        exchange = wrapper.rounds.allreduce
     else:
-        wrappers = ddp.decentralize(model, optimizers, config=config)
-    for optimizer, wrapper in zip(optimizers, wrappers, strict=True):
-        setattr(optimizer, _WRAPPER, wrapper)
-    worker = _worker_of(wrappers[-1])
-
-    def count_step(*_: object) -> None:
-        worker.steps += 1
-
-    optimizers[-1].register_step_post_hook(count_step)
-    return worker
+        exchange = _attach_to_ddp(inner, optimizers, config) if is_ddp else QuantizedAllReduce.from_config(config)
+    return AttachedModel(inner, optimizers, config, exchange)
 
 
 def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
@@ -92,21 +163,44 @@ def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
 
 
 def wrapper_of(optimizer: Optimizer) -> Decentralized | None:
-    """Return the wrapper that `attach_allreduce` has made for a plain optimizer, or None."""
-    wrapper: Decentralized | None = vars(optimizer).get(_WRAPPER)
-    return wrapper
+    """Return the wrapper of a plain optimizer that was passed to `attach_allreduce`, or None for any other."""
+    attached: AttachedModel | None = vars(optimizer).get(_ATTRIBUTE)
+    return None if attached is None else attached.wrapper_of(optimizer)
 
 
-def _attach_to_own_mesh(model: nn.Module, optimizers: Sequence[Optimizer], config: DecentConfig) -> list[Decentralized]:
+def _attach_to_ddp(
+    ddp: DistributedDataParallel, optimizers: Sequence[Optimizer], config: DecentConfig
+) -> QuantizedAllReduce:
+    allreduce = QuantizedAllReduce.from_config(config, ddp.process_group)
+    with connected(ddp.process_group, cpu_only=True) as ranks, agreement(ranks, PIPELINE_HINT) as fingerprint:
+        fingerprint.update(replica_fingerprint(optimizers, config, ddp.module, fresh=True))
+    if config.sync_init and allreduce.size > 1:
+        replicas = list(filter(None, [allreduce.transport, allreduce.intra_node]))
+        take_values_of_rank_0(replicas, parameters_of(*optimizers), ddp.module, bytes_of_buckets(config))
+    register_quantized_hook(ddp, allreduce, config)
+    return allreduce
+
+
+# Both import on demand, because other runs must not depend on the private classes of FSDP2.
+
+
+def _attach_to_fsdp2(
+    accelerator: Accelerator, model: nn.Module, optimizers: Sequence[Optimizer], config: DecentConfig
+) -> Attachment:
+    from decent_opt.integrations._internal.fsdp.allreduce import attach_to_all_ranks, check_for_allreduce
+    from decent_opt.integrations._internal.fsdp.full_model import free_gathered
+
+    free_gathered(model)
+    with raise_on_all_ranks():
+        check_for_allreduce(model, optimizers, config.algorithm)
+    mesh = None if keeps_sharding(accelerator) else accelerator.torch_device_mesh[(REPLICATE, SHARD)]
+    return attach_to_all_ranks(model, mesh, config, {})
+
+
+def _attach_to_own_mesh(model: nn.Module, config: DecentConfig) -> Attachment:
     """Compress FSDP2's collectives, if there are any, beside those of other kinds of parallelism."""
     from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
     from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 
     free_gathered(model)
-    allreduce = compress_as_sharded(model, config).allreduce
-    return together(optimizers, model=model, allreduce=allreduce, config=config)
-
-
-def _worker_of(wrapper: Decentralized) -> AllReduceWorker:
-    assert wrapper.allreduce_worker is not None
-    return wrapper.allreduce_worker
+    return compress_as_sharded(model, config)

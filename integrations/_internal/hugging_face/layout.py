@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
-from decent_opt.integrations._internal.deepspeed.block_options import with_block
-from decent_opt.integrations._internal.deepspeed.checks import stage_of
+from decent_opt.integrations._internal.deepspeed.block_options import stage_of, with_block
 from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks, shard_ranks
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 from contextlib import closing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from decent_opt.communication import agreement, connect
 from decent_opt.config import DecentConfig, Source
@@ -19,7 +19,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks
 from decent_opt.integrations._internal.fsdp1.options import check_options
 from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_fsdp1, load_options
-from decent_opt.optim import Decentralized
+from decent_opt.monitoring.process import is_decentralized
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -47,7 +47,7 @@ def allreduce_config(
     Raises:
         ConfigError: If the options are invalid, or name the all-reduce for a checkpoint of another method.
     """
-    if is_fsdp1(accelerator) and isinstance(optimizer, Decentralized):
+    if is_fsdp1(accelerator) and is_decentralized(optimizer) and not isinstance(optimizer, type):
         raise ConfigError(
             f"optimizer must be a plain torch optimizer with FSDP1, got {type(optimizer).__name__}, which would treat "
             "the ranks' shards as replicas. Pass one such as torch.optim.AdamW."
@@ -64,11 +64,12 @@ def check_sharded(accelerator: Accelerator, config: DecentConfig | None = None) 
 
 
 def _chosen_config(
-    accelerator: Accelerator, source: Source, optimizer: object, default: str | None, saved: SavedMethod | None
+    accelerator: Accelerator, source: Source, optimizer: Any, default: str | None, saved: SavedMethod | None
 ) -> DecentConfig | None:
-    if isinstance(optimizer, Decentralized) and optimizer.allreduce_worker is not None and source is None:
+    is_own = is_decentralized(optimizer) and not isinstance(optimizer, type)
+    if is_own and optimizer.allreduce_worker is not None and source is None:
         source = optimizer.allreduce_worker.config
-    elif issubclass(optimizer if isinstance(optimizer, type) else type(optimizer), Decentralized):
+    elif is_decentralized(optimizer):
         return None
     plugin = accelerator.state.deepspeed_plugin
     if source is None and plugin is not None and keeps_blocks(plugin.deepspeed_config):

@@ -13,9 +13,10 @@ from decent_opt.communication import connect
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import resolve_method
+from decent_opt.config.switches import check_not_elastic
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.fsdp1.adapter import compress_other_models
-from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, unwrap_optimizer
+from decent_opt.integrations._internal.hugging_face.allreduce import AttachedModel, attach_allreduce, unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, keeps_sharding, load_options
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
 from decent_opt.integrations._internal.hugging_face.run_file import (
@@ -26,10 +27,8 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
 from decent_opt.integrations.accelerate import attach_deepspeed
-from decent_opt.islands import refuse_to_meet
 from decent_opt.state.buffer_rules import persistent_buffers
 from decent_opt.state.initial_sync import broadcast_differing_
-from decent_opt.worker.allreduce import AllReduceWorker
 
 if TYPE_CHECKING:
     from transformers import Trainer
@@ -47,7 +46,7 @@ class AllReduceHooks(TrainerHooks):
     def __init__(self, trainer: Trainer, config: Source, options: DecentConfig) -> None:
         super().__init__(trainer, config)
         self.options = options
-        self._worker: AllReduceWorker | None = None
+        self._attached: AttachedModel | None = None
         self._saving: Saving | None = None
         self._attached_to: tuple[object, object] | None = None
 
@@ -72,9 +71,9 @@ class AllReduceHooks(TrainerHooks):
                 requested = load_options(self.config, trainer.accelerator.state.deepspeed_plugin)
                 self.metrics.report.reason = resolve_method(requested, saved=saved).reason
             restore_metrics(self.resumed_from, self.metrics, trainer.state.global_step)
-            if self._worker is not None:  # A DeepSpeed engine restores its own state.
-                self._worker.resume_at(self.metrics.step)
-                load_blocks(self._worker.allreduce, self.resumed_from)
+            if self._attached is not None:  # A DeepSpeed engine restores its own state.
+                self._attached.resume_at(self.metrics.step)
+                load_blocks(self._attached.state, self.resumed_from)
         self.resumed_from = None
 
     def _attach_to_model(self) -> None:
@@ -82,12 +81,12 @@ class AllReduceHooks(TrainerHooks):
         optimizer = unwrap_optimizer(trainer.optimizer)
         if self._attached_to == (trainer.model_wrapped, optimizer):  # `train()` is called again.
             return
-        refuse_to_meet("the Trainer")
-        self._worker = attach_allreduce(trainer.accelerator, trainer.model_wrapped, [optimizer], self.options)
+        check_not_elastic("the Trainer")
+        self._attached = attach_allreduce(trainer.accelerator, trainer.model_wrapped, [optimizer], self.options)
         if is_fsdp1(trainer.accelerator):  # TRL keeps its reference model in an attribute.
             compress_other_models(vars(trainer).values(), self.options)
         self._attached_to = (trainer.model_wrapped, optimizer)
-        self.count_records(self._worker.allreduce.monitor)
+        self.count_records(self._attached.state.monitor)
         self.connected = True
 
     def logs(self) -> dict[str, float]:
@@ -129,8 +128,8 @@ class AllReduceHooks(TrainerHooks):
         """Wait for all hosts afterward, because rank 0 then marks the checkpoint as complete and deletes older ones."""
         with self.writing():
             yield
-            if self._worker is not None:
-                save_blocks(self._worker.allreduce, folder)
+            if self._attached is not None:
+                save_blocks(self._attached.state, folder)
 
     def writing(self) -> AbstractContextManager[None]:
         return nullcontext() if self._saving is None else self._saving.step()

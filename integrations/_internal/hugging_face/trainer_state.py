@@ -20,6 +20,7 @@ from decent_opt._patching import replaced
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.communication import Transport, connect
 from decent_opt.config import Source
+from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import check_plain, decentralize_shards
@@ -39,7 +40,6 @@ from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerH
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 from decent_opt.state.param_groups import STEP
 
@@ -116,7 +116,7 @@ class LocalStepsHooks(TrainerHooks):
         inner = getattr(optimizer, "optimizer", optimizer)
         if self.trainer.is_deepspeed_enabled or self._optimizer in (optimizer, inner):
             return optimizer
-        refuse_to_meet("the Trainer")
+        check_not_elastic("the Trainer")
         if self.trainer.is_fsdp_enabled:  # `begin` wraps it, when the model is sharded.
             check_plain(optimizer)
             return optimizer

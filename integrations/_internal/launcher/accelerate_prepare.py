@@ -14,16 +14,16 @@ from typing import Any
 
 from accelerate import DistributedType
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import Unsupported
 from decent_opt.integrations import accelerate
-from decent_opt.integrations._internal.attachment import Attachment, attachment_of
+from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
-from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
-from decent_opt.integrations._internal.hugging_face.allreduce import wrapper_of
+from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import attached_models
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
 from decent_opt.integrations._internal.hugging_face.layout import (
     choose_sharding,
@@ -37,21 +37,22 @@ from decent_opt.integrations._internal.hugging_face.layout import (
 from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.hugging_face.sharding import launcher_keeps_sharding
-from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging, script
+from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging
+from decent_opt.integrations._internal.launcher.ddp_scripts import ddp_around
 from decent_opt.integrations._internal.launcher.decision import (
     may_stay_plain,
     train_plain,
 )
-from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import (
+    announce,
     print_rank0,
-    tell_one_host,
     tell_one_shard_group,
     tell_replaced,
 )
+from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
-from decent_opt.monitoring import Monitor
+from decent_opt.integrations._internal.launcher_state import script
 
 Pair = tuple[nn.Module, Optimizer]
 
@@ -131,43 +132,33 @@ def switching_to_local_steps(accelerator: Any) -> Iterator[None]:
         _announce_pairs(accelerator, pairs, ready, [], None, " (as in the checkpoint)")
 
 
-def announce(
+def describe_training(
     accelerator: Any,
     what: str,
     left_alone: list[str],
     source: Source,
     running: DecentConfig | None,
     models: list[nn.Module],
-    monitor: Monitor | None = None,
 ) -> None:
     """Report what a Trainer or a script trains with this accelerator, and how. This is a collective call.
 
     Args:
         models: The trained models, in their wrappers or engines.
     """
-    attachments = list(filter(None, map(attachment_of, models)))
-    if attachments and all(attachment.is_retired for attachment in attachments):
-        return  # The user has been told why it trains with the framework's own collectives.
     plugin = accelerator.state.deepspeed_plugin
-    config = load_options(source, plugin)
     framework = "ZeRO" if plugin is not None else f"FSDP{2 if accelerator.is_fsdp2 else 1}"
-    is_plain = accelerator.num_processes > 1 and _is_left_plain(accelerator, attachments)
+    how = f", sharded by {framework}" if is_sharded(accelerator) else ""
+    attachment = max(filter(None, map(attachment_of, models)), key=lambda one: one.has_collectives, default=None)
+    has_collectives = any(map(ddp_around, accelerator._models)) if attachment is None else attachment.has_collectives
     if not keeps_sharding(accelerator) and has_one_shard_group(accelerator, source):
         tell_one_shard_group(what, framework)
-    elif is_plain and has_own_parallelism(accelerator):
+    elif accelerator.num_processes > 1 and has_own_parallelism(accelerator) and not has_collectives:
         print_rank0(f"{what} trains unchanged, because it has no data parallelism across hosts.")
-    elif is_plain:
-        tell_one_host(what, framework)
-    else:
-        what += f", sharded by {framework}" if is_sharded(accelerator) else ""
-        tell_replaced(what, accelerator.num_processes, left_alone, config, running, load_options(None, plugin), monitor)
-
-
-def _is_left_plain(accelerator: Any, attachments: list[Attachment]) -> bool:
-    """Return whether the script's layout has no data-parallel traffic to compress."""
-    if attachments:
-        return not any(attachment.has_collectives for attachment in attachments)
-    return has_own_parallelism(accelerator) and all(ddp_around(model) is None for model in accelerator._models)
+    elif attachment is not None:
+        announce(attachment, what, how, load_options(None, plugin), left_alone)
+    else:  # local steps, or ZeRO with shard groups
+        config = load_options(source, plugin)
+        tell_replaced(what + how, accelerator.num_processes, left_alone, config, running, load_options(None, plugin))
 
 
 def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:
@@ -186,7 +177,7 @@ def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: Decent
 
 def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) -> dict[int, Any]:
     """Prepare each optimizer with its first model, and the other objects with the last optimizer."""
-    patch_local_steps()
+    enable_local_steps()
     ready: dict[int, Any] = {}
     for model, optimizer in pairs:
         if id(optimizer) in ready:
@@ -223,11 +214,11 @@ def _require_all_ranks_to_save(accelerator: Any) -> None:
 
 
 def _prepare(accelerator: Any, objects: list[Any], config: DecentConfig | None) -> dict[int, Any]:
-    count = len(workers_of(accelerator))
+    count = len(attached_models(accelerator))
     prepared = accelerate.prepare(accelerator, *objects, config=config)
     if config is not None:  # It includes the launcher's default, which must not override a checkpoint's method.
         engines = [item.decent for item in prepared if hasattr(item, "decent")]
-        for owner in (*workers_of(accelerator)[count:], *engines):
+        for owner in (*attached_models(accelerator)[count:], *engines):
             owner.requested = load_options(None, accelerator.state.deepspeed_plugin)
     return dict(zip(map(id, objects), prepared, strict=True))
 
@@ -242,16 +233,15 @@ def _announce_pairs(
 ) -> None:
     names = " and ".join(f"{type(getattr(m, 'module', m)).__name__} with {type(o).__name__}" for m, o in pairs)
     left_alone = [type(item).__name__ for item in unpaired]
+    models = [ready[id(model)] for model, _ in pairs]
     running = None
-    monitor = None
+    if config is not None and all(isinstance(m, DistributedDataParallel) and not attachment_of(m) for m in models):
+        return  # The user has been told that its own hook runs.
     if config is None:
         model, optimizer = (ready[id(item)] for item in pairs[0])
         owner = getattr(model, "decent", None) or accelerate.decentralized(optimizer)
         running = owner.rounds.config if hasattr(owner, "rounds") else None
-    elif len(pairs) == 1 and (wrapper := wrapper_of(pairs[0][1])) is not None:
-        monitor = wrapper.monitor
-    models = [ready[id(model)] for model, _ in pairs]
-    announce(accelerator, names + remark, left_alone, config, running, models, monitor)
+    describe_training(accelerator, names + remark, left_alone, config, running, models)
 
 
 @contextmanager

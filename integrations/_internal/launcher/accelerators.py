@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 from contextlib import suppress
 from typing import Any
-from weakref import WeakSet
 
 import torch
 from torch import nn
@@ -16,14 +15,12 @@ from decent_opt._private_api import ACCELERATE, ACCELERATE_CPU
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back, leave_plain
 from decent_opt.integrations._internal.hugging_face.layout import with_plugin
-from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
 from decent_opt.integrations._internal.launcher.decision import (
     train_plain,
 )
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.bypass import trains
-from decent_opt.optim import Decentralized
-
-_plain_accelerators: WeakSet[Any] = WeakSet()
+from decent_opt.monitoring.process import is_decentralized
 
 
 def patch_accelerators() -> None:
@@ -34,12 +31,12 @@ def patch_accelerators() -> None:
 
 def leave_to_trainer(accelerator: Any) -> None:
     """Keep the original `prepare` for a Trainer's accelerator, because the Trainer integration does the work."""
-    trainer_accelerators.add(accelerator)
+    script.trainer_accelerators.add(accelerator)
 
 
 def leave_accelerator_plain(accelerator: Any) -> None:
     """Keep all patches away from whatever an accelerator prepares from now on."""
-    _plain_accelerators.add(accelerator)
+    script.plain_accelerators.add(accelerator)
 
 
 def _connect_cpu_ranks(module: Any) -> None:
@@ -72,9 +69,9 @@ def _patch_accelerator(module: Any) -> None:
     def prepare(self: Any, *objects: Any, device_placement: list[Any] | None = None) -> Any:
         from decent_opt.integrations._internal.launcher.accelerate_prepare import prepare_pairs
 
-        if self in _plain_accelerators:
+        if self in script.plain_accelerators:
             leave_plain(*objects)
-        if self in _plain_accelerators or self in trainer_accelerators or is_in_integration():
+        if self in script.plain_accelerators or self in script.trainer_accelerators or is_in_integration():
             with in_integration():
                 return original_prepare(self, *objects, device_placement=device_placement)
         try:
@@ -121,7 +118,7 @@ def _find_pairs(accelerator: Any, objects: tuple[Any, ...]) -> list[tuple[nn.Mod
     given = [item for item in objects if isinstance(item, nn.Module)]
     found: list[tuple[nn.Module, Optimizer]] = []
     for optimizer in objects:
-        is_ready = isinstance(optimizer, Decentralized) or hasattr(optimizer, "_is_accelerate_prepared")
+        is_ready = is_decentralized(optimizer) or hasattr(optimizer, "_is_accelerate_prepared")
         if type(optimizer).__name__ == "DummyOptim":  # It stands for the optimizer in DeepSpeed's config.
             found += [(model, optimizer) for model in given[:1]]
         elif isinstance(optimizer, Optimizer) and not is_ready:

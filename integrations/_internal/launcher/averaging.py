@@ -12,9 +12,7 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -24,6 +22,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from decent_opt._compile import untraced
 from decent_opt._patching import after_import, patch
 from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.state.param_groups import STEP, WARMUP
 from decent_opt.worker.worker import Worker
@@ -65,28 +64,6 @@ class _Reads:
 
     def _sample(self) -> list[Tensor]:
         return [p.detach().as_strided((min(p.numel(), 64),), (1,)).clone() for p in self._sampled]
-
-
-@dataclass
-class _Script:
-    """What this process trains with local steps.
-
-    Attributes:
-        averaged_at: The step at which the replicas of each optimizer or engine were last averaged.
-        kept: Those that must not be freed before their next average.
-        reads: The models whose replicas are averaged when the script reads them.
-        rendezvous: None if there is only one worker, or if training continues after the loss of a peer.
-        warned: Whether this rank has reported that it uses its own replica.
-    """
-
-    averaged_at: WeakKeyDictionary[Any, int] = field(default_factory=WeakKeyDictionary)
-    kept: set[Any] = field(default_factory=set)
-    reads: WeakKeyDictionary[nn.Module, _Reads] = field(default_factory=WeakKeyDictionary)
-    rendezvous: Rendezvous | None = None
-    warned: bool = False
-
-
-script = _Script()
 
 
 def register_for_averaging(mixing: Any) -> None:
@@ -208,8 +185,8 @@ def _meet_if_all_arrive() -> None:
         return
     if script.rendezvous.all_arrive(Point.AVERAGE):
         _average()
-    elif not script.warned:
-        script.warned = True
+    elif not script.has_used_own_replica:
+        script.has_used_own_replica = True
         logger.warning(
             "Rank %d evaluates or saves without the other ranks, so it uses its own replica instead of their average. "
             "To use the average, call a barrier on all ranks first.",

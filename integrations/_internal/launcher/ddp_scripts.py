@@ -10,9 +10,9 @@ from __future__ import annotations
 import functools
 import gc
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
 
 import torch
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -22,6 +22,7 @@ from decent_opt._private_api import LAUNCHER_DDP
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
+from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import Attachment, attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
@@ -36,7 +37,6 @@ from decent_opt.integrations._internal.ddp.script_hooks import (
     report_replaced,
 )
 from decent_opt.integrations._internal.fallback import is_default_method, is_left_plain
-from decent_opt.integrations._internal.launcher.averaging import script
 from decent_opt.integrations._internal.launcher.decision import (
     current_job,
     may_stay_plain,
@@ -48,18 +48,12 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_if_state_is_unsaved,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.islands import refuse_to_meet
-from decent_opt.monitoring.activity import connected_optimizers
 from decent_opt.monitoring.bypass import trains, watch_ddp
+from decent_opt.monitoring.process import process
 from decent_opt.state.param_groups import STEP
 from decent_opt.state.saved_options import saved_method
-
-_pending: WeakKeyDictionary[DistributedDataParallel, QuantizedState] = WeakKeyDictionary()  # These lack the hook yet.
-_hooked: WeakSet[DistributedDataParallel] = WeakSet()
-ddp_models: WeakSet[DistributedDataParallel] = WeakSet()
-resumed_optimizers: WeakSet[Optimizer] = WeakSet()  # These have loaded the state of a method with local steps.
-trainer_accelerators: WeakSet[Any] = WeakSet()  # Whatever these prepare belongs to the Trainer integration.
 
 
 def patch_ddp(parallel: Any) -> None:
@@ -80,8 +74,8 @@ def patch_ddp(parallel: Any) -> None:
                 if uses_allreduce():
                     check_reducer(self)
                     _connect(self)
-        ddp_models.add(self)
-        for optimizer in resumed_optimizers:  # A script may load its checkpoint before it wraps the model.
+        script.ddp_models.add(self)
+        for optimizer in script.resumed_optimizers:  # A script may load its checkpoint before it wraps the model.
             leave_to_local_steps(optimizer)
 
     @untraced
@@ -114,7 +108,7 @@ def patch_ddp(parallel: Any) -> None:
 
 def has_allreduce(model: DistributedDataParallel) -> bool:
     """Return whether the model has the quantized all-reduce, or is about to get it."""
-    return model in _pending or any(hook is quantized_hook for hook, _ in model._comm_hooks)
+    return model in script.pending_hooks or any(hook is quantized_hook for hook, _ in model._comm_hooks)
 
 
 def leave_to_local_steps(optimizer: Optimizer) -> None:
@@ -123,16 +117,16 @@ def leave_to_local_steps(optimizer: Optimizer) -> None:
     Raises:
         ConfigError: If the options ask for the all-reduce, or if a model has already trained with it.
     """
-    models = [model for model in (*_pending, *_hooked) if trains(optimizer, model)]
+    models = [model for model in (*script.pending_hooks, *script.hooked_models) if trains(optimizer, model)]
     if models:
         resolve_method(merge(), saved=saved_method(optimizer.param_groups[0]))
-    if any(model in _hooked for model in models):
+    if any(model in script.hooked_models for model in models):
         raise ConfigError(
             "The optimizer state of a method with local steps must be loaded before the first training step. Load it "
             "earlier, or name the saved run's method, such as --config onebit."
         )
     for model in models:
-        _pending.pop(model).close()
+        script.pending_hooks.pop(model).close()
 
 
 def takes_local_steps(optimizer: Optimizer) -> bool:
@@ -150,7 +144,7 @@ def _connect(model: DistributedDataParallel) -> None:
     if team.is_plain and is_default_method():
         state.close()
     else:
-        _pending[model] = state
+        script.pending_hooks[model] = state
         watch_ddp(model.module, state.monitor.report)
 
 
@@ -159,24 +153,24 @@ def _intercept(model: DistributedDataParallel, hook: Hook) -> bool:
     if is_installed(model):
         accept_later_hook(model, hook)
         return True
-    if model in _pending and hook.is_mean_of(model):
-        report_replaced(model, hook, _pending[model].allreduce)
+    if model in script.pending_hooks and hook.is_mean_of(model):
+        report_replaced(model, hook, script.pending_hooks[model].allreduce)
         return True
     return False
 
 
 def _register_hook(model: DistributedDataParallel) -> None:
     """Register the hook on a model that is waiting for it, unless the script has its own hook or calls decent_opt."""
-    state = _pending.pop(model, None)
+    state = script.pending_hooks.pop(model, None)
     if state is None:
         return
     hook = hook_of(model)
     has_own_hook = hook is not None and hook.is_ours
-    has_own_optimizer = any(trains(own, model) for own in connected_optimizers)
+    has_own_optimizer = any(trains(own, model) for own in process.served_optimizers)
     if has_own_hook or has_own_optimizer or is_grad_sync_disabled(model) or is_left_plain(model):
         state.close()
         return
-    refuse_to_meet("an unmodified loop")
+    check_not_elastic("an unmodified loop")
     with may_stay_plain():
         has_our_hook = install_hook(model, state, state.config)
     if hook is not None and not has_our_hook:
@@ -185,8 +179,13 @@ def _register_hook(model: DistributedDataParallel) -> None:
         state.close()
         return
     state.allreduce.index(model.module.parameters())
-    _hooked.add(model)
+    script.hooked_models.add(model)
     announce(attachment, type(model.module).__name__)
     tell_if_state_is_unsaved(state.allreduce)
     if "buffers" in attachment.config.model_fields_set:
         print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")
+
+
+def ddp_around(module: nn.Module) -> DistributedDataParallel | None:
+    """Return the DDP model that wraps a module, or None."""
+    return next((model for model in script.ddp_models if model.module is module), None)

@@ -31,23 +31,22 @@ from decent_opt.communication.votes import Polls
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.switches import Switch
 from decent_opt.errors import Unsupported
-from decent_opt.integrations._internal.attachment import Attachment, observers
+from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.fallback import fall_back, is_default_method, is_left_plain, leave_plain
 from decent_opt.integrations._internal.launcher import fast_network
 from decent_opt.integrations._internal.launcher.comparison import Comparison
 from decent_opt.integrations._internal.launcher.messages import print_rank0
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring import announcements
 
 _is_default = ContextVar("is_default", default=False)
-_jobs: list[Job] = []  # at most one
 
 
 def install_decisions() -> None:
     """Decide on every model that is attached from now on."""
-    observers.append(lambda attachment: current_job().add(attachment))
+    script.on_attach = lambda attachment: current_job().add(attachment)
+    on_revert(lambda: setattr(script, "on_attach", None))
     atexit.register(report_unfinished_comparison)
-    on_revert(observers.clear)
-    on_revert(_jobs.clear)
     on_revert(lambda: atexit.unregister(report_unfinished_comparison))
     current_job()
 
@@ -55,9 +54,10 @@ def install_decisions() -> None:
 def current_job() -> Job:
     """Return the job of the default process group. Every rank must call this once it has initialized that group."""
     world = dist.group.WORLD
-    if not _jobs or (world is not None and not _jobs[0].is_of(world)):
-        _jobs[:] = [Job(world)]
-    return _jobs[0]
+    if script.job is None or (world is not None and not script.job.is_of(world)):
+        script.job = Job(world)
+    job: Job = script.job
+    return job
 
 
 @contextmanager
@@ -93,7 +93,8 @@ def train_plain(what: str, error: Unsupported, *models: object, source: Source =
 
 def report_unfinished_comparison() -> None:
     """Say at the end of the process if `--compare` has no result."""
-    comparisons = [team.comparison for job in _jobs for team in job.teams.values() if team.comparison is not None]
+    teams = [] if script.job is None else script.job.teams.values()
+    comparisons = [team.comparison for team in teams if team.comparison is not None]
     if comparisons and not any(comparison.is_done for comparison in comparisons):
         print_rank0(max(comparisons, key=lambda comparison: comparison.step).why_unfinished())
 
@@ -280,7 +281,7 @@ class Team:
         if self.is_plain and member.may_stay_plain:
             member.may_stay_plain = False  # if a checkpoint names a method, which resumes it
             attachment.retire()
-            attachment.allreduce.on_method_change = attachment.resume
+            attachment.state.on_method_change = attachment.resume
         elif comparison is None or attachment.is_retired or not attachment.config.keeps_sharding:
             return
         elif not comparison.is_plain:
@@ -309,7 +310,7 @@ def _spread(attachment: Attachment) -> str:
     if not attachment.has_collectives:
         return ""
     hosts = [collectives.group.hosts for collectives in attachment.sharded.active]
-    return hashlib.sha256(repr((hosts, attachment.allreduce.transport.size)).encode()).hexdigest()[:16]
+    return hashlib.sha256(repr((hosts, attachment.state.network.workers)).encode()).hexdigest()[:16]
 
 
 def _why_unlike(answers: dict[int, _Answer]) -> str | None:

@@ -22,7 +22,7 @@ from decent_opt.config.method import RESUMED, resolve_method
 from decent_opt.errors import Unsupported
 from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.attachment import attachment_of
-from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, with_block
+from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.by_host import (
     call_keeps_layout,
     init_distributed_for,
@@ -32,7 +32,6 @@ from decent_opt.integrations._internal.deepspeed.by_host import (
     shard_by_host,
 )
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in
-from decent_opt.integrations._internal.deepspeed.checks import stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import has_block
 from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
 from decent_opt.integrations._internal.fallback import is_left_plain
@@ -42,12 +41,12 @@ from decent_opt.integrations._internal.launcher.decision import (
     plain_if_unsupported,
     train_plain,
 )
-from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     tell_one_shard_group,
     tell_replaced,
 )
+from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
 from decent_opt.integrations._internal.launcher.options import launcher_options, options_for_shard_groups
 from decent_opt.monitoring.activity import record_active
 
@@ -140,7 +139,7 @@ def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
         tell_replaced(f"{name} with {what}", dist.get_world_size(), [], config, running, block)
     if not config.has_rounds:
         return
-    patch_local_steps()
+    enable_local_steps()
     register_for_averaging(engine)
     save = engine.save_checkpoint
     load = engine.load_checkpoint

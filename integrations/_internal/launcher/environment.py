@@ -29,7 +29,6 @@ from decent_opt.integrations._internal.launcher.messages import tell_off
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations._internal.launcher.slurm import offer_variables
 from decent_opt.monitoring.activity import is_ray_worker, mark_active
-from decent_opt.topology.factory import check_names
 
 INTERFACE = f"PYTHON_DECENT_OPT_{network_interface.VARIABLE}"
 _LONGEST_OPTIONS = 64_000  # Characters. Linux limits a variable to 128 KiB, which large mixing matrices exceed.
@@ -58,7 +57,10 @@ def portable_layers(layers: list[Layer]) -> list[Layer]:
         ConfigError: If the options are invalid, or cannot be passed to other processes.
     """
     config = merge_layers(layers, {})
-    check_names(config.topology)
+    if "topology" in config.model_fields_set:
+        from decent_opt.topology.factory import check_names
+
+        check_names(config.topology)
     # The script may still register other compressors.
     if isinstance(config.compressor, str) and config.compressor.partition(":")[0].strip() in names():
         make_compressor(config.compressor)

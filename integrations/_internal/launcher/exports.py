@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -20,6 +20,7 @@ from decent_opt._private_api import TESTED, TRL_EXPORT, VERL_EXPORT
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank
 from decent_opt.monitoring.sharding_advice import ExportAdvice
@@ -30,7 +31,6 @@ _TRL = "trl.generation.vllm_generation"
 
 Weights = Iterator[tuple[str, Tensor]]
 
-_verl_workers: WeakSet[Any] = WeakSet()
 _choices: WeakKeyDictionary[nn.Module, list[str] | ExportAdvice | None] = WeakKeyDictionary()
 
 
@@ -123,7 +123,7 @@ def _patch_verl_worker(module: Any) -> None:
     @wraps(original)
     def __init__(worker: Any, *args: Any, **kwargs: Any) -> None:
         original(worker, *args, **kwargs)
-        _verl_workers.add(worker)
+        script.verl_workers.add(worker)
 
     patch(f"{_VERL_WORKER}.Worker", __init__=__init__)
 
@@ -158,7 +158,7 @@ def _verl_obstacle(engine: Any) -> str | None:
         return reason
     if has_state_dict_hooks(model):
         return "the model customizes its state dict"
-    for worker in _verl_workers:
+    for worker in script.verl_workers:
         if getattr(getattr(worker, "actor", None), "engine", None) is engine:
             rollout = worker.config.rollout
             return _receiver_obstacle(model, rollout.dtype, rollout.get("quantization"))

@@ -44,9 +44,9 @@ def _links(attachment: Attachment) -> list[Link]:
     for group in attachment.shard_groups:
         if (collectives := attachment.sharded.over(group)) is not None:
             links.setdefault(collectives.group, Link(group, max(map(len, collectives.group.hosts))))
-    allreduce = attachment.allreduce
-    if attachment.replicas is None or allreduce.size == 1:
+    if attachment.replicas is None or not attachment.state.has_replicas:
         return list(links.values())
+    allreduce = attachment.allreduce
     hosts = allreduce.state.network.hosts
     if allreduce.intra_node is not None:
         ranks_per_host = allreduce.intra_node.size

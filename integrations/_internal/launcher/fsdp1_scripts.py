@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from functools import wraps
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -18,7 +17,6 @@ from decent_opt._private_api import FSDP1_SHARDS, LAUNCHER_FSDP1
 from decent_opt.integrations._internal.attachment import attach, attachment_of
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.fsdp1.options import check_options
-from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
 from decent_opt.integrations._internal.launcher.decision import (
     plain_if_unsupported,
 )
@@ -27,11 +25,11 @@ from decent_opt.integrations._internal.launcher.messages import (
     print_rank0,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.monitoring.activity import connected_optimizers, record_active
+from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.monitoring.activity import record_active
+from decent_opt.monitoring.process import process
 
 MODULE = "torch.distributed.fsdp.fully_sharded_data_parallel"
-
-_has_trained: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # for each root that has run a forward pass
 
 
 def patch_fsdp1(module: Any) -> None:
@@ -49,12 +47,12 @@ def patch_fsdp1(module: Any) -> None:
     @untraced
     def pre_forward(unit: Any, *args: Any, **kwargs: Any) -> Any:
         inputs = original_pre_forward(unit, *args, **kwargs)
-        if not (_has_trained.get(unit) or is_left_plain(unit)) and unit._is_root:
+        if not (script.has_trained.get(unit) or is_left_plain(unit)) and unit._is_root:
             trains = torch.is_grad_enabled() and any(parameter.requires_grad for parameter in unit.parameters())
-            if trains or unit not in _has_trained:
+            if trains or unit not in script.has_trained:
                 with torch.inference_mode(False), torch.no_grad(), plain_if_unsupported(unit):
                     _connect(unit, trains)
-                _has_trained[unit] = trains
+                script.has_trained[unit] = trains
         return inputs
 
     patch(f"{MODULE}.FullyShardedDataParallel", __init__=__init__)
@@ -84,5 +82,5 @@ def _connect(root: Any, trains: bool) -> None:
         return
     adapter = FSDP1Adapter(root, trains)
     attachment = attach(adapter, config)
-    if not (adapter.lacks_replicas or connected_optimizers or trainer_accelerators):
+    if not (adapter.lacks_replicas or process.served_optimizers or script.trainer_accelerators):
         announce(attachment, name, " with FSDP1")

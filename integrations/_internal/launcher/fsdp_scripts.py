@@ -21,6 +21,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from decent_opt._patching import patch
 from decent_opt._private_api import LAUNCHER_FSDP
+from decent_opt.config.switches import MEET
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
@@ -39,8 +40,8 @@ from decent_opt.integrations._internal.launcher.messages import (
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
-from decent_opt.islands import VARIABLE
-from decent_opt.monitoring.activity import connected_optimizers, record_active
+from decent_opt.monitoring.activity import record_active
+from decent_opt.monitoring.process import process
 
 REPLICATE_MODULE = "torch.distributed._composable.replicate_with_fsdp"
 
@@ -56,7 +57,7 @@ def patch_fully_shard(fsdp: Any) -> None:
     @wraps(original)
     def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **kwargs: Any) -> Any:
         caller = calling_integration()
-        if caller == "decent_opt" or is_preparing_by_host() or VARIABLE in os.environ:
+        if caller == "decent_opt" or is_preparing_by_host() or MEET in os.environ:
             return original(module, mesh=mesh, **kwargs)
         has_mesh_dims = kwargs.get("dp_mesh_dims") is not None
         if launcher_options().keeps_sharding and (caller or has_mesh_dims or not _has_replicas(mesh)):
@@ -85,7 +86,7 @@ def patch_replicate(home: Any) -> None:
 
     @wraps(original)
     def replicate(module: Any, **kwargs: Any) -> Any:
-        if VARIABLE in os.environ:
+        if MEET in os.environ:
             return original(module, **kwargs)
         return _apply(original, _connect_replicated, module, **kwargs)
 
@@ -166,7 +167,7 @@ def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded"
 
     if attachment_of(model) is None:
         attachment = compress_as_sharded(model, launcher_options())
-        if announces and not connected_optimizers:
+        if announces and not process.served_optimizers:
             announce(attachment, type(model).__name__, f", {verb} by FSDP2")
 
 

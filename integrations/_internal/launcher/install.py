@@ -8,12 +8,11 @@ from typing import Any
 
 import torch.multiprocessing
 
-from decent_opt._patching import after_import, has_run, once, patch
+from decent_opt._patching import after_import, has_run, on_revert, once, patch
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
 from decent_opt.integrations._internal.launcher import (
     ddp_scripts,
-    deepspeed_scripts,
     fsdp1_scripts,
     fsdp_scripts,
     horovod_scripts,
@@ -24,7 +23,7 @@ from decent_opt.integrations._internal.launcher.decision import (
     install_decisions,
 )
 from decent_opt.integrations._internal.launcher.exports import patch_exports
-from decent_opt.integrations._internal.launcher.loops import patch_local_steps, patch_loops
+from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps, patch_loops
 from decent_opt.integrations._internal.launcher.options import (
     options_for_shard_groups,
     uses_allreduce,
@@ -32,7 +31,15 @@ from decent_opt.integrations._internal.launcher.options import (
 from decent_opt.integrations._internal.launcher.process_group import patch_process_group
 from decent_opt.integrations._internal.launcher.ray_workers import adapt_ray_worker
 from decent_opt.integrations._internal.launcher.trainers import patch_trainers
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import is_ray_worker
+
+
+def _patch_deepspeed(module: Any) -> None:
+    from decent_opt.integrations._internal.launcher import deepspeed_scripts  # Other jobs need none of its imports.
+
+    deepspeed_scripts.patch_deepspeed(module)
+
 
 # For each engine's module, the patch that attaches its adapter to the models that a script builds with it.
 ENGINES: dict[str, Callable[[Any], None]] = {
@@ -40,7 +47,7 @@ ENGINES: dict[str, Callable[[Any], None]] = {
     "torch.distributed.fsdp": fsdp_scripts.patch_fully_shard,  # FSDP2Adapter
     fsdp_scripts.REPLICATE_MODULE: fsdp_scripts.patch_replicate,  # FSDP2Adapter
     fsdp1_scripts.MODULE: fsdp1_scripts.patch_fsdp1,  # FSDP1Adapter
-    "deepspeed": deepspeed_scripts.patch_deepspeed,  # ZeROAdapter
+    "deepspeed": _patch_deepspeed,  # ZeROAdapter
     megatron_scripts.MODULE: megatron_scripts.patch_megatron,  # MegatronAdapter
     "horovod.torch": horovod_scripts.patch_horovod,  # Horovod wraps optimizers, and has a transport of its own.
 }
@@ -50,7 +57,7 @@ def apply_patches() -> None:
     """Make every Trainer, Accelerator and distributed model in this process use decent-opt. Idempotent."""
     _install()
     if not uses_allreduce():
-        patch_local_steps()
+        enable_local_steps()
 
 
 def is_installed() -> bool:
@@ -61,6 +68,7 @@ def is_installed() -> bool:
 @once
 def _install() -> None:
     """Install the patches that all methods need. They read the options when they are used."""
+    on_revert(script.reset)
     refuse_unread_blocks()
     patch_process_group()
     patch_trainers()

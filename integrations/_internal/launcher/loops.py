@@ -1,4 +1,4 @@
-"""Run a plain DistributedDataParallel loop with a method that takes local steps, and report unsupported loops.
+"""Run a plain DistributedDataParallel loop with a method that takes local steps.
 
 Hooks are added to the script's own model and optimizer. The pair is detected at the optimizer's first step, when the
 model, the optimizer and the other workers are certain to exist. DDP has already averaged the gradients of that step, so
@@ -10,66 +10,30 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet, proxy
+from weakref import proxy
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from decent_opt._patching import add_global_hook, is_in_integration, once, patch, patch_everywhere
+from decent_opt._patching import add_global_hook, once, patch_everywhere
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import merge
-from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
-from decent_opt.integrations._internal.fallback import fall_back
-from decent_opt.integrations._internal.launcher.advice import engines, lines_to_add, why_unserved
 from decent_opt.integrations._internal.launcher.averaging import (
     average_before,
     patch_averaging_points,
     register_for_averaging,
 )
-from decent_opt.integrations._internal.launcher.ddp_scripts import (
-    ddp_models,
-    has_allreduce,
-    leave_to_local_steps,
-    resumed_optimizers,
-    takes_local_steps,
-    trainer_accelerators,
-)
-from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, workers
-from decent_opt.integrations._internal.launcher.options import uses_allreduce
+from decent_opt.integrations._internal.launcher.messages import tell_replaced, workers
 from decent_opt.integrations._internal.launcher.scalars import patch_scalars, with_shared_norm
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.ddp import GossipState, disable_grad_sync, gossip_hook
-from decent_opt.islands import refuse_to_meet
-from decent_opt.monitoring.activity import is_active
-from decent_opt.monitoring.bypass import has_gradient, trains
-from decent_opt.monitoring.optimizer_steps import observe_optimizers
-from decent_opt.optim import Decentralized
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker import clip_grad
-
-_known: WeakSet[Optimizer] = WeakSet()  # Optimizers that have already been inspected.
-_in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyDictionary()
-
-
-def patch_loops() -> None:
-    """Observe optimizers, to find those that need local steps and those that are not supported."""
-    original_load = Optimizer.load_state_dict
-
-    @functools.wraps(original_load)
-    def load_state_dict(self: Optimizer, *args: Any, **kwargs: Any) -> None:
-        original_load(self, *args, **kwargs)
-        if takes_local_steps(self):  # A saved run resumes with the method that it was saved with.
-            resumed_optimizers.add(self)
-            leave_to_local_steps(self)
-            patch_local_steps()
-
-    patch("torch.optim.Optimizer", load_state_dict=load_state_dict)
-    add_global_hook(register_optimizer_step_pre_hook, _before_step)
-    add_global_hook(register_optimizer_step_post_hook, _after_step)
-    observe_optimizers()
 
 
 @once
@@ -80,11 +44,7 @@ def patch_local_steps() -> None:
     patch_everywhere("torch.nn.utils", "clip_grad_norm_", clip)
     patch_averaging_points()
     patch_scalars()
-
-
-def ddp_around(module: nn.Module) -> DistributedDataParallel | None:
-    """Return the DDP model that wraps a module, or None."""
-    return next((model for model in ddp_models if model.module is module), None)
+    add_global_hook(register_optimizer_step_post_hook, _after_step)
 
 
 class LauncherGossipState(GossipState):
@@ -143,7 +103,7 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     @functools.wraps(clip)
     def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
         parameters = clip_grad.listed(parameters)
-        for state in (state for model in ddp_models for _, state in model._comm_hooks):
+        for state in (state for model in script.ddp_models for _, state in model._comm_hooks):
             if isinstance(state, LauncherGossipState) and clip_grad.estimates_mean(state.rounds, parameters):
                 return clip_grad.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
         return clip(parameters, max_norm, *args, **kwargs)
@@ -151,36 +111,8 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     return clip_grad_norm_
 
 
-def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    if optimizer in _known:
-        return
-    if isinstance(optimizer, Decentralized):
-        _known.update((optimizer, optimizer.base))  # The base optimizer steps next.
-        return
-    closure = args[1] if len(args) > 1 else kwargs.get("closure")
-    model = next((model for model in ddp_models if trains(optimizer, model)), None)
-    if model is None and closure is None and not has_gradient(optimizer):
-        return  # The step only creates the optimizer's state, and the script may still wrap its model.
-    _known.add(optimizer)
-    if not any(isinstance(known, Decentralized) for known in _known):
-        refuse_to_meet("an unmodified loop")
-    if workers() == 1:
-        return
-    if model is None:
-        _report_unserved(optimizer)
-        return
-    if optimizer not in resumed_optimizers and uses_allreduce():
-        return
-    has_own_hook = any(
-        hook is gossip_hook and not isinstance(state, LauncherGossipState) for hook, state in model._comm_hooks
-    )
-    if not has_own_hook and not has_allreduce(model):
-        _check(model, optimizer)
-        _in_first_step[optimizer] = model
-
-
 def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    if (model := _in_first_step.pop(optimizer, None)) is not None:
+    if (model := script.in_first_step.pop(optimizer, None)) is not None:
         state = LauncherGossipState(optimizer, model)
         register_for_averaging(state)
         average_before(model.module, state.rounds, "eval", "state_dict")
@@ -188,21 +120,12 @@ def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, A
         tell_replaced(names, workers(), [], merge(), state.rounds.config)
 
 
-def _report_unserved(optimizer: Optimizer) -> None:
-    """Handle an optimizer that trains no DDP model.
-
-    Raises:
-        Unsupported: If nothing else in this process uses decent-opt, and `fall_back` does not allow that.
-    """
-    name = type(optimizer).__name__
-    # DeepSpeed and torch's checkpoint loader step an optimizer before the integration has connected.
-    if not (is_active() or is_in_integration() or trainer_accelerators):
-        fall_back("This job", Unsupported(why_unserved(optimizer)))
-    elif ddp_models and not any(hasattr(engine, "decent") for engine in engines()):
-        print_rank0(f"left alone: {name}, whose parameters belong to no model that the ranks share")
+def has_own_gossip_hook(model: DistributedDataParallel) -> bool:
+    """Return whether the script has set up local steps itself."""
+    return any(hook is gossip_hook and not isinstance(state, LauncherGossipState) for hook, state in model._comm_hooks)
 
 
-def _check(model: DistributedDataParallel, optimizer: Optimizer) -> None:
+def check_loop(model: DistributedDataParallel, optimizer: Optimizer, lines_to_add: Callable[[], str]) -> None:
     """Validate that a model and optimizer can take local steps with hooks alone.
 
     Raises:
@@ -216,7 +139,7 @@ def _check(model: DistributedDataParallel, optimizer: Optimizer) -> None:
     if needs_closure(optimizer):
         raise ConfigError(
             f"The optimizer must compute the loss once per step, got {type(optimizer).__name__}. "
-            f"Add to the script:{lines_to_add(optimizer)}"
+            f"Add to the script:{lines_to_add()}"
         )
     if any(isinstance(state, LauncherGossipState) for _, state in model._comm_hooks):
         raise ConfigError(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 
 import torch.distributed as dist
 
@@ -46,17 +47,21 @@ def tell_off(setting: str) -> None:
         announcements.say_once(f"turned off by {setting}, so the job runs unchanged.")
 
 
-def announce(attachment: Attachment, name: str, how: str = "", source: Source = None) -> None:
+def announce(
+    attachment: Attachment, name: str, how: str = "", source: Source = None, left_alone: Sequence[str] = ()
+) -> None:
     """Say what the ranks of a model do, or that it has nothing to compress.
 
     Args:
         how: What follows the model's name if it is compressed, such as ", sharded by FSDP2".
-        source: As in `tell_replaced`.
+        source, left_alone: As in `tell_replaced`.
     """
     if attachment.is_retired:  # The user has been told why.
         return
     if attachment.has_collectives or workers() == 1:
-        tell_replaced(name + how, attachment.ranks, [], attachment.config, source=source, monitor=attachment.monitor)
+        tell_replaced(
+            name + how, attachment.ranks, left_alone, attachment.config, source=source, monitor=attachment.monitor
+        )
     else:
         tell_one_host(name, str(attachment.adapter.info.name))
 
@@ -64,7 +69,7 @@ def announce(attachment: Attachment, name: str, how: str = "", source: Source = 
 def tell_replaced(
     what: str,
     among: int,
-    left_alone: list[str],
+    left_alone: Sequence[str],
     config: DecentConfig | None = None,
     running: DecentConfig | None = None,
     source: Source = None,

@@ -24,10 +24,11 @@ from decent_opt._private_api import PROCESS_GROUPS, TESTED
 from decent_opt.communication.distributed import time_limit
 from decent_opt.config.switches import Switch
 from decent_opt.errors import Disagreement, Unsupported
-from decent_opt.integrations._internal.fallback import differing_versions, fall_back
+from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.decision import current_job
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.integrations._internal.launcher.slurm import complete_variables
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import MARKER, record_missing_ranks, report_as_first_rank
 
 BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
@@ -101,7 +102,7 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
         other, _, their_versions = value.decode().partition("\n")
         for package, theirs in json.loads(their_versions or "{}").items():
             if theirs != (mine := versions.get(package)):
-                differing_versions[package] = f"{mine} on rank {dist.get_rank()} and {theirs} on rank {rank}"
+                script.differing_versions[package] = f"{mine} on rank {dist.get_rank()} and {theirs} on rank {rank}"
         if other != own:
             raise Disagreement(
                 f"All ranks must use the same method and flags, got {own} on rank {dist.get_rank()} and {other} on "

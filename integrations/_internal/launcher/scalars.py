@@ -19,8 +19,9 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from decent_opt._compile import untraced
 from decent_opt._patching import patch
 from decent_opt._private_api import LAUNCHER_LOCAL_STEPS
-from decent_opt.integrations._internal.launcher.averaging import registered, script
+from decent_opt.integrations._internal.launcher.averaging import registered
 from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.worker.clip_grad import listed
 
 QUERY_NORM = 1e6  # A call with at least this `max_norm` only measures the norm, which one rank may do alone.

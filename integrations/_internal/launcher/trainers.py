@@ -52,7 +52,7 @@ def _with_mixin(trainer: type) -> type:
     from transformers import TrainerCallback
 
     from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
-    from decent_opt.integrations._internal.launcher.accelerate_prepare import announce
+    from decent_opt.integrations._internal.launcher.accelerate_prepare import describe_training
     from decent_opt.integrations.transformers import DecentTrainerMixin
 
     if issubclass(trainer, DecentTrainerMixin):
@@ -70,7 +70,7 @@ def _with_mixin(trainer: type) -> type:
             hooks = self.instance.decent
             running = hooks.rounds.config if hooks.apart else None
             models = [self.instance.model_wrapped]
-            announce(self.instance.accelerator, trainer.__name__, [], hooks.source, running, models)
+            describe_training(self.instance.accelerator, trainer.__name__, [], hooks.source, running, models)
 
     def become_plain(instance: Any, error: Unsupported) -> None:
         """Turn an instance into one of the script's own class, if `fall_back` allows that."""

@@ -20,6 +20,7 @@ from decent_opt.cli import app
 from decent_opt.integrations._internal.launcher import supervisor
 from decent_opt.monitoring import activity
 from decent_opt.run import read_arguments
+from tests.helpers.reports import forget_reports
 from tests.integrations.launcher.handshake import check_as_rank_0_of_2
 
 ROOT = Path(__file__).parents[3]
@@ -220,7 +221,7 @@ def test_a_rank_without_the_launcher_is_named(
     marker = tmp_path / "marker"
     marker.write_text("rank\n", "ascii")
     monkeypatch.setenv(activity.MARKER, str(marker))
-    monkeypatch.setattr(activity, "_process", activity._Process())
+    forget_reports()
     with pytest.raises(Disagreement, match=r"ranks \[1\] do not\. Put `decent-opt run --` in front"):
         check_as_rank_0_of_2(dist.HashStore(), backend)
     assert ("still waiting for ranks [1]" in capsys.readouterr().err) == (backend == "nccl")

@@ -16,8 +16,8 @@ from decent_opt.cli import app
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.integrations._internal.launcher import start
 from decent_opt.integrations._internal.launcher.flags import Flags
-from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import MARKER
+from tests.helpers.reports import forget_reports
 from tests.integrations.launcher.handshake import check_as_rank_0_of_2
 
 
@@ -25,7 +25,7 @@ from tests.integrations.launcher.handshake import check_as_rank_0_of_2
 def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr(announcements, "_process", announcements._Process())
+    forget_reports()
     monkeypatch.setattr(start, "switch_off", lambda: None)  # Other tests may rely on this process's patches.
     (tmp_path / "file").touch()
 

@@ -20,14 +20,13 @@ import torch.distributed as dist
 
 from decent_opt.config import VARIABLE
 from decent_opt.config.method import resolve_method
-from decent_opt.integrations._internal.launcher import averaging
-from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
-from decent_opt.integrations._internal.launcher.loops import _known
 from decent_opt.integrations._internal.launcher.messages import describe_method
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.monitoring import activity, announcements, report
+from decent_opt.integrations._internal.launcher_state import script as launcher_state
+from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
+from tests.helpers.reports import forget_reports
 from tests.integrations.hugging_face.environment import launched
 from tests.recipes.toys import texts, write_csv, write_encoder, write_language_model, write_text
 
@@ -53,13 +52,8 @@ def run(rank: int, script: str, flags: Sequence[str], cache: str, config: str = 
     """What a script has printed on stdout and stderr, as a rank that torchrun has started."""
     from decent_opt import run as launcher
 
-    activity._process.is_active = False  # Earlier tests have used this process.
-    report._process = report._Process()
-    announcements._process = announcements._Process()
-    _known.clear()
-    averaging.script.averaged_at.clear()
-    averaging.script.kept.clear()
-    trainer_accelerators.clear()
+    forget_reports()  # Earlier tests have used this process.
+    launcher_state.reset()
     out, errors = io.StringIO(), io.StringIO()
     datasets = {"HF_DATASETS_CACHE": f"{cache}/{rank}", "HF_HUB_OFFLINE": "1"}  # a rank cannot wait for another's lock
     patches = contextlib.ExitStack()

@@ -18,10 +18,9 @@ import torch.distributed as dist
 
 from decent_opt import _private_api, run
 from decent_opt._patching import revert_patches
-from decent_opt.integrations._internal import fallback
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
-from decent_opt.integrations._internal.launcher import accelerators, ddp_scripts, process_group, trainers
-from decent_opt.monitoring import activity
+from decent_opt.integrations._internal.launcher import accelerators, process_group, trainers
+from decent_opt.integrations._internal.launcher_state import script as launcher_state
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.helpers.reports import fresh_reports
@@ -52,13 +51,11 @@ def run_job(rank: int, folder: Path, job: str, command: str | None) -> tuple[lis
     weights = folder / f"{rank}.pt"
     weights.unlink(missing_ok=True)
     gc.collect()
-    ddp_scripts.ddp_models.clear()  # Some of DDP's hooks keep a model alive for good.
     refuse_unread_blocks()  # as after the import of decent_opt
     with ExitStack() as stack, fresh_reports(), redirect_stderr(io.StringIO()) as told:
         stack.callback(revert_patches)
         stack.enter_context(launched())
         stack.enter_context(mock.patch.dict(os.environ, variables))
-        stack.enter_context(mock.patch.object(activity, "_process", activity._Process()))
         stack.enter_context(mock.patch.object(sys, "path", list(sys.path)))
         stack.enter_context(mock.patch.object(sys, "argv", [SCRIPT, *arguments]))
         for name in filter(str.isupper, job.split()):
@@ -212,7 +209,10 @@ def test_require_turns_other_warnings_into_errors(own_ranks: RankPool, tmp_path:
 
 
 def with_own_version(rank: int, folder: Path) -> list[str]:
-    with mock.patch.dict(fallback.differing_versions), mock.patch.object(process_group.metadata, "version") as version:
+    with (
+        mock.patch.dict(launcher_state.differing_versions),
+        mock.patch.object(process_group.metadata, "version") as version,
+    ):
         version.return_value = f"2.{rank}"
         process_group.check_all_ranks(dist.PrefixStore(str(folder), dist.distributed_c10d._get_default_store()))
         return run_job(rank, folder, "ddp LAUNCHER_DDP", "")[1]

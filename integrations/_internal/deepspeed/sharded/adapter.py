@@ -130,7 +130,7 @@ class ZeROAdapter(DeepSpeedAdapter):
         return result
 
     def _end_step(self) -> None:
-        self._attachment.allreduce.step = self._engine.global_steps
+        self._attachment.state.step = self._engine.global_steps
         self._attachment.end_step()
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from decent_opt._private_api import ZERO_ACROSS_HOSTS
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
@@ -31,12 +32,16 @@ class ShardedEngine(IdenticalReplicas):
         self.requested = config
         self._attachment = attach(ZeROAdapter(engine, config), config, self.monitor)
         _check_options(engine, config)
-        self.allreduce = self._attachment.allreduce
         if self._attachment.sharded.active:
             self.replacements.after(engine, "destroy", self._release)
         if engine.basic_optimizer is not None:
             wrap_checkpoints(engine, self.replacements)
         self._install()
+
+    @property
+    def allreduce(self) -> QuantizedAllReduce:
+        """The engine's all-reduce, which has the current bits."""
+        return self._attachment.allreduce
 
     def can_adopt(self, config: DecentConfig) -> bool:
         """Return whether other options differ only in the quantization, which can change between steps."""
@@ -45,7 +50,7 @@ class ShardedEngine(IdenticalReplicas):
 
     def configure(self, method: ResolvedMethod) -> None:
         """Continue with the number of bits of a checkpoint or a Trainer."""
-        self.allreduce.resume_with(method)
+        self._attachment.state.resume_with(method)
         self.config = method.config
 
     def close(self) -> None:

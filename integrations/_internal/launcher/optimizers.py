@@ -1,16 +1,33 @@
-"""Explain why a script cannot be patched automatically, and suggest the lines to add to it."""
+"""Inspect each optimizer at its first step: start local steps for it, or explain why no patch serves its model."""
 
 from __future__ import annotations
 
 import gc
 import sys
+from functools import partial, wraps
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from decent_opt.monitoring.bypass import trains
+from decent_opt._patching import add_global_hook, is_in_integration, patch
+from decent_opt.config.switches import check_not_elastic
+from decent_opt.errors import Unsupported
+from decent_opt.integrations._internal.fallback import fall_back
+from decent_opt.integrations._internal.launcher.ddp_scripts import (
+    has_allreduce,
+    leave_to_local_steps,
+    takes_local_steps,
+)
+from decent_opt.integrations._internal.launcher.messages import print_rank0, workers
+from decent_opt.integrations._internal.launcher.options import uses_allreduce
+from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.monitoring.activity import is_active
+from decent_opt.monitoring.bypass import has_gradient, trains
+from decent_opt.monitoring.optimizer_steps import observe_optimizers
+from decent_opt.monitoring.process import is_decentralized
 
 # By package and class name, so that no framework is imported.
 _WRAPPERS = {
@@ -24,6 +41,72 @@ _DDP = "optimizer = decentralize(model, optimizer)"
 _FSDP = """mesh = init_device_mesh("cuda", (hosts, gpus), mesh_dim_names=("replicate", "shard"))
 fully_shard(model, mesh=mesh["shard"])
 optimizer = decentralize(model, optimizer, mesh=mesh)"""
+
+
+def patch_loops() -> None:
+    """Observe optimizers, to find those that need local steps and those that are not supported."""
+    original_load = Optimizer.load_state_dict
+
+    @wraps(original_load)
+    def load_state_dict(self: Optimizer, *args: Any, **kwargs: Any) -> None:
+        original_load(self, *args, **kwargs)
+        if takes_local_steps(self):  # A saved run resumes with the method that it was saved with.
+            script.resumed_optimizers.add(self)
+            leave_to_local_steps(self)
+            enable_local_steps()
+
+    patch("torch.optim.Optimizer", load_state_dict=load_state_dict)
+    add_global_hook(register_optimizer_step_pre_hook, _before_step)
+    observe_optimizers()
+
+
+def enable_local_steps() -> None:
+    """Import the methods with local steps, which the default never does, and install their patches."""
+    from decent_opt.integrations._internal.launcher import loops
+
+    loops.patch_local_steps()
+
+
+def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    if optimizer in script.inspected_optimizers:
+        return
+    if is_decentralized(optimizer):
+        script.inspected_optimizers.update((optimizer, vars(optimizer)["base"]))  # The base optimizer steps next.
+        return
+    closure = args[1] if len(args) > 1 else kwargs.get("closure")
+    model = next((model for model in script.ddp_models if trains(optimizer, model)), None)
+    if model is None and closure is None and not has_gradient(optimizer):
+        return  # The step only creates the optimizer's state, and the script may still wrap its model.
+    script.inspected_optimizers.add(optimizer)
+    if not any(map(is_decentralized, script.inspected_optimizers)):
+        check_not_elastic("an unmodified loop")
+    if workers() == 1:
+        return
+    if model is None:
+        _report_unserved(optimizer)
+        return
+    if optimizer not in script.resumed_optimizers and uses_allreduce():
+        return
+    from decent_opt.integrations._internal.launcher import loops
+
+    if not (loops.has_own_gossip_hook(model) or has_allreduce(model)):
+        loops.patch_local_steps()
+        loops.check_loop(model, optimizer, partial(lines_to_add, optimizer))
+        script.in_first_step[optimizer] = model
+
+
+def _report_unserved(optimizer: Optimizer) -> None:
+    """Handle an optimizer that trains no DDP model.
+
+    Raises:
+        Unsupported: If nothing else in this process uses decent-opt, and `fall_back` does not allow that.
+    """
+    name = type(optimizer).__name__
+    # DeepSpeed and torch's checkpoint loader step an optimizer before the integration has connected.
+    if not (is_active() or is_in_integration() or script.trainer_accelerators):
+        fall_back("This job", Unsupported(why_unserved(optimizer)))
+    elif script.ddp_models and not any(hasattr(engine, "decent") for engine in engines()):
+        print_rank0(f"left alone: {name}, whose parameters belong to no model that the ranks share")
 
 
 def why_unserved(optimizer: Optimizer) -> str:

@@ -1,0 +1,50 @@
+"""What the launcher's patches know about the script of this process. `revert_patches` resets it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+
+class LauncherState:
+    """Apart from `kept`, it keeps none of the script's objects alive."""
+
+    def __init__(self) -> None:
+        # decisions
+        self.job: Any = None  # `launcher.decision.Job`
+        self.on_attach: Callable[[Any], None] | None = None  # sees each attachment before its adapter is installed
+        self.differing_versions: dict[str, str] = {}  # by package, two of its versions and their ranks
+        self.plain_models: WeakSet[nn.Module] = WeakSet()
+        self.plain_accelerators: WeakSet[Any] = WeakSet()
+        self.trainer_accelerators: WeakSet[Any] = WeakSet()  # What these prepare belongs to the Trainer integration.
+
+        # models
+        self.ddp_models: WeakSet[DistributedDataParallel] = WeakSet()
+        self.pending_hooks: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # their states
+        self.hooked_models: WeakSet[DistributedDataParallel] = WeakSet()
+        self.has_trained: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # FSDP1 roots after a forward pass
+        self.verl_workers: WeakSet[Any] = WeakSet()
+
+        # optimizers
+        self.inspected_optimizers: WeakSet[Optimizer] = WeakSet()
+        self.resumed_optimizers: WeakSet[Optimizer] = WeakSet()  # These have loaded a state of local steps.
+        self.in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyDictionary()
+
+        # local steps, in `launcher/averaging.py`
+        self.averaged_at: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # the step, by optimizer or engine
+        self.kept: set[Any] = set()  # those that must not be freed before their next average
+        self.reads: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # models that are averaged when read
+        self.rendezvous: Any = None  # None with one worker, or if training continues after the loss of a peer
+        self.has_used_own_replica = False
+
+    def reset(self) -> None:
+        """Forget the script, but not the patches."""
+        vars(self).update(vars(LauncherState()), on_attach=self.on_attach)
+
+
+script = LauncherState()
