@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher.flags import Flags
+from decent_opt.integrations._internal.launcher.environment import Flags
 from decent_opt.integrations._internal.launcher.start import is_assignment, is_python_file, run_command, run_script
 
 

@@ -38,11 +38,10 @@ from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mea
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
-from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
+from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics, report_rounds
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding, preparing_by_host
-from decent_opt.integrations._internal.hugging_face.trackers import report_rounds
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.optim import Decentralized
 

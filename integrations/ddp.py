@@ -32,8 +32,7 @@ from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync, is_grad_sync_disabled
-from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
-from decent_opt.integrations._internal.ddp.script_hooks import warn_if_hook_is_lost
+from decent_opt.integrations._internal.ddp.script_hooks import register_quantized_hook, warn_if_hook_is_lost
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together

@@ -38,7 +38,7 @@ LAYERS: list[set[str]] = [
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
 INTEGRATION_LAYERS: list[set[str]] = [
     {"launcher_state"},
-    {"distributed", "divergence", "fallback", "memory_advice", "replacements"},
+    {"distributed", "divergence", "fallback", "replacements"},
     {"attachment", "forward_passes"},
     {"ddp", "block_files"},
     {"fsdp", "fsdp1", "deepspeed", "horovod", "megatron"},

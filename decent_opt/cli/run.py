@@ -58,7 +58,7 @@ def run(
     decent-opt run --config '{"bits": 2}' -- deepspeed train.py
     decent-opt run -- srun python train.py
     """  # noqa: D301, E501 (the help keeps line breaks, and \b keeps the examples apart)
-    from decent_opt.integrations._internal.launcher.flags import Flags
+    from decent_opt.integrations._internal.launcher.environment import Flags
     from decent_opt.integrations._internal.launcher.start import run_command
 
     try:

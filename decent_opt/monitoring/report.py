@@ -21,15 +21,14 @@ from typing import Any
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES
 from decent_opt.config.method_rules import SHARDING_OPTIONS
-from decent_opt.monitoring import announcements, metrics_file
+from decent_opt.monitoring import announcements, job_sinks
 from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice
 from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.engine_info import HOROVOD, UNKNOWN, EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage, assumptions_for, baseline
-from decent_opt.monitoring.measurement import Measurement
+from decent_opt.monitoring.measurement import Measurement, Summary, summarize
 from decent_opt.monitoring.process import process
 from decent_opt.monitoring.steps import count_compiled_step
-from decent_opt.monitoring.summary import Summary, summarize
 from decent_opt.monitoring.wording import (
     describe_bytes,
     describe_host_bytes,
@@ -423,15 +422,15 @@ class RunReport:
         return summarize(self._measurement, self._has_times, self._is_early_done or bandwidth.knows_peers)
 
     def _export_summary(self, is_final: bool) -> None:
-        if self._leader is None and metrics_file.is_wanted():
+        if self._leader is None and job_sinks.is_wanted():
             self._export(
                 "summary", {"is_final": is_final, "baseline": baseline(self.engine), **asdict(self._summary())}
             )
 
     def _export(self, kind: str, values: dict[str, object]) -> None:
         # After the process group is destroyed, only the network still knows whether this is rank 0.
-        if self._network.prints and metrics_file.is_wanted():
-            metrics_file.write_event(kind, {"model": metrics_file.model_number(self), **values})
+        if self._network.prints and job_sinks.is_wanted():
+            job_sinks.write_event(kind, {"model": job_sinks.model_number(self), **values})
 
     def _describe_bytes(self, costs: Costs) -> str:
         own = describe_bytes(

@@ -5,8 +5,7 @@ from __future__ import annotations
 from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.estimate import SLOW, Costs, Method
 from decent_opt.monitoring.host_traffic import HostBytes
-from decent_opt.monitoring.measurement import Measurement
-from decent_opt.monitoring.summary import Summary
+from decent_opt.monitoring.measurement import Measurement, Summary
 
 _NOTABLE_HOST_SHARE = 0.1  # of the time, from which the summary mentions the collectives inside the host
 

@@ -36,8 +36,8 @@ from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, announcements
-from decent_opt.monitoring.bypass import trains
 from decent_opt.monitoring.engine_info import EngineInfo
+from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
 
 _ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the attachment lives as long as the model

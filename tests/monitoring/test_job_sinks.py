@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from decent_opt.monitoring import Monitor, RoundRecord, job_sinks, report
-from decent_opt.monitoring.metrics_file import write_event
+from decent_opt.monitoring.job_sinks import write_event
 from tests.helpers.reports import fresh_reports
 from tests.monitoring.simulated import NETWORK, Simulated, lines
 

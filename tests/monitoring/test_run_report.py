@@ -27,7 +27,7 @@ from decent_opt.config.method import LAUNCHER_DEFAULT
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.monitoring import RoundRecord, announcements, bypass, report
+from decent_opt.monitoring import RoundRecord, announcements, optimizer_steps, report
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.advice import advice
 from decent_opt.monitoring.engine_info import DDP, HOROVOD, HSDP, UNKNOWN, EngineInfo
@@ -164,16 +164,16 @@ def test_steps_without_an_exchange_are_warned_about_only_after_a_pause(is_ddp: b
     model(torch.ones(2)).sum().backward()
     optimizer = torch.optim.SGD(model.parameters())
     if is_ddp:
-        bypass.watch_ddp(model, run.report)
+        optimizer_steps.watch_ddp(model, run.report)
     else:
         announcements.announce_when_counted("announced", "allreduce", run.report)
     run.report.pause()
-    for _ in range(2 * bypass.CHECKED_STEP):
-        bypass.check_step(optimizer)
+    for _ in range(2 * optimizer_steps.CHECKED_STEP):
+        optimizer_steps.check_step(optimizer)
     assert not lines(capsys)
     run.report.resume()
-    for _ in range(bypass.CHECKED_STEP):
-        bypass.check_step(optimizer)
+    for _ in range(optimizer_steps.CHECKED_STEP):
+        optimizer_steps.check_step(optimizer)
     (warning,) = lines(capsys)
     assert "not compressed: the first steps of SGD sent no gradients" in warning
 

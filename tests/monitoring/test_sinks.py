@@ -43,7 +43,7 @@ def lines(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_one_line_per_n_rounds(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     caplog.set_level(logging.INFO, "decent_opt")
     clock = iter([0.0, 5.0, 5.0, 8.0, 8.0])  # made; first line; restart; second line; restart
-    monkeypatch.setattr("decent_opt.monitoring.log.time.perf_counter", lambda: next(clock))
+    monkeypatch.setattr("decent_opt.monitoring.sinks.time.perf_counter", lambda: next(clock))
     sink = LogSummary(every=2)
     for number in range(5):
         peer = {1: 0.1} if number % 2 else {3: 0.5}
@@ -82,7 +82,7 @@ def test_the_log_has_the_time_inside_the_host(
 ) -> None:
     caplog.set_level(logging.INFO, "decent_opt")
     clock = iter([0.0, 5.0, 5.0, 8.0, 8.0])
-    monkeypatch.setattr("decent_opt.monitoring.log.time.perf_counter", lambda: next(clock))
+    monkeypatch.setattr("decent_opt.monitoring.sinks.time.perf_counter", lambda: next(clock))
     sink = LogSummary(every=2)
     if is_old:  # as from an older pickle
         del vars(sink)["_host_seconds"]

@@ -9,7 +9,7 @@ from itertools import accumulate, pairwise
 
 import torch
 
-from decent_opt.algorithms.gradient_allreduce.batching import batched
+from decent_opt.algorithms.gradient_allreduce.scratch import batched
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, bands_of, tiles_of
 

@@ -1,11 +1,16 @@
-"""Memory for messages that successive exchanges reuse."""
+"""Bound the staging memory of collectives: group their work into batches, and reuse the memory for messages."""
 
 from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from decent_opt.native import gpu
+
+_Item = TypeVar("_Item")
 
 
 class Scratch:
@@ -30,3 +35,18 @@ class Scratch:
     def clear(self) -> None:
         """Release the memory."""
         self._buffers.clear()
+
+
+def batched(items: Iterable[_Item], size_of: Callable[[_Item], int], limit: int) -> Iterator[list[_Item]]:
+    """Yield runs of items whose sizes add up to at most `limit`. A larger item forms a batch by itself."""
+    batch: list[_Item] = []
+    total = 0
+    for item in items:
+        if batch and total + size_of(item) > limit:
+            yield batch
+            batch = []
+            total = 0
+        batch.append(item)
+        total += size_of(item)
+    if batch:
+        yield batch

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.batching import batched
+from decent_opt.algorithms.gradient_allreduce.scratch import batched
 from decent_opt.algorithms.sharded.memory import MemoryPool, joined
 from decent_opt.compression import lossless
 

@@ -19,7 +19,7 @@ from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
 from decent_opt.algorithms.sharded.memory import MemoryPool, joined
-from decent_opt.algorithms.sharded.messages import Batch, Piece
+from decent_opt.algorithms.sharded.messages import Batch, GradientPiece
 from decent_opt.communication.side_stream import SideWork
 
 # With a common mean, 1,024 terms in bfloat16 had a relative squared error of 0.12, and 128 had 2e-4.
@@ -159,10 +159,10 @@ class HeldSums:
                     self._buffers[place] = buffer
         return True
 
-    def _place(self, batch: Batch, piece: Piece) -> Hashable:
+    def _place(self, batch: Batch, piece: GradientPiece) -> Hashable:
         return piece.gradient.key, batch.owner, piece.matrix.offset, self._dtype_of(piece)
 
-    def _dtype_of(self, piece: Piece) -> torch.dtype:
+    def _dtype_of(self, piece: GradientPiece) -> torch.dtype:
         return piece.gradient.accumulation_dtype if self._is_lossless else torch.bfloat16
 
 

@@ -6,15 +6,21 @@ An adapter builds the layout of a buffer once, and passes the same object in eve
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import accumulate, pairwise
-from typing import NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
 from decent_opt.algorithms.sharded.host import Bounds
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
+
+# Buckets vary with the parameters that a pass uses, as in a mixture of experts, and then they rarely repeat.
+LAYOUTS_PER_GRADIENT = 4
+
+_Entry = TypeVar("_Entry")
 
 
 class Gradient(NamedTuple):
@@ -114,3 +120,37 @@ class BufferLayout:
         """Return the start and stop of each gradient's shard in an owner's row."""
         starts = zip(self.offsets(owner), self.gradients, strict=True)
         return [(start, start + gradient.sizes[owner]) for start, gradient in starts]
+
+
+class LayoutCache(Generic[_Entry]):
+    """Caches a function, and evicts the least recently used results once the average gradient is in too many.
+
+    Args:
+        layout_in: Returns the layout of a result that is not itself one.
+    """
+
+    def __init__(self, make: Callable[..., _Entry], layout_in: Callable[[Any], BufferLayout] = lambda one: one) -> None:
+        self._make = make
+        self._layout_in = layout_in
+        self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()
+        self._keys: set[Hashable] = set()  # of all gradients so far
+        self._gradients = 0  # summed over the entries
+
+    def __call__(self, *arguments: Hashable) -> _Entry:
+        if arguments in self._entries:
+            self._entries.move_to_end(arguments)
+            return self._entries[arguments]
+        entry = self._entries[arguments] = self._make(*arguments)
+        keys = self._layout_in(entry).by_key
+        self._keys.update(keys)
+        self._gradients += len(keys)
+        while self._gradients > LAYOUTS_PER_GRADIENT * len(self._keys):
+            _, oldest = self._entries.popitem(last=False)
+            self._gradients -= len(self._layout_in(oldest).by_key)
+        return entry
+
+    def clear(self) -> None:
+        """Drop all results."""
+        self._entries.clear()
+        self._keys.clear()
+        self._gradients = 0

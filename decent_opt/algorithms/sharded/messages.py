@@ -23,7 +23,7 @@ PIECE_ELEMENTS = 2**23
 QUANTIZED_PIECES = 4
 
 
-class Piece(NamedTuple):
+class GradientPiece(NamedTuple):
     """A matrix in a gradient's shard, whose offset counts from the start of the shard, and its place in the row."""
 
     gradient: Gradient
@@ -44,7 +44,7 @@ class Batch:
         dtype: That of the gradients.
     """
 
-    def __init__(self, owner: int, pieces: Sequence[Piece], bits: int | None, dtype: torch.dtype) -> None:
+    def __init__(self, owner: int, pieces: Sequence[GradientPiece], bits: int | None, dtype: torch.dtype) -> None:
         self.owner = owner
         self.pieces = pieces
         self.keys = frozenset(piece.gradient.key for piece in pieces)
@@ -85,12 +85,12 @@ class Batch:
 def batches_of(layout: BufferLayout, owner: int, bits: int | None) -> list[Batch]:
     """Cut an owner's row into batches. A gradient has the same pieces in every layout."""
     limit = PIECE_ELEMENTS * (1 if bits is None else QUANTIZED_PIECES)
-    groups: list[list[Piece]] = []
+    groups: list[list[GradientPiece]] = []
     for gradient, offset in zip(layout.gradients, layout.offsets(owner), strict=True):
         first = sum(gradient.sizes[:owner])
         for matrix in matrices_of_slice(gradient.shape, first, first + gradient.sizes[owner], 0):
             for part in _bounded(matrix):
-                piece = Piece(gradient, part, offset + part.offset)
+                piece = GradientPiece(gradient, part, offset + part.offset)
                 if not groups or piece.stop - groups[-1][0].start > limit:
                     groups.append([])
                 groups[-1].append(piece)

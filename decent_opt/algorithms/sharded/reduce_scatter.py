@@ -28,8 +28,7 @@ from torch import Tensor
 from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.held import HeldSums
-from decent_opt.algorithms.sharded.layout import BufferLayout
-from decent_opt.algorithms.sharded.layout_cache import LayoutCache
+from decent_opt.algorithms.sharded.layout import BufferLayout, LayoutCache
 from decent_opt.algorithms.sharded.memory import MemoryPool
 from decent_opt.algorithms.sharded.messages import Batch
 from decent_opt.algorithms.sharded.schedule import Schedule

@@ -6,6 +6,7 @@ unchanged, with a warning, whether the script registers it before or after ours.
 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
 import inspect
+import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -21,7 +22,7 @@ from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
-from decent_opt.errors import Unsupported
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
@@ -29,12 +30,19 @@ from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.engine_info import DDP
 from decent_opt.monitoring.estimate import share_in_16_bits
+from decent_opt.monitoring.optimizer_steps import watch_ddp
 
 _MEANS = (default_hooks.allreduce_hook, default_hooks.bf16_compress_hook, default_hooks.fp16_compress_hook)
 # A wrapper returns a new function each time, but always with the same code.
 _CASTS = [
     wrap(_MEANS[0]).__code__ for wrap in (default_hooks.bf16_compress_wrapper, default_hooks.fp16_compress_wrapper)
 ]
+
+logger = logging.getLogger(__name__)
+
+
+# DDP accepts only one hook, but a model may get a second optimizer.
+_states: WeakKeyDictionary[DistributedDataParallel, QuantizedState] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -255,3 +263,45 @@ def _warn_of_plain(ddp: DistributedDataParallel, hook: Hook, monitor: Monitor) -
             f"{type(ddp.module).__name__} is not compressed by decent-opt: its communication hook {hook.name} runs "
             "unchanged, because only torch's averaging hooks over the model's own ranks can be replaced."
         )
+
+
+def register_quantized_hook(
+    ddp: DistributedDataParallel, allreduce: QuantizedAllReduce, config: DecentConfig, inside_hosts: bool = False
+) -> None:
+    """Make DDP average its gradients with this all-reduce, during the backward pass.
+
+    Args:
+        inside_hosts: whether DDP's process group has only the ranks of one host.
+
+    Raises:
+        ConfigError: the model's hook can neither stay nor be replaced, or DDP cannot know which parameters other hosts
+            have used.
+    """
+    if is_grad_sync_disabled(ddp):
+        return  # it is a plain module now, so the worker averages the gradients in the step
+    algorithm = config.algorithm
+    if inside_hosts and (ddp.find_unused_parameters or ddp.static_graph):
+        raise ConfigError(
+            f'hosts must be None with algorithm="{algorithm}" and find_unused_parameters or static_graph. '
+            "Build DistributedDataParallel on all ranks; hosts are then detected automatically."
+        )
+    if ddp in _states and is_installed(ddp):
+        if _states[ddp].allreduce.method != allreduce.method:
+            logger.warning(
+                "A DDP model has only one hook, so all its gradients now use %s instead of %s.",
+                allreduce.method.removeprefix("hadamard:"),
+                _states[ddp].allreduce.method.removeprefix("hadamard:"),
+            )
+        _states[ddp].use(allreduce)
+    else:
+        hook = hook_of(ddp)
+        # Inside hosts, only our hook would connect them.
+        if hook is not None and (hook.is_ours or (inside_hosts and not hook.is_mean_of(ddp))):
+            raise ConfigError(
+                f'model must not have a communication hook with algorithm="{algorithm}", which registers its own, got '
+                f"{hook.name}. Remove the call of register_comm_hook."
+            )
+        _states[ddp] = QuantizedState.around(allreduce)
+    if install_hook(ddp, _states[ddp], None if inside_hosts else config):
+        watch_ddp(ddp.module, allreduce.monitor.report)
+    allreduce.index(ddp.module.parameters())

@@ -25,9 +25,8 @@ from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.integrations._internal.attachment import Attachment, Layout, attach, attachment_of
-from decent_opt.integrations._internal.deepspeed.base_adapter import DeepSpeedAdapter
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters, local_part
-from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas, engine_info
+from decent_opt.integrations._internal.deepspeed.extension import DeepSpeedAdapter, IdenticalReplicas, engine_info
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters

@@ -36,8 +36,7 @@ from decent_opt.integrations._internal.deepspeed.global_settings import (
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
 from decent_opt.integrations._internal.deepspeed.private_api import settings_of
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank, reshard
-from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks
-from decent_opt.integrations._internal.memory_advice import add_memory_advice
+from decent_opt.integrations._internal.distributed import add_memory_advice, group_size, raise_on_all_ranks
 
 # `deepspeed.initialize` takes its settings from one of these arguments, or from one of these attributes of `args`.
 _ARGUMENTS = ("config", "config_params")

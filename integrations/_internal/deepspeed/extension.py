@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
 from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.attachment import EngineAdapter, distinct_groups
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, RoundRecord
@@ -104,3 +106,12 @@ def give_each_rank_own_data(engine: Any) -> None:
     engine.deepspeed_io = deepspeed_io
     if engine.training_dataloader is not None:
         engine.training_dataloader = deepspeed_io(engine.training_data)
+
+
+class DeepSpeedAdapter(EngineAdapter):
+    """An engine spans all ranks."""
+
+    _engine: Any
+
+    def peer_groups(self) -> list[dist.ProcessGroup]:
+        return distinct_groups(filter(None, [dist.group.WORLD]))

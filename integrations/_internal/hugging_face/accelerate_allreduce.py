@@ -23,13 +23,13 @@ from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_e
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
+from decent_opt.integrations._internal.hugging_face.round_metrics import report_allreduce
 from decent_opt.integrations._internal.hugging_face.run_file import (
     restore_metrics,
     saved_method,
     write_run_file,
 )
-from decent_opt.integrations._internal.hugging_face.trackers import report_allreduce
-from decent_opt.monitoring.bypass import trains
+from decent_opt.monitoring.optimizer_steps import trains
 
 
 def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config: DecentConfig) -> Any:

@@ -22,8 +22,7 @@ from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.attachment import Attachment, attach
-from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
-from decent_opt.integrations._internal.ddp.script_hooks import check_reducer
+from decent_opt.integrations._internal.ddp.script_hooks import check_reducer, register_quantized_hook
 from decent_opt.integrations._internal.distributed import connected, raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from decent_opt.integrations._internal.hugging_face.layout import (

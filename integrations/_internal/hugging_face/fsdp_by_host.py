@@ -22,7 +22,12 @@ from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import Source
-from decent_opt.integrations._internal.distributed import all_gather_object, connected, mesh_of_shard_groups
+from decent_opt.integrations._internal.distributed import (
+    add_memory_advice,
+    all_gather_object,
+    connected,
+    mesh_of_shard_groups,
+)
 from decent_opt.integrations._internal.hugging_face.layout import (
     REPLICATE,
     SHARD,
@@ -30,7 +35,6 @@ from decent_opt.integrations._internal.hugging_face.layout import (
     keeps_sharding,
     shard_groups,
 )
-from decent_opt.integrations._internal.memory_advice import add_memory_advice
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from decent_opt.integrations._internal.launcher.decision import (
     train_plain,
 )
 from decent_opt.integrations._internal.launcher_state import script
-from decent_opt.monitoring.bypass import trains
+from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.monitoring.process import is_decentralized
 
 

@@ -1,10 +1,21 @@
-"""Find out whether a script or an integration has called a patched function."""
+"""Inspect the code that has called a patch: whose it is, and whether it needs a variable or only tests for it."""
 
 from __future__ import annotations
 
+import ast
+import linecache
 import sys
+import traceback
+from collections.abc import Iterator
+from functools import cache
+from types import FrameType
 
 _INTEGRATIONS = ("accelerate", "decent_opt")
+
+# These implement `in`, `get`, `getenv`, `setdefault`, `pop` and `expandvars` by catching the KeyError of a subscript.
+_ACCESSORS = frozenset({"collections.abc", "os", "posixpath"})
+_SPECIFIC = frozenset({"KeyError", "LookupError"})
+_GENERAL = frozenset({"Exception", "BaseException"})
 
 
 def calling_integration() -> str | None:
@@ -15,3 +26,59 @@ def calling_integration() -> str | None:
     module: str = sys._getframe(2).f_globals.get("__name__", "")
     package = module.partition(".")[0]
     return package if package in _INTEGRATIONS and not module.startswith("decent_opt.recipes") else None
+
+
+def asking_module(frame: FrameType) -> str:
+    """Return the name of the module on whose behalf a frame subscripts `os.environ`."""
+    modules = (_module_of(caller) for caller, _ in traceback.walk_stack(frame))
+    return next((module for module in modules if module not in _ACCESSORS), "")
+
+
+def handles_absence(frame: FrameType) -> bool:
+    """Return whether the program has a branch for the KeyError of the subscript that a frame is evaluating."""
+    if _module_of(frame) in _ACCESSORS:
+        return True
+    for caller, line in traceback.walk_stack(frame):
+        # Further up, `except Exception` reports the errors of a whole program, and is not about this variable.
+        relevant = _SPECIFIC | _GENERAL if caller is frame else _SPECIFIC
+        if relevant & _handled_at(caller.f_code.co_filename, line):
+            return True
+    return False
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+@cache
+def _handled_at(file: str, line: int) -> frozenset[str]:
+    """Return the names of the exceptions from which a line of source code recovers, or none without the source."""
+    source = "".join(linecache.getlines(file))
+    if file == "<string>" and sys.argv[:1] == ["-c"] and "-c" in sys.orig_argv:
+        source = sys.orig_argv[sys.orig_argv.index("-c") + 1]
+    try:
+        tree = ast.parse(source)
+    except SyntaxError:  # The file has been edited since the job started.
+        return frozenset()
+    names: set[str] = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Try | ast.With) and node.body[0].lineno <= line <= (node.body[-1].end_lineno or 0):
+            names.update(_handled_by(node))
+    return frozenset(names)
+
+
+def _handled_by(block: ast.Try | ast.With) -> Iterator[str]:
+    if isinstance(block, ast.With):
+        for item in block.items:
+            if "suppress(" in ast.unparse(item):
+                yield from _names_in(item)
+        return
+    for handler in block.handlers:
+        last = handler.body[-1]
+        # A branch that has started the ranks itself may end with SystemExit. Any other `raise` reports the error.
+        if not isinstance(last, ast.Raise) or "SystemExit" in _names_in(last):
+            yield from _GENERAL if handler.type is None else _names_in(handler.type)
+
+
+def _names_in(tree: ast.AST) -> set[str]:
+    return {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}

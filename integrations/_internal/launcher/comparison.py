@@ -28,8 +28,8 @@ from decent_opt.communication.votes import Polls
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank
+from decent_opt.monitoring.job_sinks import write_event
 from decent_opt.monitoring.measurement import UNTIMED_STEPS
-from decent_opt.monitoring.metrics_file import write_event
 
 TIMED_STEPS = 5  # of each kind
 _SETTLING_STEPS = 2  # after a change: the step in which it happens, and one that connects and allocates

@@ -50,7 +50,7 @@ from decent_opt.integrations._internal.launcher.messages import (
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.monitoring.bypass import trains, watch_ddp
+from decent_opt.monitoring.optimizer_steps import trains, watch_ddp
 from decent_opt.monitoring.process import process
 from decent_opt.state.param_groups import STEP
 from decent_opt.state.saved_options import saved_method

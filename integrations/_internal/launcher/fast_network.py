@@ -12,7 +12,7 @@ import torch.distributed as dist
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, Link, measure_bits_per_gpu
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.monitoring import announcements
-from decent_opt.monitoring.metrics_file import write_event
+from decent_opt.monitoring.job_sinks import write_event
 
 
 def measure(attachment: Attachment) -> float | None:

@@ -24,7 +24,12 @@ from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.config.switches import MEET
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.attachment import attachment_of
-from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
+from decent_opt.integrations._internal.distributed import (
+    add_memory_advice,
+    group_size,
+    mesh_of_shard_groups,
+    shard_ranks,
+)
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.hugging_face.sharding import is_preparing_by_host
 from decent_opt.integrations._internal.launcher.callers import calling_integration
@@ -39,7 +44,6 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.process import process
 

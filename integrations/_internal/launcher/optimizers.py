@@ -25,8 +25,7 @@ from decent_opt.integrations._internal.launcher.messages import print_rank0, wor
 from decent_opt.integrations._internal.launcher.options import uses_allreduce
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import is_active
-from decent_opt.monitoring.bypass import has_gradient, trains
-from decent_opt.monitoring.optimizer_steps import observe_optimizers
+from decent_opt.monitoring.optimizer_steps import has_gradient, observe_optimizers, trains
 from decent_opt.monitoring.process import is_decentralized
 
 # By package and class name, so that no framework is imported.

@@ -7,14 +7,21 @@ by name (`imported_names.py`), initialized its process group, or wrapped its mod
 from __future__ import annotations
 
 import atexit
+import ctypes
 import gc
+import inspect
 import multiprocessing
 import os
 import sys
+from collections.abc import Iterator, MutableMapping
+from contextlib import contextmanager
 from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any
 
 import torch.distributed as dist
 
+from decent_opt._patching import TARGETS
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.layers import Layer, Priority, export_layers, process_layers, spell_source
 from decent_opt.config.merge import merge_layers
@@ -22,8 +29,7 @@ from decent_opt.config.sources import OFF
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import environment
-from decent_opt.integrations._internal.launcher.flags import NO_FLAGS, export_flags
-from decent_opt.integrations._internal.launcher.imported_names import updating_imported_names
+from decent_opt.integrations._internal.launcher.environment import NO_FLAGS, export_flags
 from decent_opt.integrations._internal.launcher.install import is_installed
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_off
 from decent_opt.integrations._internal.launcher.options import launcher_options
@@ -151,3 +157,44 @@ def _report_if_inactive(marker: Path, creator: int) -> None:
             "call decent_opt.enable() themselves."
         )
     marker.unlink()
+
+
+@contextmanager
+def updating_imported_names() -> Iterator[None]:
+    """Apply the patches of this context also to global variables, and to the local variables of the callers."""
+    before = _patchable_functions()
+    yield
+    after = _patchable_functions()
+    changes = {old: after[target] for target, old in before.items() if after[target] is not old}
+    if not changes:
+        return
+    namespaces = [module.__dict__ for module in list(sys.modules.values()) if type(module) is ModuleType]
+    # A function that was pickled by value, as Ray's are, has globals that belong to no module.
+    namespaces += [item for item in gc.get_referrers(*changes) if type(item) is dict and "__builtins__" in item]
+    for namespace in namespaces:
+        _update(namespace, namespace.get("__name__"), changes)
+
+    names = {name for (_, name), old in before.items() if old in changes}
+    frame = inspect.currentframe()
+    while frame is not None:
+        # Reading `f_locals` keeps the values alive, so it is limited to the functions that mention a patched name.
+        if not names.isdisjoint(frame.f_code.co_names + frame.f_code.co_freevars):
+            _update(frame.f_locals, frame.f_globals.get("__name__"), changes)
+            if sys.version_info < (3, 13):  # `f_locals` is a copy there.
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+        frame = frame.f_back
+
+
+def _patchable_functions() -> dict[tuple[str, str], FunctionType]:
+    """Return the listed functions of the imported modules. Classes are patched in place, so any name finds them."""
+    values = {(owner, name): vars(sys.modules[owner]).get(name) for owner, name in TARGETS if sys.modules.get(owner)}
+    return {target: value for target, value in values.items() if isinstance(value, FunctionType)}
+
+
+def _update(variables: MutableMapping[str, Any], module: object, changes: dict[FunctionType, FunctionType]) -> None:
+    package = str(module).partition(".")[0]
+    for name, value in list(variables.items()):
+        is_patched = type(value) is FunctionType and value in changes
+        # As under the command, the function's own package and the patches keep the original.
+        if is_patched and package not in ("decent_opt", value.__module__.partition(".")[0]):
+            variables[name] = changes[value]

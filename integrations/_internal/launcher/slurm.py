@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 
 from decent_opt._patching import on_revert, once, patch
-from decent_opt.integrations._internal.launcher.lookups import asking_module, handles_absence
+from decent_opt.integrations._internal.launcher.callers import asking_module, handles_absence
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.announcements import say_once
 

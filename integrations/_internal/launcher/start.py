@@ -16,13 +16,15 @@ from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import supervisor
 from decent_opt.integrations._internal.launcher.environment import (
+    NO_FLAGS,
+    Flags,
     activate,
     export_bootstrap,
+    export_flags,
     export_interface,
     export_options,
     switch_off,
 )
-from decent_opt.integrations._internal.launcher.flags import NO_FLAGS, Flags, export_flags
 from decent_opt.integrations._internal.launcher.messages import tell_off
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.slurm import export_srun

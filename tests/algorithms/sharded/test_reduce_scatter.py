@@ -7,8 +7,7 @@ import pytest
 import torch
 
 from decent_opt.algorithms.sharded import held, host, messages
-from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
-from decent_opt.algorithms.sharded.layout_cache import LAYOUTS_PER_GRADIENT, LayoutCache
+from decent_opt.algorithms.sharded.layout import LAYOUTS_PER_GRADIENT, BufferLayout, Gradient, LayoutCache
 from decent_opt.simulation.sharded_collectives import reduce_scatter
 from tests.algorithms.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts, reduce
 

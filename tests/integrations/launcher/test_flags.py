@@ -15,7 +15,7 @@ from decent_opt import Disagreement, run
 from decent_opt.cli import app
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.integrations._internal.launcher import start
-from decent_opt.integrations._internal.launcher.flags import Flags
+from decent_opt.integrations._internal.launcher.environment import Flags
 from decent_opt.monitoring.activity import MARKER
 from tests.helpers.reports import forget_reports
 from tests.integrations.launcher.handshake import check_as_rank_0_of_2

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from decent_opt.monitoring.bypass import has_gradient
+from decent_opt.monitoring.optimizer_steps import has_gradient
 
 
 @pytest.mark.parametrize(

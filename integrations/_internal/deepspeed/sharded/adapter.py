@@ -19,8 +19,7 @@ from decent_opt.algorithms.sharded.group import shard_group
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.integrations._internal.attachment import Attachment, Layout
-from decent_opt.integrations._internal.deepspeed.base_adapter import DeepSpeedAdapter
-from decent_opt.integrations._internal.deepspeed.extension import engine_info
+from decent_opt.integrations._internal.deepspeed.extension import DeepSpeedAdapter, engine_info
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_gradients import Stage3Gradients

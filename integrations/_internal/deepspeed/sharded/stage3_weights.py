@@ -17,7 +17,7 @@ from torch import Tensor
 
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import ZERO3_WEIGHTS
-from decent_opt.algorithms.gradient_allreduce.batching import batched
+from decent_opt.algorithms.gradient_allreduce.scratch import batched
 from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import Sources
