@@ -50,7 +50,7 @@ EMULATED := PYTHONPATH="$(CURDIR)/tests/emulator"
 
 # `make test` runs these paths, and should take at most five minutes on two cores. `make test-rest` runs all others.
 CORE := tests/test_architecture.py tests/test_layout.py tests/released \
-	tests/algorithms/gradient_allreduce tests/algorithms/sharded tests/reference/test_quantized_allreduce.py \
+	tests/collectives/allreduce tests/collectives/sharded tests/reference/test_quantized_allreduce.py \
 	tests/communication tests/compression tests/config tests/monitoring \
 	$(addprefix tests/integrations/,test_engine_contract.py test_default_method.py test_dispatch.py \
 		ddp/test_quantized.py launcher/test_commands.py launcher/test_run.py launcher/test_sharded_scripts.py)

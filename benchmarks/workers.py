@@ -34,7 +34,7 @@ from torch.nn import functional
 from benchmarks import jsonl
 from benchmarks.simulator.local import orthogonal
 from decent_opt import Decentralized
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.monitoring import Monitor

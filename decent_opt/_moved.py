@@ -30,7 +30,17 @@ _PREFIX = "decent_opt."  # left out of all module names in the tables
 
 # Old module -> current module.
 MODULES: dict[str, str] = {
+    "algorithms.gradient_allreduce.all_gather": "collectives.allreduce.all_gather",
     "algorithms.gradient_allreduce.exact": "worker.exact_gradients",
+    "algorithms.gradient_allreduce.flatten": "collectives.allreduce.flatten",
+    "algorithms.gradient_allreduce.intra_node": "collectives.allreduce.intra_node",
+    "algorithms.gradient_allreduce.partition": "collectives.allreduce.partition",
+    "algorithms.gradient_allreduce.quantized": "collectives.allreduce.quantized",
+    "algorithms.gradient_allreduce.scratch": "collectives.scratch",
+    "algorithms.sharded.group": "collectives.sharded.group",
+    "algorithms.sharded.messages": "collectives.sharded.messages",
+    "algorithms.sharded.planned_updates": "collectives.sharded.planned_updates",
+    "algorithms.sharded.reduce_scatter": "collectives.sharded.reduce_scatter",
     "checkpoint.anew": "checkpoint.rank_local",
     "checkpoint.given": "checkpoint.collect",
     "checkpoint.lending": "checkpoint.transfer",
@@ -145,6 +155,9 @@ MODULES: dict[str, str] = {
     "integrations.inside.unchanged.switch": "integrations._internal.launcher.install",
     "integrations.inside.unchanged.telling": "integrations._internal.launcher.messages",
     "integrations.inside.unchanged.trainers": "integrations._internal.launcher.trainers",
+    "monitoring.log": "monitoring.sinks",
+    "monitoring.prometheus": "monitoring.sinks",
+    "monitoring.tensorboard": "monitoring.sinks",
     "integrations.rank_parts": "integrations._internal.hugging_face.rank_checkpoints",
     "integrations.round_metrics": "integrations._internal.hugging_face.round_metrics",
     "integrations.trainer_checks": "integrations._internal.hugging_face.checks",
@@ -246,6 +259,8 @@ MODULES: dict[str, str] = {
 }
 
 PACKAGES: set[str] = {
+    "algorithms.gradient_allreduce",
+    "algorithms.sharded",
     "gossip",
     "integrations._internal.autopatch",  # Pickled DDP models name the classes of their hook states.
     "integrations.inside",

@@ -138,7 +138,7 @@ class BlockSparseState(GradientHookState):
         self._route: Route = (ThroughServer if served else ThroughAll)(self.group)
         self._judge = int(served)  # The server's traffic is not representative of the workers' uplinks.
 
-    _OF_THE_PROCESS = (*GradientHookState._OF_THE_PROCESS, "_route")
+    _UNPICKLED = (*GradientHookState._UNPICKLED, "_route")
 
     def bind(self, model: nn.Module, sinks: Iterable[Callable[[RoundRecord], object]] = ()) -> None:
         """Attach a pickled or deep-copied state to the DDP model that its hook is registered on. Collective."""

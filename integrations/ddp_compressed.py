@@ -10,7 +10,7 @@ For each parameter, worker i has a gradient g_i, an error-feedback residual e_i 
 An unbiased Q is first scaled by 1 / (1 + omega) to make it contractive. With `error_feedback=False`, q_i = Q(g_i)
 without scaling. See Seide et al. 2014 (1-bit SGD) and Karimireddy et al. 2019 (EF-SGD). Unlike in those papers, the
 residual holds gradients rather than updates, so the part that is held back is applied with a later learning rate.
-The codec is in `decent_opt/algorithms/gradient_allreduce/all_gather.py`.
+The codec is in `decent_opt/collectives/allreduce/all_gather.py`.
 
 Messages are exchanged by all-gather, so each worker sends n - 1 of them. This is less traffic than DDP's all-reduce
 only while n times the bits per element is below about 64. To reduce traffic at any n, use the quantized all-reduce
@@ -28,7 +28,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from decent_opt._private_api import COMPRESSED_GRADIENTS
-from decent_opt.algorithms.gradient_allreduce.all_gather import ErrorFeedbackCodec, Piece
+from decent_opt.collectives.allreduce.all_gather import ErrorFeedbackCodec, Piece
 from decent_opt.compression import MT19937, PHILOX, Compressor, CompressorSpec, Layout, make_compressor
 from decent_opt.compression.base import wide
 from decent_opt.integrations._internal.ddp.block_routes import use_stream
@@ -149,7 +149,7 @@ class CompressedState(GradientHookState):
     def _scale(self, layout: Layout) -> float:
         return self.compressor.damping(layout) if self.error_feedback else 1.0
 
-    _OF_THE_PROCESS = (*GradientHookState._OF_THE_PROCESS, "_pieces")
+    _UNPICKLED = (*GradientHookState._UNPICKLED, "_pieces")
 
     def _adopt(self, model: nn.Module | None, process_group: dist.ProcessGroup | None) -> None:
         super()._adopt(model, process_group)

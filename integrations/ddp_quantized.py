@@ -3,7 +3,7 @@
     model.register_comm_hook(QuantizedState(bits=4), quantized_hook)
 
 Replicas stay bit-identical, the optimizer is untouched, and there is no state to save. The algorithm is in
-`algorithms/gradient_allreduce/quantized.py`.
+`collectives/allreduce/quantized.py`.
 """
 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import warn_of_unused_command

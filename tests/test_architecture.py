@@ -25,6 +25,7 @@ LAYERS: list[set[str]] = [
     {"theory", "buckets"},
     {"state"},
     {"sparsification"},
+    {"collectives"},
     {"algorithms"},
     {"worker"},
     {"optim", "simulation"},
@@ -36,6 +37,13 @@ LAYERS: list[set[str]] = [
     {"probe", "run"},
 ]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
+# The diagram of docs/architecture.md.
+GROUPS = {
+    "default": {"collectives", "communication", "compression", "config", "integrations", "monitoring", "native"},
+    "local steps": {"algorithms", "buckets", "checkpoint", "islands", "optim", "state", "topology", "worker"},
+    "papers": {"simulation", "sparsification", "theory"},
+    "tools": {"cli", "recipes"},
+}
 INTEGRATION_LAYERS: list[set[str]] = [
     {"launcher_state"},
     {"distributed", "divergence", "fallback", "replacements"},
@@ -45,7 +53,7 @@ INTEGRATION_LAYERS: list[set[str]] = [
     {"hugging_face", "dispatch"},
     {"launcher"},
 ]
-ALGORITHMS = ("pd_sgdm", "cpd_sgdm", "onebit", "gradient_allreduce")
+ALGORITHMS = ("pd_sgdm", "cpd_sgdm", "onebit")
 NO_DISTRIBUTED = {"topology", "compression", "errors", "config", "native"}
 
 
@@ -91,6 +99,11 @@ def test_a_folder_imports_only_from_lower_layers() -> None:
         assert folder_of(module) in LAYER_OF, f"{module}: give its folder a layer in {Path(__file__).name}"
         found += violations(path.read_text("utf-8"), module, path.name == "__init__.py")
     assert found == []
+
+
+def test_every_folder_is_in_one_group() -> None:
+    folders = {folder_of(module) for module in sources() if "." in module}
+    assert sorted(folder for group in GROUPS.values() for folder in group) == sorted(folders)
 
 
 def test_the_lowest_layers_do_not_touch_torch_distributed() -> None:
@@ -153,7 +166,7 @@ def test_no_algorithm_imports_another_even_indirectly() -> None:
 
 def test_the_default_path_does_not_depend_on_local_steps() -> None:
     graph = import_graph()
-    default_path = ("algorithms.sharded", "algorithms.gradient_allreduce", "integrations._internal.attachment")
+    default_path = ("collectives", "integrations._internal.attachment")
     own = {module for module in graph if module.startswith(default_path)}
     reached = {other for module in own for other in nx.descendants(graph, module)} - own
     local_steps = ("algorithms.", "worker", "optim", "islands", "checkpoint", "simulation")

@@ -3,7 +3,7 @@
     python -m benchmarks.gpu_cost sharded
     python -m benchmarks.gpu_cost sharded --model 8B --layout zero3 --steps fast --operations
 
-Rank 0 runs `algorithms/sharded/` on the counting device, for steps of three micro-batches. The frameworks and their
+Rank 0 runs `collectives/sharded/` on the counting device, for steps of three micro-batches. The frameworks and their
 adapters do not run, but the copies of ZeRO-3's adapter are included. The plain collectives are not subtracted. All
 weights are assumed to change in every step. Cells are "first / middle / last micro-batch / optimizer step".
 
@@ -28,7 +28,7 @@ from typing import NamedTuple
 from benchmarks.gpu_cost.sharded_device import HOST_SIZE
 from benchmarks.gpu_cost.sharded_step import LAYOUTS, Costs, ShardedRank, sharded_rank
 from benchmarks.gpu_cost.step import Shapes, llama
-from decent_opt.algorithms.sharded.fast_path import STRICT_STEPS
+from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
 from decent_opt.theory.memory import nccl_buffers
 
 MODELS = {"8B": llama(32, 4096, 14336, is_tied=False), "70B": llama(80, 8192, 28672, is_tied=False, queries_per_key=8)}

@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 from benchmarks.gpu_cost.counting import HEAD, CountingDevice
 from benchmarks.gpu_cost.memory import Arena
 from benchmarks.gpu_cost.step import StubTransport
-from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
+from decent_opt.collectives.sharded.cache import CHUNK_BYTES
 
 HOST_SIZE = 8
 WEIGHTS = torch.bfloat16  # of the all-gather

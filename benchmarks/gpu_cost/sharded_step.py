@@ -16,11 +16,11 @@ from torch.utils._python_dispatch import _disable_current_modes
 from benchmarks.gpu_cost.device import CUDA
 from benchmarks.gpu_cost.sharded_device import HOST_SIZE, WEIGHTS, EchoTransport, ShardedDevice, stamps
 from benchmarks.gpu_cost.step import Shapes, isolated
-from decent_opt.algorithms.gradient_allreduce.scratch import batched
-from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
-from decent_opt.algorithms.sharded.collectives import ShardedCollectives
-from decent_opt.algorithms.sharded.group import ShardGroup
-from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
+from decent_opt.collectives.scratch import batched
+from decent_opt.collectives.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.sharded.group import ShardGroup
+from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
+from decent_opt.collectives.state import ExchangeState
 from decent_opt.config import DecentConfig
 
 

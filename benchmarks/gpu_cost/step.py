@@ -22,8 +22,8 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from benchmarks.gpu_cost.device import CUDA, Device, Work
 from decent_opt import Decentralized
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.buckets import message
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import DistributedTransport, Traffic
 from decent_opt.communication.hosts import ShardedHosts
 from decent_opt.communication.message_thread import MessageThread

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from benchmarks.simulator.local import Workers
 from benchmarks.simulator.task import tensors
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
 from decent_opt.testing import run_ranks
 

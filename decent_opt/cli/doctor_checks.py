@@ -19,9 +19,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import buckets
 from decent_opt.algorithms import onebit
-from decent_opt.algorithms.gradient_allreduce import intra_node
-from decent_opt.algorithms.sharded.group import ShardGroup, shard_group
 from decent_opt.cli import doctor_collectives, doctor_sharded
+from decent_opt.collectives.allreduce import intra_node
+from decent_opt.collectives.sharded.group import ShardGroup, shard_group
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox

@@ -19,13 +19,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
-from decent_opt.algorithms.sharded.all_gather import CachedAllGather
-from decent_opt.algorithms.sharded.collectives import ShardedCollectives
-from decent_opt.algorithms.sharded.fast_path import STRICT_STEPS
-from decent_opt.algorithms.sharded.group import ShardGroup
-from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
-from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.collectives.sharded.all_gather import CachedAllGather
+from decent_opt.collectives.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
+from decent_opt.collectives.sharded.group import ShardGroup
+from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
+from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.collectives.state import ExchangeState
 from decent_opt.config import DecentConfig
 
 LAYER_PARAMETERS = 218_103_808  # the matrices of one transformer layer of Llama 3 8B

@@ -170,6 +170,9 @@ class TensorBoard:
 class Prometheus:
     """Exports metrics that are labeled by rank and, except for the gauges, by the kind of exchange.
 
+        start_http_server(9100 + rank)  # from prometheus_client
+        optimizer = PDSGDM(model.parameters(), sinks=[Prometheus(rank)])
+
         decent_opt_exchanges_total, decent_opt_bytes_sent_total, decent_opt_bytes_received_total     counters
         decent_opt_host_seconds_total                                                                counter
         decent_opt_wait_seconds                                                                      histogram

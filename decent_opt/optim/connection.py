@@ -9,8 +9,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.blocks import BlockAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Hosts, ShardedHosts, Transport, connect
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, resolve_method

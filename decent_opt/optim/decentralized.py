@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.utils import clip_grad_norm_ as torch_clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Hosts, SurvivorsTransport, Transport
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.config.method import SavedMethod

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from decent_opt.theory import memory
 from decent_opt.theory.time import BFLOAT16, Job
 
-MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `algorithms/sharded/held.py`
-SLAB = 2**28  # bytes that are pinned at once, as in `algorithms/sharded/memory.py`
+MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `collectives/sharded/held.py`
+SLAB = 2**28  # bytes that are pinned at once, as in `collectives/sharded/memory.py`
 
 
 class HostUse(NamedTuple):

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.utils import clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.communication import agreement
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets

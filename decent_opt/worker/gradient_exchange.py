@@ -24,7 +24,7 @@ from torch.utils.hooks import RemovableHandle
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import SCALED_ALLREDUCE
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
 from decent_opt.state.ddp_ignored import is_ddp_ignored

@@ -24,9 +24,9 @@ import torch.distributed as dist
 from torch import nn
 
 from decent_opt._private_api import ALLREDUCE
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
-from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import DistributedTransport, Transport, time_limit, votes
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.hosts import consecutive_ranks

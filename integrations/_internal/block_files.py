@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from decent_opt.algorithms.gradient_allreduce.state import ExchangeState
+from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import place
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks

@@ -9,8 +9,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.buckets.bucket import flatten
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.errors import Disagreement
 from decent_opt.state.checksums import checksums
 from decent_opt.state.initial_sync import COMPARE_EVERY, differing

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.sharded.collectives import ShardedCollectives
 from decent_opt.integrations._internal.replacements import Replacements
 
 

@@ -15,8 +15,8 @@ import pytest
 import torch
 
 from benchmarks.cluster import Cluster, wait_for, why_not
-from decent_opt.algorithms.sharded import memory
 from decent_opt.cli import doctor, doctor_cluster, doctor_network
+from decent_opt.collectives.sharded import memory
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.testing import RankPool
 

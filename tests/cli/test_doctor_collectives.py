@@ -11,10 +11,10 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.algorithms.sharded.all_gather import CachedAllGather
-from decent_opt.algorithms.sharded.held import HeldSums
-from decent_opt.algorithms.sharded.host import Host
 from decent_opt.cli import doctor_checks, doctor_collectives, doctor_gpu
+from decent_opt.collectives.sharded.all_gather import CachedAllGather
+from decent_opt.collectives.sharded.held import HeldSums
+from decent_opt.collectives.sharded.host import Host
 from decent_opt.testing import RankPool
 
 INSIDE = "collectives: inside a host"
@@ -30,7 +30,7 @@ def check(rank: int, name: str, nodes: str, budget: float = 1e9) -> Result:
     with (
         mock.patch.dict(os.environ, GROUP_RANK=nodes[rank]),
         mock.patch.multiple(doctor_collectives, LAYER_PARAMETERS=2**18, BUDGET_SECONDS=budget, _REPEATS=1),
-        mock.patch("decent_opt.algorithms.sharded.group._groups", {}),  # Earlier tests had other hosts.
+        mock.patch("decent_opt.collectives.sharded.group._groups", {}),  # Earlier tests had other hosts.
     ):
         return doctor_gpu._attempt(dict(doctor_checks.all_checks())[name], torch.device("cpu"))
 

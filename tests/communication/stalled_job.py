@@ -9,7 +9,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from decent_opt.algorithms.sharded.group import ShardGroup
+from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.communication import DistributedTransport
 from decent_opt.communication.transport import send_and_receive
 

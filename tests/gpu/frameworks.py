@@ -16,7 +16,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
 from decent_opt._patching import revert_patches
-from decent_opt.algorithms.sharded import fast_path
+from decent_opt.collectives.sharded import fast_path
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.native import gpu
 from decent_opt.testing import _clear_dtensor_cache

@@ -99,7 +99,7 @@ def early_gradient_access_in_fsdp1():
 
 
 SCENARIOS = {
-    "decent_opt/algorithms/sharded/cache.py": [sharded_zero3],
+    "decent_opt/collectives/sharded/cache.py": [sharded_zero3],
     "decent_opt/buckets/host_copy.py": [onebit_sync, copies_of_dropped_tensors],
     "decent_opt/communication/background.py": [ddp_allreduce, exchanges_without_futures],
     "decent_opt/communication/side_stream.py": [sharded_zero3],

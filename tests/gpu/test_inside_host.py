@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from emulated_gpu.nccl import Communicator
 
-from decent_opt.algorithms.sharded import messages
+from decent_opt.collectives.sharded import messages
 from decent_opt.communication import side_stream
 from decent_opt.communication.groups import HOST_CHANNELS
 from tests.gpu.frameworks import fsdp1, fsdp2, launched, on_hosts, relative_error, zero

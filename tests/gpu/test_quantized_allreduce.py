@@ -12,7 +12,7 @@ from emulated_gpu.checks import counted
 from emulated_gpu.kernels import triton
 
 from decent_opt import QuantizedState, quantized_hook
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication.background import Background
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.compression import hadamard

@@ -10,9 +10,9 @@ import torch.distributed as dist
 from emulated_gpu.checks import counted, take_findings
 from torch.distributed.fsdp import MixedPrecision
 
-from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
-from decent_opt.algorithms.sharded.memory import MemoryPool
-from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.collectives.scratch import Scratch
+from decent_opt.collectives.sharded.memory import MemoryPool
+from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from tests.gpu.frameworks import fsdp1, fsdp2, launched, on_hosts, relative_error, zero
 from tests.helpers.combinations import quick

@@ -23,7 +23,7 @@ COMMON = [
     "torch.distributed.checkpoint.state_dict",
     "torch.distributed.fsdp",
     "torch.distributed.tensor.debug",
-    "decent_opt.algorithms.sharded.collectives",
+    "decent_opt.collectives.sharded.collectives",
     "decent_opt.checkpoint",
 ]
 FRAMEWORKS = [

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import ConfigError
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations.horovod import quantize_gradients
 from decent_opt.testing import seeded

@@ -6,7 +6,7 @@ from unittest import mock
 
 import torch.distributed as dist
 
-from decent_opt.algorithms.sharded import fast_path
+from decent_opt.collectives.sharded import fast_path
 from decent_opt.communication import DistributedTransport
 from decent_opt.integrations._internal.attachment import attachment_of
 from tests.integrations.engines import launcher

@@ -20,7 +20,7 @@ from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
 
 from decent_opt._patching import revert_patches
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.integrations._internal.attachment import attach
 from decent_opt.integrations._internal.ddp.script_hooks import install_hook
 from decent_opt.integrations._internal.deepspeed.sharded.adapter import ZeROAdapter

@@ -15,7 +15,7 @@ from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.theory.message_sizes import difference_bits
 from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import Job, Link, Processor
-from tests.algorithms.sharded.connected import TWO_BY_TWO, on_hosts, reduce
+from tests.collectives.sharded.connected import TWO_BY_TWO, on_hosts, reduce
 
 WIDTH = 576
 RANK = 16

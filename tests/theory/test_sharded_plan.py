@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from decent_opt.algorithms.sharded.held import MAX_MICRO_BATCHES
+from decent_opt.collectives.sharded.held import MAX_MICRO_BATCHES
 from decent_opt.theory import host_memory, memory, sharded_overhead
 from decent_opt.theory.methods import FSDP, LOSSLESS, MEGATRON, MEGATRON_INSTANCES, SHARDED_DDP, ZERO2
 from decent_opt.theory.plan import Row, inside_host, plan

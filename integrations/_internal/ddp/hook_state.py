@@ -213,11 +213,11 @@ class GradientHookState:
     # -- copying -----------------------------------------------------------------------------------------------
 
     # Attributes that belong to this process and are not pickled.
-    _OF_THE_PROCESS: tuple[str, ...] = ("group", "monitor", "_named", "_index", "_memory")
+    _UNPICKLED: tuple[str, ...] = ("group", "monitor", "_named", "_index", "_memory")
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state to pickle, without the process group, sinks and model, which `bind` attaches later."""
-        kept = {name: value for name, value in self.__dict__.items() if name not in self._OF_THE_PROCESS}
+        kept = {name: value for name, value in self.__dict__.items() if name not in self._UNPICKLED}
         return {**kept, "_unbound": self.state_dict()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:

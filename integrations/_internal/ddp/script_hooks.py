@@ -19,7 +19,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError, Unsupported

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig

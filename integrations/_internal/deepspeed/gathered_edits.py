@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._patching import once, patch
-from decent_opt.algorithms.gradient_allreduce.quantized import BUCKET_BYTES
+from decent_opt.collectives.allreduce.quantized import BUCKET_BYTES
 from decent_opt.communication import Transport, connect, time_limit
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations._internal.deepspeed.equal_start import local_part

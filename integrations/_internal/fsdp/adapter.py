@@ -25,8 +25,8 @@ from torch.distributed.fsdp._fully_shard import _fsdp_param_group
 
 from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_ALLREDUCE, FSDP_COLLECTIVES
-from decent_opt.algorithms.sharded.collectives import Collectives
-from decent_opt.algorithms.sharded.layout import LayoutCache
+from decent_opt.collectives.sharded.collectives import Collectives
+from decent_opt.collectives.sharded.layout import LayoutCache
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, distinct_groups
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp.collectives import (

@@ -23,7 +23,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from decent_opt._private_api import FSDP_ALLREDUCE
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.config.buckets import bytes_of_buckets

@@ -1,4 +1,4 @@
-"""Translate the buffers of FSDP2's all-gathers and reduce-scatters for `algorithms/sharded`."""
+"""Translate the buffers of FSDP2's all-gathers and reduce-scatters for `collectives/sharded`."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.algorithms.sharded.collectives import Collectives
-from decent_opt.algorithms.sharded.fast_path import Sources
-from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient
+from decent_opt.collectives.sharded.collectives import Collectives
+from decent_opt.collectives.sharded.fast_path import Sources
+from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
 from decent_opt.integrations._internal.fsdp.private_api import FSDPParam
 
 logger = logging.getLogger(__name__)

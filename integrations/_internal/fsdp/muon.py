@@ -26,7 +26,7 @@ from torch.optim import Muon
 from decent_opt._compile import untraced
 from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_MUON
-from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.sharded.collectives import ShardedCollectives
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters

@@ -22,8 +22,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor, Shard
 
-from decent_opt.algorithms.sharded.collectives import ShardedCollectives
-from decent_opt.algorithms.sharded.matrix_exchange import (
+from decent_opt.collectives.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.sharded.matrix_exchange import (
     CollectiveExchange,
     DirectExchange,
     Owner,

@@ -23,9 +23,9 @@ from torch.distributed import fsdp
 
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import FSDP1, FSDP1_HYBRID
-from decent_opt.algorithms.sharded.collectives import Collectives
-from decent_opt.algorithms.sharded.fast_path import Sources
-from decent_opt.algorithms.sharded.layout import BufferLayout, LayoutCache
+from decent_opt.collectives.sharded.collectives import Collectives
+from decent_opt.collectives.sharded.fast_path import Sources
+from decent_opt.collectives.sharded.layout import BufferLayout, LayoutCache
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of

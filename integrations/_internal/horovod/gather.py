@@ -9,7 +9,7 @@ For each parameter, worker i has a gradient g_i, an error-feedback residual e_i 
     p_i = g_i + e_i        q_i = Q(p_i)        e_i <- p_i - q_i        gradient <- (1/n) sum_j q_j
 
 Without error feedback, p_i = g_i. The sum runs in rank order, so the result is bit-identical on all workers. The codec
-is in `decent_opt/algorithms/gradient_allreduce/all_gather.py`.
+is in `decent_opt/collectives/allreduce/all_gather.py`.
 
 Each worker sends n - 1 messages. This is more traffic than an uncompressed all-reduce once n times the bits per element
 exceeds about 64. To reduce traffic at any n, exchange parameters instead (`decentralize`).
@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 
 from decent_opt._private_api import COMPRESSED_GRADIENTS, HOROVOD, HOROVOD_OPTIMIZER, check_instance
-from decent_opt.algorithms.gradient_allreduce.all_gather import ErrorFeedbackCodec, Piece
+from decent_opt.collectives.allreduce.all_gather import ErrorFeedbackCodec, Piece
 from decent_opt.compression import CompressorSpec, Key
 from decent_opt.compression.base import wide
 from decent_opt.errors import ConfigError

@@ -22,7 +22,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.communication import agreement
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.config import DecentConfig

@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from decent_opt.algorithms.sharded.fast_path import STRICT_STEPS
+from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.votes import Polls
 from decent_opt.integrations._internal.attachment import Attachment

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from decent_opt._compile import untraced
 from decent_opt._patching import DDP, is_in_integration, patch
 from decent_opt._private_api import LAUNCHER_DDP
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.config.switches import check_not_elastic

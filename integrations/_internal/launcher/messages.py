@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import torch.distributed as dist
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_method, running_name

@@ -1,7 +1,7 @@
 """Activate decent-opt in a process that is already running, for `decent_opt.enable`.
 
 The command patches the frameworks before the script can use them. Here the script may already have imported functions
-by name (`imported_names.py`), initialized its process group, or wrapped its model. Only the last cannot be caught up.
+by name, initialized its process group, or wrapped its model. Only the last cannot be caught up.
 """
 
 from __future__ import annotations

@@ -23,9 +23,9 @@ from torch import Tensor
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import MEGATRON, check_instance
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.algorithms.sharded.collectives import Collectives
-from decent_opt.algorithms.sharded.group import shard_group
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.sharded.collectives import Collectives
+from decent_opt.collectives.sharded.group import shard_group
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Unsupported

@@ -22,7 +22,7 @@ from emulated_gpu.activation import after_import
 from emulated_gpu.build import native
 
 _MODES = ("stand-ins", "interpreter")
-_HAVE_STAND_INS = ("compression.hadamard", "compression.lossless", "algorithms.gradient_allreduce.intra_node")
+_HAVE_STAND_INS = ("compression.hadamard", "compression.lossless", "collectives.allreduce.intra_node")
 _setting = SimpleNamespace(is_real=False, runs_self_tests=False)
 
 

@@ -14,8 +14,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from torch.distributed.fsdp import MixedPrecision, StateDictType
 
-from decent_opt.algorithms.sharded import fast_path
-from decent_opt.algorithms.sharded.group import ShardGroup
+from decent_opt.collectives.sharded import fast_path
+from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.fsdp1 import adapter

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from decent_opt.algorithms.sharded.group import shard_group
+from decent_opt.collectives.sharded.group import shard_group
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.integrations._internal.attachment import Attachment, Layout

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from decent_opt._private_api import ZERO_ACROSS_HOSTS
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError

@@ -17,9 +17,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._private_api import ZERO2_GRADIENTS
-from decent_opt.algorithms.gradient_allreduce.scratch import batched
-from decent_opt.algorithms.sharded.collectives import Collectives
-from decent_opt.algorithms.sharded.layout import BufferLayout, Gradient, LayoutCache
+from decent_opt.collectives.scratch import batched
+from decent_opt.collectives.sharded.collectives import Collectives
+from decent_opt.collectives.sharded.layout import BufferLayout, Gradient, LayoutCache
 from decent_opt.communication.rdma import nccl_may_use_rdma
 from decent_opt.integrations._internal.attachment import Attachment
 

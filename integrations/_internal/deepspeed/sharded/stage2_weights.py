@@ -14,7 +14,7 @@ from torch import Tensor
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO2_WEIGHTS
-from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.sharded.collectives import ShardedCollectives
 
 
 class Stage2Weights:

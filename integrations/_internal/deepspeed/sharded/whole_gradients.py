@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 
 
 @torch.no_grad()

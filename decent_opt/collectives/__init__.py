@@ -1,0 +1,1 @@
+"""The default method: the quantized all-reduce of replicas, and the two collectives of sharded models."""

@@ -1,0 +1,430 @@
+"""The quantized all-reduce: the mean of the workers' gradients at 2 to 4 bits, bit-identical on all ranks.
+
+    1. every worker encodes its gradient and sends each share to that share's reducer      all-to-all
+    2. the reducer decodes the n messages, averages them and encodes the mean
+    3. every worker, including the reducer, decodes the reducers' messages                  all-gather
+
+A worker sends 2 (n - 1) / n messages. Two workers instead swap their messages and both average the two: the same bytes
+with one quantization. If hosts have several ranks, an exact reduce-scatter inside each host comes first, every rank
+runs the steps above on its span with its counterparts on the other hosts, and an all-gather inside the host follows.
+
+The codec (`compression/hadamard_reference.py`) is unbiased, so there is no error feedback and no state to save.
+
+With `algorithm="blocks"`, the same entry points pass their buffers to `blocks.py` instead. Every integration thus has
+both methods, and a run can change to the method of its checkpoint while it is attached to a model.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import lru_cache, partial
+from itertools import pairwise
+from numbers import Integral
+from typing import TYPE_CHECKING
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from decent_opt._compile import untraced
+from decent_opt._private_api import ALLREDUCE
+from decent_opt.collectives.allreduce.flatten import buckets_of, flat_buckets
+from decent_opt.collectives.allreduce.intra_node import all_gather_, reduce_scatter_
+from decent_opt.collectives.allreduce.partition import Partition, chunks, partition
+from decent_opt.collectives.scratch import Scratch
+from decent_opt.collectives.state import ExchangeState
+from decent_opt.communication import Traffic, Transport, agreement
+from decent_opt.communication.background import Background
+from decent_opt.communication.survey import survey
+from decent_opt.communication.two_levels import connect_two_levels
+from decent_opt.compression import hadamard
+from decent_opt.compression.tiles import Matrix
+from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.config.method import ResolvedMethod
+from decent_opt.errors import ConfigError
+from decent_opt.monitoring import Monitor
+from decent_opt.monitoring.estimate import baseline
+
+if TYPE_CHECKING:
+    from decent_opt.collectives.allreduce.blocks import BlockAllReduce
+
+
+logger = logging.getLogger(__name__)
+
+BUCKET_BYTES = 25_000_000
+
+
+class QuantizedAllReduce:
+    """Averages gradients over the workers. Construction and the methods that average are collective.
+
+    Args:
+        transport: The connection to the other workers. With `intra_node`, to this rank's counterparts on other hosts.
+        bits: The bits per element: 2, 3 or 4.
+        intra_node: The connection to the ranks of this host, if they are to be averaged exactly first.
+        monitor: Receives one record per `end_step`.
+        bucket_bytes: Bounds the scratch memory. One exchange covers at most this many elements, so that its two
+            messages together take about this many bytes.
+        state: That of a model without replicas, if this object only represents it to the user.
+
+    Attributes:
+        state: The method and the records, which the model's sharded collectives share.
+        on_close: Functions that release the model's other connections.
+        timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
+            side stream of its own wraps the wait for that stream in `timer.span("exposed")`.
+
+    Raises:
+        ConfigError, Disagreement: On every rank, if `bits` is invalid or differs between ranks.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        bits: int = 4,
+        *,
+        intra_node: Transport | None = None,
+        monitor: Monitor | None = None,
+        bucket_bytes: int = BUCKET_BYTES,
+        state: ExchangeState | None = None,
+    ) -> None:
+        self.transport = transport
+        self.intra_node = intra_node if intra_node is not None and intra_node.size > 1 else None
+        self.bucket_bytes = bucket_bytes
+        for level in self._levels:
+            with agreement(level) as fingerprint:
+                fingerprint.update(_checked_options(bits, bucket_bytes))
+        if state is None:
+            state = ExchangeState(int(bits), monitor=monitor)
+            state.has_replicas = self.size > 1
+            state.connect(survey(transport, self.intra_node))
+        self.state = state
+        self.monitor = self.state.monitor
+        self.meter = self.state.meter
+        self.timer = self.meter.timer
+        self.on_close: list[Callable[[], None]] = []
+        self._background = Background(transport)
+        self._scratch = Scratch()
+        state.make_blocks = partial(_make_blocks, transport, self.intra_node, self._scratch)
+        self._indices: dict[Hashable, int] = {}
+        self._check_layout = lru_cache(maxsize=4096)(self._compare_layout)
+        self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
+        self._devices: set[torch.device] = set()
+        self._exchanges = 0
+
+    @classmethod
+    def connect(
+        cls,
+        process_group: dist.ProcessGroup | None = None,
+        bits: int = 4,
+        *,
+        host_size: int | str | None = "auto",
+        timeout: float | None = None,
+        monitor: Monitor | None = None,
+        bucket_bytes: int = BUCKET_BYTES,
+    ) -> QuantizedAllReduce:
+        """Connect the ranks of a process group. See `connect_two_levels` for `host_size` and `timeout`."""
+        options = partial(_checked_options, bits, bucket_bytes)
+        transport, intra_node = connect_two_levels(process_group, host_size, timeout, options)
+        return cls(transport, bits, intra_node=intra_node, monitor=monitor, bucket_bytes=bucket_bytes)
+
+    @classmethod
+    def from_config(
+        cls,
+        config: DecentConfig,
+        ranks: dist.ProcessGroup | tuple[Transport, Transport | None] | None = None,
+        monitor: Monitor | None = None,
+        host_size: int | str | None = None,
+    ) -> QuantizedAllReduce:
+        """Create the all-reduce that the options describe.
+
+        Args:
+            ranks: A process group, whose hosts are then detected, or the transports across hosts and inside this one.
+            host_size: Replaces that option, for a group that has only some ranks of each host.
+        """
+        if not isinstance(ranks, tuple):
+            options = partial(method_fingerprint, config)
+            ranks = connect_two_levels(ranks, host_size or config.host_size, config.explicit_timeout, options)
+        allreduce = cls(
+            ranks[0], config.bits, intra_node=ranks[1], monitor=monitor, bucket_bytes=bytes_of_buckets(config)
+        )
+        allreduce.monitor.report.configure(config)
+        allreduce.state.configure(config)
+        return allreduce
+
+    def resume_with(self, method: ResolvedMethod) -> None:
+        """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
+        self.state.resume_with(method)
+
+    def index(self, parameters: Iterable[Hashable]) -> list[int]:
+        """Return the indices by which m/n blocks know these parameters. Pass all of a model's first, in its order."""
+        return [self._indices.setdefault(parameter, len(self._indices)) for parameter in parameters]
+
+    @property
+    def bits(self) -> int:
+        """The bits per element."""
+        return self.state.bits
+
+    @property
+    def lossless(self) -> bool:
+        """Whether gradients are averaged without quantization."""
+        return self.state.lossless
+
+    @property
+    def blocks(self) -> BlockAllReduce | None:
+        """The exchange and the state of m/n blocks, or None if gradients are quantized."""
+        return self.state.blocks
+
+    @property
+    def method(self) -> str:
+        """The method and its rate, as in the records."""
+        return self.state.method
+
+    @property
+    def step(self) -> int:
+        """The number of calls of `end_step`. It only labels the records."""
+        return self.state.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self.state.step = step
+
+    @property
+    def size(self) -> int:
+        """The number of ranks whose gradients are averaged."""
+        return self.transport.size * (1 if self.intra_node is None else self.intra_node.size)
+
+    # -- the algorithm -------------------------------------------------------------------------------------------
+
+    def _average(self, buffer: Tensor, matrices: tuple[Matrix, ...], parameters: Sequence[Hashable]) -> None:
+        self._check_layout(matrices, buffer.dtype, buffer.device)
+        self.meter.costs.has_gradients = True
+        if self.blocks is not None:
+            self._average_blocks(self.blocks, buffer, matrices, parameters)
+            return
+        for part in self._partitions(matrices, self.bits, buffer.dtype, buffer.device):
+            if self.intra_node is not None:
+                with self.meter.inside_host():
+                    reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
+            if self.lossless:
+                self._average_exactly(buffer[part.spans[0 if self.intra_node is None else self.intra_node.rank]])
+            elif self.transport.size == 2:
+                self._swap(buffer, part)
+            elif self.transport.size > 2:
+                self._reduce_and_gather(buffer, part)
+            if self.intra_node is not None:
+                with self.meter.inside_host():
+                    all_gather_(self.intra_node, buffer, part.spans)
+            self.meter.costs.gradient_bytes += part.numel * buffer.itemsize
+            self.meter.costs.message_bytes += 0 if self.lossless else part.layout.nbytes
+
+    def _reduce_and_gather(self, buffer: Tensor, part: Partition) -> None:
+        rank = self.transport.rank
+        workers = self.transport.size
+        peers = [peer for peer in range(workers) if peer != rank]
+        # Shares differ by up to a tile, so reducers take turns. The result does not depend on who reduces a share.
+        self._exchanges += 1
+        turn = self._exchanges % workers
+        own_layout = part.shares[(rank + turn) % workers]
+        scratch = self._scratch.take(buffer, part.layout.nbytes + workers * own_layout.nbytes)
+        message = scratch[: part.layout.nbytes]
+        shares = [message[part.share_bytes[(reducer + turn) % workers]] for reducer in range(workers)]
+        received = scratch[part.layout.nbytes :].view(workers, own_layout.nbytes)
+
+        # 1.
+        self._encode(buffer, part.layout, message, sender=rank)
+        received[rank] = shares[rank]
+        self._send_and_receive({peer: shares[peer] for peer in peers}, {peer: received[peer] for peer in peers})
+        # 2. The local gradient is no longer needed, so the mean takes its place.
+        self._decode_mean(received, own_layout, buffer)
+        self._encode(buffer, own_layout, shares[rank], sender=workers)
+        # 3.
+        self._send_and_receive(dict.fromkeys(peers, shares[rank]), {peer: shares[peer] for peer in peers})
+        self._decode_mean(message[None], part.layout, buffer)
+
+    def _swap(self, buffer: Tensor, part: Partition) -> None:
+        rank = self.transport.rank
+        peer = 1 - rank
+        messages = self._scratch.take(buffer, 2 * part.layout.nbytes).view(2, part.layout.nbytes)
+        self._encode(buffer, part.layout, messages[rank], sender=rank)
+        self._send_and_receive({peer: messages[rank]}, {peer: messages[peer]})
+        self._decode_mean(messages, part.layout, buffer)
+
+    def _average_exactly(self, values: Tensor) -> None:
+        workers = self.transport.size
+        spans = [slice(*ends) for ends in pairwise(len(values) * rank // workers for rank in range(workers + 1))]
+        with self.timer.span("transfer"):
+            self.meter.costs.traffic.include(reduce_scatter_(self.transport, values, spans, self._scratch))
+            self.meter.costs.traffic.include(all_gather_(self.transport, values, spans))
+
+    def _average_blocks(
+        self, blocks: BlockAllReduce, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable]
+    ) -> None:
+        gradients = [buffer.narrow(0, matrix.offset, matrix.numel) for matrix in matrices]
+        with self.timer.span("transfer"):
+            self.meter.costs.traffic.include(blocks.average_(dict(zip(self.index(parameters), gradients, strict=True))))
+        self.meter.costs.gradient_bytes += (
+            sum(gradient.nbytes for gradient in gradients) * self.transport.size // self.size
+        )
+
+    # -- entry points --------------------------------------------------------------------------------------------
+
+    @untraced
+    @torch.no_grad()
+    def average_(self, tensors: Sequence[Tensor], parameters: Sequence[Hashable] = ()) -> None:
+        """Replace each tensor with its mean over the workers. Sparse tensors are averaged exactly.
+
+        Args:
+            parameters: The parameter of each gradient. Here and below, only m/n blocks need them.
+        """
+        if self.size == 1:
+            return
+        parameter_of = dict(zip(tensors, parameters or range(len(tensors)), strict=True))
+        with self._blocking():
+            for bucket in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
+                for buffer, matrices in flat_buckets(bucket, self.bucket_bytes):
+                    self._average(buffer, matrices, [parameter_of[tensor] for tensor in bucket])
+            for tensor in tensors:
+                if tensor.is_sparse:
+                    self._average_sparse(tensor)
+
+    @untraced
+    def average_flat_(self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = ()) -> None:
+        """Replace the matrices in a contiguous one-dimensional buffer with their means over the workers.
+
+        Gaps between the matrices must be padding, because they may be averaged inside a host.
+        """
+        if self.size > 1:
+            with self._blocking():
+                self._average(buffer.detach(), tuple(matrices), parameters)
+
+    @untraced
+    def start(
+        self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = ()
+    ) -> torch.futures.Future[Tensor]:
+        """Run `average_flat_` in the background, after those started earlier. The future's value is the buffer."""
+        return self._background.run(partial(self._average, buffer.detach(), tuple(matrices), parameters), buffer)
+
+    def wait(self) -> None:
+        """Wait for everything that was started. With NCCL, only the current stream waits.
+
+        Raises:
+            PeerLost: If a peer did not answer in time.
+        """
+        with self.meter.blocking():
+            self._background.wait()
+
+    def end_step(self) -> None:
+        """Emit a record of the traffic between workers since the last call. Traffic inside a host is not counted."""
+        self.wait()
+        costs = self.meter.costs
+        self.state.end_step()
+        if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
+            logger.warning(
+                "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
+                "quantized: %d bytes of gradients take %d bytes. Use %s.",
+                costs.gradient_bytes,
+                costs.message_bytes,
+                baseline(self.monitor.report.engine),
+            )
+
+    def check_same(self, values: Mapping[str, str]) -> None:
+        """Raise `Disagreement` on every rank unless all ranks make this call, with the same named values."""
+        for level in self._levels:
+            with agreement(level) as fingerprint:
+                fingerprint.update(values)
+
+    def close(self) -> None:
+        """Print the run's summary, and release the thread, the scratch memory and the transports."""
+        self.monitor.report.finish()
+        self._background.close()
+        self._scratch.clear()
+        self._indices.clear()
+        for level in self._levels:
+            level.close()
+        while self.on_close:
+            self.on_close.pop()()
+
+    # -- helpers -------------------------------------------------------------------------------------------------
+
+    @property
+    def _levels(self) -> list[Transport]:
+        return [self.transport] if self.intra_node is None else [self.intra_node, self.transport]
+
+    def _compare_layout(self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device) -> None:
+        """Check that all ranks have this layout and the same method. Called once per layout."""
+        for level in self._levels:
+            with agreement(level) as fingerprint:
+                fingerprint["method"] = self.method
+                fingerprint["gradients to average"] = _describe(matrices, dtype)
+            if device.type != "cpu" and device not in self._devices:
+                # NCCL connects a group in its first call, which all ranks must make. Some may have nothing to send.
+                level.average_([torch.zeros(1, device=device)])
+        self._devices.add(device)
+        self.meter.time_on(device, self.transport)
+
+    def _make_partitions(
+        self, matrices: tuple[Matrix, ...], bits: int, dtype: torch.dtype, device: torch.device
+    ) -> list[Partition]:
+        """Divide a layout among the ranks."""
+        host = (0, 1) if self.intra_node is None else (self.intra_node.rank, self.intra_node.size)
+        bands = chunks(matrices, self.bucket_bytes)
+        return [partition(chunk, bits, dtype, self.transport.size, *host) for chunk in bands]
+
+    def _average_sparse(self, tensor: Tensor) -> None:
+        for level in self._levels:
+            # A copy, because ranks that are threads would otherwise see this rank overwrite the tensor.
+            parts: list[Tensor] = level.gather(tensor.coalesce().to("cpu", copy=True))  # type: ignore[assignment]
+            tensor.copy_(sum(parts[1:], parts[0]).coalesce() / level.size)
+        sizes = [part.indices().nbytes + part.values().nbytes for part in parts]
+        peers = [peer for peer in range(self.transport.size) if peer != self.transport.rank]
+        sent = dict.fromkeys(peers, sizes[self.transport.rank])
+        self.meter.costs.traffic.include(Traffic(sent, {peer: sizes[peer] for peer in peers}))
+        self.meter.costs.other_plain_bytes += sum(sent.values())
+
+    @contextmanager
+    def _blocking(self) -> Iterator[None]:
+        self.wait()  # all ranks must send their messages in the same order
+        with self.meter.blocking():
+            yield
+
+    def _encode(self, buffer: Tensor, layout: hadamard.MessageLayout, message: Tensor, sender: int) -> None:
+        with self.meter.encoding():
+            hadamard.encode(buffer, layout, message, sender)
+
+    def _decode_mean(self, messages: Tensor, layout: hadamard.MessageLayout, buffer: Tensor) -> None:
+        with self.meter.decoding():
+            hadamard.decode_mean(messages, layout, buffer)
+
+    def _send_and_receive(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> None:
+        self.meter.send_and_receive(self.transport, sends, receives)
+
+
+def method_fingerprint(config: DecentConfig) -> dict[str, str]:
+    """Return the options of a method that averages gradients, to compare between ranks."""
+    names = ("algorithm", "bits", "lossless", "tau", "estimator", "seed", "warmup_steps", "bucket_mb")
+    return {name: str(getattr(config, name)) for name in names}
+
+
+def _make_blocks(
+    transport: Transport, intra_node: Transport | None, scratch: Scratch, config: DecentConfig
+) -> BlockAllReduce:
+    from decent_opt.collectives.allreduce.blocks import BlockAllReduce  # The default method never loads it.
+
+    return BlockAllReduce(config, transport, intra_node, scratch)
+
+
+def _checked_options(bits: object, bucket_bytes: int) -> dict[str, str]:
+    """Validate the options, and return them as a fingerprint to compare between ranks."""
+    ALLREDUCE.check()
+    if not isinstance(bits, Integral) or int(bits) not in hadamard.BITS:
+        raise ConfigError(f"bits must be 2, 3 or 4, got {bits!r}")
+    return {"bits": str(bits), "bucket size": f"{bucket_bytes} bytes"}
+
+
+def _describe(matrices: Sequence[Matrix], dtype: torch.dtype) -> str:
+    digest = hashlib.sha256(repr(matrices).encode()).hexdigest()[:8]
+    numel = sum(matrix.numel for matrix in matrices)
+    return f"{len(matrices)} tensors with {numel} elements of {dtype} (hash of the shapes: {digest})"

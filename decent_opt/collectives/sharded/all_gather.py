@@ -1,0 +1,233 @@
+"""The all-gather of weights. Its result is bit-identical to a plain one's, but only changes cross the network.
+
+    1. each rank copies the shards that it represents from its cache into the output
+    2. owners and counterparts swap checksums of the shard and of the copy
+    3. where they differ, the owner sends the difference from what it sent last, losslessly coded
+    4. the ranks of a host all-gather their own and their represented shards, one host's rows at a time
+
+Only the content decides, because writes to `.data` bypass version counters and hooks. An owner that does not have its
+counterpart's copy sends the raw shard. The cache is therefore no state on which ranks must agree: any rank may lack or
+drop any part of it at any time, and that costs only bandwidth. What is not cached counts as zero.
+
+Step 2 makes an all-gather *strict*: it is always right, but waits for the device and for the other hosts.
+`fast_path.py` takes that step once for all all-gathers of a pass.
+
+On a GPU, the cache's copies have a side stream, on which they overlap with the network and with step 4.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, partial
+
+import torch
+from torch import Tensor
+
+from decent_opt.collectives.meter import Meter
+from decent_opt.collectives.sharded.cache import Pieces, Segments, WeightCache, chunks_of, pieces_of, split
+from decent_opt.collectives.sharded.fast_path import FastPath, Sources
+from decent_opt.collectives.sharded.group import Operation, ShardGroup
+from decent_opt.collectives.sharded.memory import MemoryPool
+from decent_opt.collectives.sharded.planned_updates import PlannedUpdates, to_integers
+from decent_opt.communication.side_stream import SideWork
+from decent_opt.communication.transport import global_rank
+from decent_opt.compression import lossless
+from decent_opt.errors import Disagreement, PeerLost
+
+_COPIES = "copies of cached weights"
+
+
+class CachedAllGather:
+    """The all-gather over one group, and its cache. The current stream waits for all work of a call."""
+
+    def __init__(self, group: ShardGroup, memory: MemoryPool, meter: Meter) -> None:
+        self._group = group
+        self._meter = meter
+        self._cache = WeightCache(memory, group.rank)
+        self._planned = PlannedUpdates(group, self._cache, meter)
+        self._strict_bytes = 0
+        self._pieces_of = lru_cache(maxsize=4096)(pieces_of)
+        self._chunks_of = lru_cache(maxsize=4096)(chunks_of)
+        self.fast_path = FastPath(group, self._cache, self._planned)
+
+    @property
+    def sent_bytes(self) -> int:
+        """The size of all messages that this rank has sent."""
+        return self._strict_bytes + self._planned.sent_bytes
+
+    @torch.no_grad()
+    def gather_(self, output: Tensor, segments: Segments, sources: Sources | None = None) -> None:
+        """Fill a flat buffer, which contains this rank's shard in its place, with all other shards. Collective.
+
+        Args:
+            sources: Where the fast path can read the segments ahead of time. Without them, the all-gather is strict.
+        """
+        group = self._group
+        device = output.device
+        shards = self._begin(output)
+        pieces = self._pieces_of(tuple(segments), output.dtype)
+        follows_plan = self.fast_path.prepare(pieces, sources or {}, device)
+        changes = list(map(self._planned.plan.get, pieces))
+        is_planned = follows_plan and None not in changes  # on all ranks alike
+
+        # 1.
+        loads = {
+            host: SideWork(_COPIES, device, partial(self._load, shards, pieces, host)) for host in group.other_hosts
+        }
+        # 2. and 3.
+        stores = []
+        if not is_planned or any(changes):
+            stores = self._update_and_store_(shards, pieces, is_planned, loads[group.other_hosts[-1]].wait)
+        # 4.
+        self._gather_inside_host_(output, group.host)
+        for host, load in loads.items():
+            load.wait()
+            self._gather_inside_host_(output, host)
+
+        if is_planned:
+            self._planned.note_used(shards)
+        for store in stores:
+            store.wait()
+        if follows_plan:
+            self.fast_path.watch(pieces)
+
+    @torch.no_grad()
+    def remember(self, shard: Tensor, segments: Segments) -> None:
+        """Keep this rank's shard as the base of its difference in `refresh_`."""
+        self._cache.use_current_stream(shard.device)
+        self._cache.store(pieces_of(segments, shard.dtype), self._group.rank, shard)
+
+    @torch.no_grad()
+    def refresh_(self, output: Tensor, segments: Segments) -> None:
+        """Like `gather_`, for a buffer that holds the other ranks' previous shards, which then need no cache."""
+        shards = self._begin(output)
+        all_pieces = self._pieces_of(tuple(segments), output.dtype)
+        self._plan_refresh(shards, all_pieces)
+        for pieces, span in self._chunks_of(all_pieces):
+            is_planned = all(piece in self._planned.plan for piece in pieces)
+            self._update_(shards[:, span], pieces, is_planned, lambda: None)
+            if is_planned:
+                self._planned.note_used(shards[:, span])
+        for host in range(len(self._group.hosts)):
+            self._gather_inside_host_(output, host)
+        if not self._planned.verify():
+            raise Disagreement("The hosts have different weights after an all-gather, so a message arrived damaged.")
+
+    def clear(self) -> None:
+        """Drop the cache. This is not collective."""
+        self._cache.clear()
+        self._pieces_of.cache_clear()
+        self._chunks_of.cache_clear()
+        self.fast_path.clear()
+
+    def _begin(self, output: Tensor) -> Tensor:
+        """Return the buffer with a row per rank."""
+        group = self._group
+        group.use_device(output.device)
+        self._cache.use_current_stream(output.device)
+        shards = output.view(group.size, output.numel() // group.size)
+        self._meter.costs.has_weights = True
+        self._meter.costs.other_plain_bytes += (output.nbytes - output.nbytes // group.size) // len(group.local_ranks)
+        return shards
+
+    def _plan_refresh(self, shards: Tensor, pieces: Pieces) -> None:
+        """Plan the pieces whose previous values are the same on all hosts."""
+        group = self._group
+        planned = self._planned
+        bases = []
+        sizes = []
+        for piece, values in split(shards, pieces):
+            own = values[group.rank]
+            previous = self._cache.checksums.get(piece, own.new_zeros((), dtype=torch.int64))
+            copies = ((2 * owner + 1) * lossless.checksum(values[owner]) for owner in group.represented)
+            bases.append(sum(copies, (2 * group.rank + 1) * previous))
+            sizes.append(planned.measure(piece, own) * (lossless.checksum(own) != previous))
+        numbers = to_integers([*sizes, *bases])
+        group.sum_by_host(Operation.CHECK, [], len(pieces))  # Tables of different lengths would abort the process.
+        by_host = planned.agree(pieces, numbers[: len(pieces)], numbers[len(pieces) :])
+        planned.plan = {piece: sizes for piece, sizes in planned.plan.items() if len(set(by_host[piece])) == 1}
+
+    def _load(self, shards: Tensor, pieces: Pieces, host: int) -> None:
+        for owner in self._group.represented_on[host]:
+            self._cache.load(pieces, owner, shards[owner])
+
+    def _update_and_store_(
+        self, shards: Tensor, all_pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None]
+    ) -> list[SideWork]:
+        """Update the shards chunk by chunk, and start copying what is new to the cache."""
+        cache = self._cache
+        stores = []
+        for pieces, span in self._chunks_of(all_pieces):
+            for owner in self._update_(shards[:, span], pieces, is_planned, wait_for_loads):
+                self.fast_path.has_sent = True
+                if cache.has(all_pieces, owner):
+                    stores.append(
+                        SideWork(_COPIES, shards.device, partial(cache.store, pieces, owner, shards[owner, span]))
+                    )
+        for owner in self._group.owners:  # At once, so that a shard's pieces become neighbors in memory.
+            if not cache.has(all_pieces, owner):
+                stores.append(SideWork(_COPIES, shards.device, partial(cache.store, all_pieces, owner, shards[owner])))
+        return stores
+
+    def _update_(
+        self, shards: Tensor, pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None]
+    ) -> list[int]:
+        """Bring the represented shards up to date, and return the owners of all shards that were sent or received."""
+        if is_planned:
+            messages = self._planned.exchange(shards[self._group.rank], pieces)
+            wait_for_loads()
+            for owner, message in messages.items():
+                if owner != self._group.rank:
+                    self._planned.apply_(message, shards[owner], pieces, owner)
+            changed = list(messages)
+        else:
+            wait_for_loads()
+            changed = self._update_strictly_(shards, pieces)
+        self._planned.mark_sent(pieces)
+        return changed
+
+    def _update_strictly_(self, shards: Tensor, pieces: Pieces) -> list[int]:
+        group = self._group
+        own = shards[group.rank]
+
+        # 2.
+        values = to_integers(lossless.checksum(shards[owner]) for owner in group.owners)
+        checksums = dict(zip(group.owners, values, strict=True))
+        theirs = group.exchange_checksums(own.nbytes, checksums)
+        senders = [owner for owner in group.represented if theirs[owner][0] != checksums[owner]]
+        stale = {peer: theirs[peer][1] for peer in group.counterparts if theirs[peer][1] != checksums[group.rank]}
+        if not (senders or stale):
+            return []
+
+        # 3.
+        messages = self._encode(own, pieces, stale) if stale else {}
+        self._strict_bytes += sum(map(len, messages.values()))
+        sizes = group.exchange_sizes({peer: len(message) for peer, message in messages.items()}, senders)
+        received = {owner: own.new_empty(size, dtype=torch.uint8) for owner, size in sizes.items()}
+        with self._meter.blocking():
+            self._meter.send_and_receive(group.weights, messages, received)
+        for owner, message in received.items():
+            self._decode_(message, shards[owner], owner)
+        return [*senders, group.rank] if stale else senders
+
+    def _encode(self, own: Tensor, pieces: Pieces, stale: dict[int, int]) -> dict[int, Tensor]:
+        """Return a message for each counterpart, given the checksum of its outdated copy."""
+        with self._meter.encoding():
+            previous = self._cache.load(pieces, self._group.rank, torch.empty_like(own))
+            base = int(lossless.checksum(previous))
+            messages = {copy: lossless.encode(own, previous if copy == base else None) for copy in set(stale.values())}
+        return {peer: messages[copy] for peer, copy in stale.items()}
+
+    def _decode_(self, message: Tensor, shard: Tensor, owner: int) -> None:
+        try:
+            with self._meter.decoding():
+                lossless.decode_(message, shard)
+        except lossless.DamagedMessage as error:
+            sender = global_rank(self._group.weights, owner)
+            raise PeerLost(f"The weights from rank {sender} arrived damaged. {error}", rank=owner, round=-1) from error
+
+    def _gather_inside_host_(self, output: Tensor, host: int) -> None:
+        group = self._group
+        if group.has_host_connections and (numel := output.numel()):
+            with self._meter.inside_host():
+                group.host_weights.all_gather_(output, range(0, numel + 1, numel // group.size), host)

@@ -1,0 +1,219 @@
+"""The reduce-scatter of gradients: exact inside a host, and quantized once between hosts.
+
+    1. the ranks of a host sum each row, on its owner or on the owner's counterpart       `host.py`
+    2. counterparts hold their sums, and add those of later micro-batches                 `held.py`
+    3. in the last micro-batch they send them to the owners, quantized                    `schedule.py`, `messages.py`
+    4. each owner adds what it receives to its own host's sum, which is never quantized
+
+The owner's own part is returned in every micro-batch, and the framework accumulates it as usual. While anything is
+held, the framework's gradient is incomplete, so its adapter must send the rest before anyone reads it.
+
+On a GPU, step 1, the copies of step 2 and the network each have a side stream, and the current one runs the codec. The
+first message leaves once its host's rows are summed, and the next one is encoded while it travels.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from functools import partial, reduce
+from itertools import groupby
+from operator import itemgetter
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+
+from decent_opt.collectives.sharded.group import ShardGroup
+from decent_opt.collectives.sharded.held import HeldSums
+from decent_opt.collectives.sharded.layout import BufferLayout, LayoutCache
+from decent_opt.collectives.sharded.memory import MemoryPool
+from decent_opt.collectives.sharded.messages import Batch
+from decent_opt.collectives.sharded.schedule import Schedule
+from decent_opt.collectives.state import ExchangeState
+from decent_opt.communication.side_stream import SideWork
+
+Messages = Iterable[tuple[Batch, Tensor]]
+
+
+class QuantizedReduceScatter:
+    """The reduce-scatter over one group, and its held gradients. The current stream waits for all work of a call.
+
+    Args:
+        state: Provides the number of bits, which a checkpoint may change, and the meter.
+    """
+
+    def __init__(self, group: ShardGroup, memory: MemoryPool, state: ExchangeState) -> None:
+        self._group = group
+        self._state = state
+        self._meter = state.meter
+        self._device = torch.device("cpu")
+        self._held = HeldSums(group, memory)
+        self._posted: list[Messages] = []  # on their way into host memory
+        self._schedules: WeakKeyDictionary[BufferLayout, dict[int | None, Schedule]] = WeakKeyDictionary()  # by bits
+        self._packed_layouts = LayoutCache(BufferLayout.packed)
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether any gradient is incomplete. The answer is the same on all ranks."""
+        return bool(self._held.gradients or self._posted)
+
+    def holds(self, key: Hashable) -> bool:
+        """Return whether this gradient is incomplete."""
+        return key in self._held.gradients
+
+    @torch.no_grad()
+    def reduce_(
+        self, layout: BufferLayout, buffer: Tensor, output: Tensor, scale: float, hold: bool, is_extra: bool = False
+    ) -> None:
+        """Write `scale` times the sum of this rank's row over all ranks to `output`. Collective.
+
+        Args:
+            buffer: It is overwritten. `output` may be its row of this rank.
+            hold: Whether to leave out the other hosts' parts. They are added in the next call that does not hold.
+                They are sent at once if some rank lacks the memory, or after `held.MAX_MICRO_BATCHES`.
+            is_extra: Whether this call only completes held gradients, so that the plain job would not make it.
+        """
+        group = self._group
+        device = self._device = buffer.device
+        group.use_device(device)
+        schedule = self._schedule(layout)
+        hold = hold and self._held.can_hold(layout, schedule.outgoing, device, self._state.lossless)
+        if buffer.dtype == torch.float16 and scale != 1:  # The sum could overflow where the mean does not.
+            buffer.mul_(scale)
+            scale = 1
+
+        # 1.
+        def sum_rows(host: int) -> None:
+            if group.has_host_connections:
+                with self._meter.inside_host():
+                    group.host_gradients.reduce_scatter_(buffer, layout.bounds, host)
+            if host == group.host and scale == 1:
+                output.copy_(layout.row(buffer, group.rank))
+            elif host == group.host:
+                torch.mul(layout.row(buffer, group.rank), scale, out=output)
+
+        hosts = (*group.other_hosts, group.host)
+        sums = {host: SideWork("sums inside the host", device, partial(sum_rows, host)) for host in hosts}
+
+        def terms(batch: Batch) -> tuple[Tensor, float]:
+            sums[group.host_of[batch.owner]].wait()
+            return layout.row(buffer, batch.owner)[batch.span], scale
+
+        if hold:  # 2.
+            self._held.add(layout, schedule.outgoing, terms, device)
+        else:
+            for batch, message in self._exchange(schedule, self._held.totals(schedule.outgoing, terms, device)):  # 3.
+                sums[group.host].wait()
+                output[batch.span].add_(self._decode(batch, message))  # 4.
+            self._held.drop(layout.by_key.keys())
+        sums[group.host].wait()
+
+        self._meter.costs.has_gradients = True
+        if not is_extra:
+            shares = group.size * len(group.local_ranks)
+            self._meter.costs.other_plain_bytes += layout.nbytes * (group.size - 1) // shares
+
+    @torch.no_grad()
+    def post_held(self, keys: Iterable[Hashable]) -> None:
+        """Start sending what is held for these gradients. `send_held` completes them. Collective."""
+        for layout in self._layouts_of_held(keys):
+            outbox = self._group.outbox  # Its first use needs all ranks, also those without a message.
+            schedule = self._schedule(layout)
+            totals = self._held.totals(schedule.outgoing, None, self._device)
+            received = []
+            for outgoing, sender, incoming, _ in schedule.exchanges:
+                if incoming is not None:
+                    is_pinned = self._device.type == "cuda"
+                    message = torch.empty(incoming.nbytes, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+                    outbox.receive(sender, message)
+                    received.append((incoming, message))
+                for batch in outgoing:
+                    message = torch.empty(batch.nbytes, dtype=torch.uint8, device=self._device)
+                    outbox.send(batch.owner, self._encode(batch, next(totals), message))
+            self._posted.append(received)
+            self._held.drop(layout.by_key.keys())
+
+    def send_held(self) -> Iterator[tuple[Any, Tensor]]:
+        """Send all that is held, and yield each key with the part that this rank's shard has lacked. Collective."""
+        if self._posted:
+            with self._meter.blocking(), self._meter.waiting():
+                self._meter.costs.traffic.include(self._group.outbox.wait())
+        while self._posted:
+            uploaded = ((batch, message.to(self._device, non_blocking=True)) for batch, message in self._posted.pop(0))
+            yield from self._whole_shards(uploaded)
+        for layout in self._layouts_of_held(self._held.gradients):
+            schedule = self._schedule(layout)
+            totals = self._held.totals(schedule.outgoing, None, self._device)
+            yield from self._whole_shards(self._exchange(schedule, totals))
+        self.drop()
+
+    def drop(self, keys: Iterable[Hashable] | None = None) -> None:
+        """Forget what is held for these gradients, or for all. Every rank must do the same."""
+        self._held.drop(self._held.gradients.keys() if keys is None else keys)
+
+    def clear(self) -> None:
+        """Release the memory of a model whose training has ended."""
+        self._held.clear()
+        self._posted.clear()
+        self._schedules.clear()
+        self._packed_layouts.clear()
+
+    def _schedule(self, layout: BufferLayout) -> Schedule:
+        bits = None if self._state.lossless else self._state.bits
+        schedules = self._schedules.setdefault(layout, {})
+        if bits not in schedules:
+            schedules[bits] = Schedule(self._group, layout, bits)
+        return schedules[bits]
+
+    def _layouts_of_held(self, keys: Iterable[Hashable]) -> list[BufferLayout]:
+        """Return one layout for each dtype."""
+        held = [self._held.gradients[key] for key in keys if key in self._held.gradients]
+        dtypes = dict.fromkeys(dtype for _, dtype in held)
+        return [self._packed_layouts(tuple(one for one, its in held if its == dtype), dtype) for dtype in dtypes]
+
+    def _exchange(self, schedule: Schedule, totals: Iterator[Tensor]) -> Iterator[tuple[Batch, Tensor]]:
+        """Send the totals to their owners, and yield each message for this rank, which is valid until the next."""
+        slots = self._group.staging(self._device, [schedule.message_bytes] * 2)
+        in_flight: deque[tuple[SideWork, Batch | None, Tensor]] = deque()
+        for index, (outgoing, sender, incoming, spans) in enumerate(schedule.exchanges):
+            received, *messages = [slots[index % 2][span] for span in spans]
+            pairs = zip(outgoing, messages, strict=True)
+            sends = {batch.owner: self._encode(batch, next(totals), message) for batch, message in pairs}
+            transfer = SideWork("gradients between hosts", self._device, partial(self._send, sends, {sender: received}))
+            in_flight.append((transfer, incoming, received))
+            # One transfer stays in flight, so that the link works while the codec does.
+            while len(in_flight) > (index + 1 < len(schedule.exchanges)):
+                transfer, batch, message = in_flight.popleft()
+                transfer.wait()
+                if batch is not None:
+                    yield batch, message
+
+    def _send(self, sends: dict[int, Tensor], receives: dict[int, Tensor]) -> None:
+        with self._meter.blocking():
+            self._meter.send_and_receive(self._group.gradients, sends, receives)
+
+    def _encode(self, batch: Batch, values: Tensor, message: Tensor) -> Tensor:
+        with self._meter.encoding():
+            batch.encode(values, message, sender=self._group.host)
+        return message
+
+    def _decode(self, batch: Batch, message: Tensor) -> Tensor:
+        with self._meter.decoding():
+            return batch.decode(message)
+
+    def _whole_shards(self, messages: Messages) -> Iterator[tuple[Hashable, Tensor]]:
+        """Sum the messages of each batch, and yield each gradient's shard as soon as it is complete."""
+        parts: list[Tensor] = []
+        for batch, received in groupby(messages, itemgetter(0)):
+            total = reduce(Tensor.add_, (self._decode(*pair) for pair in received))
+            for gradient, matrix, start in batch.pieces:
+                parts.append(total.narrow(0, start - batch.span.start, matrix.numel))
+                if matrix.offset + matrix.numel == gradient.sizes[self._group.rank]:
+                    yield gradient.key, _concatenated(parts)
+                    parts = []
+
+
+def _concatenated(parts: Sequence[Tensor]) -> Tensor:
+    return parts[0] if len(parts) == 1 else torch.cat(list(parts))
