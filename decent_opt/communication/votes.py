@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from decent_opt.communication.distributed import DistributedTransport
+
+# Rank 0 may host the store and end first, and a script may have destroyed its process group.
+_STORE_ERRORS = (dist.DistError, ValueError)
 
 
 def start_vote(transports: Sequence[DistributedTransport], flag: bool) -> Callable[[], bool]:
@@ -40,22 +44,33 @@ class Polls:
     """
 
     def __init__(self) -> None:
-        # torchrun's store outlives a restart of the ranks.
-        self._prefix = f"decent_opt/polls/{_store().add(f'decent_opt/jobs/{dist.get_rank()}', 1)}"
+        world = f"decent_opt/polls/{dist.get_world_size()}"
+        attempt = _store().add(f"{world}/attempts of {dist.get_rank()}", 1)  # torchrun's store outlives a restart.
+        self._prefix = f"{world}/{attempt}"
 
     def answer(self, topic: str, value: object) -> None:
-        """Give this rank's answer, which must be serializable as JSON. It replaces an earlier one."""
-        _store().append(f"{self._prefix}/{topic}", json.dumps([dist.get_rank(), value]) + "\n")
+        """Add an answer of this rank, which must be serializable as JSON."""
+        with suppress(*_STORE_ERRORS):
+            _store().append(f"{self._prefix}/{topic}", json.dumps([dist.get_rank(), value]) + "\n")
 
-    def read(self, topic: str) -> dict[int, Any]:
-        """Return the answers by rank, the same for all readers. This rank must have answered, but may be missing."""
-        store = _store()
+    def is_answered(self, topic: str) -> bool:
+        """Return whether any rank has answered so far. This does not close the poll."""
+        with suppress(*_STORE_ERRORS):
+            return bool(_store().check([f"{self._prefix}/{topic}"]))
+        return False
+
+    def read(self, topic: str) -> dict[int, list[Any]]:
+        """Return each rank's answers, or none if the store is gone. This rank must have answered, even if too late."""
+        answers: dict[int, list[Any]] = {}
         key = f"{self._prefix}/{topic}"
-        lines = store.get(key)
-        length = int(store.compare_set(f"{key}/length", "", str(len(lines))))
-        if length > len(lines):
-            lines = store.get(key)
-        return dict(map(json.loads, lines[:length].splitlines()))
+        with suppress(*_STORE_ERRORS):
+            lines = _store().get(key)
+            length = int(_store().compare_set(f"{key}/length", "", str(len(lines))))
+            if length > len(lines):
+                lines = _store().get(key)
+            for rank, value in map(json.loads, lines[:length].splitlines()):
+                answers.setdefault(rank, []).append(value)
+        return answers
 
 
 def _store() -> Any:

@@ -23,6 +23,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.sharded.collectives import ShardedCollectives
@@ -46,7 +47,7 @@ _ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the a
 class ExchangeObserver(Protocol):
     """Follows the events that all ranks of a model share, and may pause or resume it at them."""
 
-    def begin_exchange(self, attachment: Attachment) -> None: ...
+    def begin_reduction(self, attachment: Attachment) -> None: ...
 
     def end_exchange(self, attachment: Attachment) -> None: ...
 
@@ -263,13 +264,19 @@ class Attachment:
 
     # -- a step, as the adapter reports it -----------------------------------------------------------------------
 
+    @untraced
     def begin_exchange(self) -> None:
         """Begin an exchange of gradients, unless one is running. The attachment may be paused afterward. Collective."""
         if not (self.steps.is_exchanging or self.is_retired):
             self.steps.begin_exchange()
-            if self.observer is not None:
-                self.observer.begin_exchange(self)
+            self.begin_reduction()
 
+    def begin_reduction(self) -> None:
+        """Begin a reduction that need not be an exchange. The first is collective, and may pause the attachment."""
+        if self.observer is not None:
+            self.observer.begin_reduction(self)
+
+    @untraced
     def end_exchange(self) -> None:
         """End the running exchange, if any. The attachment may be paused or resumed afterward. Collective."""
         if self.steps.is_exchanging:

@@ -23,6 +23,7 @@ import horovod.torch as hvd
 
 from decent_opt import ConfigError, PeerLost, enable
 from decent_opt._patching import revert_patches
+from decent_opt.integrations._internal.launcher.decision import current_job
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations.horovod import decentralize, gather_compressed, quantize_gradients
@@ -97,6 +98,36 @@ def test_the_report_compares_optimizer_steps_with_horovod(worlds: Worlds) -> Non
     assert all("3 steps in total" in text for text in told), told
     full, half = (float(text.partition("where plain Horovod sends ")[2].split()[0]) for text in told)
     assert half == pytest.approx(full * 2 / flat(net()).itemsize, rel=0.01)
+
+
+def counted_steps(rank: int, repeats: bool) -> tuple[list[int], str]:
+    numbers = []
+    with fresh_reports(), under_launcher() as output:
+        model = net()
+        optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), backward_passes_per_step=2)
+        for step in range(5):
+            optimizer.zero_grad()
+            for micro in range(2):
+                backward(model, rank, 2 * step + micro)
+            optimizer.synchronize()
+            if repeats:
+                optimizer.step()
+            elif rank != step % 2:
+                with optimizer.skip_synchronize():
+                    optimizer.step()
+            attachment = current_job().teams[None].attachments[-1]
+            (attachment.pause if step in (1, 2) else attachment.resume)()
+            numbers.append(attachment.steps.number)
+        report._finish_at_exit()
+    return numbers, output.getvalue()
+
+
+@pytest.mark.parametrize("repeats", [False, True], ids=["one rank skips", "step synchronizes again"])
+def test_all_ranks_count_the_same_steps_with_accumulation_and_a_pause(worlds: Worlds, repeats: bool) -> None:
+    (first, printed), (second, _) = worlds[2].run(counted_steps, repeats)
+    assert first == second == [1, 2, 3, 4, 5]
+    # The repeated exchange of the step before the pause is counted as part of the next one.
+    assert f"{3 + repeats} steps in total, without the plain ones" in printed
 
 
 def with_compare(rank: int) -> tuple[float, str]:

@@ -14,6 +14,7 @@ from torch.distributed import fsdp
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
+from decent_opt.communication import votes
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
 from decent_opt.integrations._internal.hugging_face import checks
@@ -142,6 +143,47 @@ def test_groups_that_do_not_step_together_keep_their_method(own_ranks):
     assert "do not take their steps together" in printed
 
 
+def with_a_side_optimizer(rank):
+    """Rank 0 cannot yet tell that its first step is not that of master weights, so its group counts one more."""
+    with comparing(OwnPeers(engine="DDP"), lossless=False) as (run, output, _):
+        side = torch.optim.SGD([nn.Parameter(torch.ones(1))])
+        for _ in range(STEPS):
+            play(run, "l")
+            if rank == 0:
+                side.step()
+            assert is_compressed(run)
+        assert_copies_are_equal(run)
+    return output.getvalue()
+
+
+def test_groups_that_count_differently_keep_their_method(own_ranks):
+    assert "do not take their steps together" in own_ranks.run(with_a_side_optimizer, 4)[0]
+
+
+def one_group_after_the_other(rank):
+    with comparing(OwnPeers(engine="FSDP2", is_coupled=False)) as (run, _, clock):
+        if rank % 2 == 0:
+            schedule_of(run, clock, plain_seconds=0.5)
+        dist.barrier()
+        play(run, "l ")
+        return is_compressed(run)
+
+
+def test_a_group_that_starts_late_adopts_the_verdict(own_ranks):
+    assert not any(own_ranks.run(one_group_after_the_other, 4))
+
+
+def without_a_store(rank):
+    closed = mock.patch.object(votes, "_store", side_effect=dist.DistNetworkError("Broken pipe"))
+    with comparing(OwnPeers(engine="DDP")) as (run, output, clock), closed:
+        assert all(schedule_of(run, clock))
+    return output.getvalue()
+
+
+def test_groups_keep_their_method_if_the_store_is_gone(own_ranks):
+    assert "cannot measure this run" in own_ranks.run(without_a_store, 4)[1]
+
+
 def on_two_sets_of_ranks(rank):
     with comparing(OwnPeers(engine="FSDP2")) as (run, output, _):
         runs = run, Ddp().start()
@@ -175,6 +217,68 @@ def test_the_slowest_group_decides_on_stepping_aside(own_ranks, engine, speeds):
     assert results == (is_slow,) * 4
     assert re.findall(r"reached (\S+) Gbit/s", "".join(printed)) == [f"{min(speeds) / 1e9:g}"]
     assert ("4-bit" in printed[0]) == is_slow
+
+
+class WithTeacher(OwnPeers):
+    """A second model, which is sharded inside the host, runs after the first."""
+
+    def build(self, model):
+        result = super().build(model)
+        self.teacher = fsdp.fully_shard(Model(), mesh=self.mesh["peers"])
+        return result
+
+    def loss(self, batch, optional=True):
+        loss = super().loss(batch)
+        with torch.no_grad():
+            self.teacher(torch.ones(2, 48))
+        return loss
+
+
+def with_a_teacher(rank):
+    with network((90e9, 40e9)[rank % 2]):
+        return second_step(WithTeacher(engine="FSDP2"))[0]
+
+
+def test_a_teacher_does_not_hide_a_slow_group(own_ranks):
+    assert all(own_ranks.run(with_a_teacher, 4))
+
+
+def evaluating_first(rank, replicas):
+    mesh = grid(dist.group.WORLD, ((0, 1), (2, 3)))
+    hybrid = {"sharding_strategy": fsdp.ShardingStrategy.HYBRID_SHARD, "device_mesh": mesh, "use_orig_params": True}
+    with network(90e9), launcher(host_size=1):
+        model = fsdp.FullyShardedDataParallel(Model(), device_id=torch.device("cpu"), **hybrid)
+        if rank // 2 < replicas:
+            with torch.no_grad():
+                model(torch.ones(2, 48))
+        model(torch.ones(2, 48)).sum().backward()
+        return attachment_of(model).is_active
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_hybrid_fsdp1_steps_aside_after_replicas_have_evaluated(own_ranks, replicas):
+    assert not any(own_ranks.run(evaluating_first, 4, (replicas,)))
+
+
+def accumulating_in_a_subgroup(rank):
+    mesh = DeviceMesh("cpu", [[0, 1], [2, 3]], mesh_dim_names=("replicate", "shard"))
+
+    def gradients():
+        if rank == 4:
+            return flat([])
+        model = fsdp.fully_shard(Model(), mesh=mesh)
+        for is_last in (False, True):
+            model.set_requires_all_reduce(is_last)
+            model(torch.randn(2, 48) * rank).square().sum().backward()
+        return flat(parameter.grad for parameter in model.parameters())
+
+    expected = gradients()
+    with network(90e9), launcher(host_size=1):
+        assert torch.equal(gradients(), expected)
+
+
+def test_hsdp_steps_aside_before_it_holds_any_gradient(own_ranks):
+    own_ranks.run(accumulating_in_a_subgroup, 5)
 
 
 def partly_across_hosts(rank, engine, options):

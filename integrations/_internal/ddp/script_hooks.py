@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt._compile import untraced
 from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
@@ -226,6 +227,7 @@ def warn_if_hook_is_lost(ddp: DistributedDataParallel) -> None:
         )
 
 
+@untraced
 def _run_slot(slot: _Slot, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     attachment = slot.attachment
     if attachment is None:

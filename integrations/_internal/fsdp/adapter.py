@@ -165,10 +165,11 @@ class FSDP2Adapter(EngineAdapter):
 
     def reduce(self, original: Callable[..., Any], arguments: Arguments) -> Any:
         """Run `foreach_reduce`, which reduce-scatters and then all-reduces across replicas."""
-        # Replicas may run different numbers of passes before their all-reduce.
-        is_shared = arguments["all_reduce_grads"] or self._replicas is None
-        if is_shared and self._attachment.has_collectives and not self._is_completing:
-            self._attachment.begin_exchange()
+        if self._attachment.has_collectives and not self._is_completing:
+            if arguments["all_reduce_grads"] or self._replicas is None:
+                self._attachment.begin_exchange()
+            else:  # Replicas may run different numbers of passes before their all-reduce.
+                self._attachment.begin_reduction()
         if not self._attachment.is_active:
             if self._replicas is not None and arguments["all_reduce_group"] is self._replicas:  # It has just paused.
                 arguments["all_reduce_group"] = self._replicas.process_group

@@ -91,9 +91,10 @@ class FSDP1Adapter(EngineAdapter):
 
     def layout(self) -> Layout:
         offloaded = [unit._handle.flat_param for unit in self._units if unit.cpu_offload.offload_params]
+        ranks = (unit.world_size if self.lacks_replicas else _count_ranks(unit) for unit in self._units)
         return Layout(
             modules=self._wrappers,
-            ranks=max(map(_count_ranks, self._units), default=1),
+            ranks=max(ranks, default=1),
             device=self._wrappers[0].compute_device,
             shard_groups=[unit.process_group for unit in self._units if unit._handle.uses_sharded_strategy],
             replicas=next(iter(self._replicas), None),

@@ -28,13 +28,19 @@ class HorovodAdapter(EngineAdapter):
         self._attachment: Attachment | None = None
         # Wrapped now, because a rank without gradients attaches inside this method. It keeps the attachment alive.
         Replacements().after(optimizer, "synchronize", self._count_exchange)
+        self._is_in_step = False
+        self._was_explicit = False  # whether the script has made the latest call of `synchronize`
+        optimizer.register_step_pre_hook(lambda *_: setattr(self, "_is_in_step", True))
+        optimizer.register_step_post_hook(lambda *_: setattr(self, "_is_in_step", False))
 
     def layout(self) -> Layout:
         device = next(iter(self._optimizer._requires_update)).device
         return Layout(modules=[], ranks=self._optimizer.process_set.size(), device=device)
 
     def install(self, attachment: Attachment) -> None:
-        replace_exchange(self._optimizer, attachment.config, attachment.monitor, attachment.replacements)
+        replace_exchange(
+            self._optimizer, attachment.config, attachment.monitor, attachment.replacements, counts_steps=False
+        )
 
     def max_over_peers(self, values: list[float]) -> list[float]:
         own = torch.tensor([values], dtype=torch.float64, device="cpu")
@@ -53,6 +59,8 @@ class HorovodAdapter(EngineAdapter):
         return "it has several Horovod optimizers" if other_models else None
 
     def _count_exchange(self) -> None:
-        if self._attachment is not None:
+        is_repeated = self._was_explicit and self._is_in_step  # The script omits `skip_synchronize`.
+        self._was_explicit = not self._is_in_step
+        if self._attachment is not None and not is_repeated:
             self._attachment.begin_exchange()
             self._attachment.end_exchange()

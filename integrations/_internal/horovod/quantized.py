@@ -96,11 +96,12 @@ def compression_name(optimizer: Any) -> str:
 
 
 def replace_exchange(
-    optimizer: Any, config: DecentConfig, monitor: Monitor, replacements: Replacements
+    optimizer: Any, config: DecentConfig, monitor: Monitor, replacements: Replacements, counts_steps: bool = True
 ) -> QuantizedCompression:
     """Replace the gradient exchange of an optimizer that has passed `check_optimizer`."""
     parameters = {optimizer._parameter_names[p]: p for p in optimizer._requires_update}
     reducer = Reducer(parameters, optimizer.process_set, config, monitor)
+    reducer.counts_steps = counts_steps
     compression = QuantizedCompression(optimizer, reducer)
     optimizers.add(optimizer)
     # Horovod would all-reduce a group without calling `_allreduce_grad_async`.

@@ -45,7 +45,12 @@ class Reducer:
         process_set: The processes that average their gradients.
         config: The options of a method that averages gradients.
         monitor: Receives one record per step.
+
+    Attributes:
+        counts_steps: False if an attachment counts them.
     """
+
+    counts_steps = True
 
     def __init__(
         self, parameters: dict[str, Tensor], process_set: ProcessSet, config: DecentConfig, monitor: Monitor
@@ -177,7 +182,10 @@ class Reducer:
         self._buckets = self._form_buckets(order)
         self._remaining = deque(self._buckets)
         self._connection = transport
-        return QuantizedAllReduce.from_config(self.config, split_by_host(transport, self.host_size), self.monitor)
+        allreduce = QuantizedAllReduce.from_config(self.config, split_by_host(transport, self.host_size), self.monitor)
+        if not self.counts_steps:
+            allreduce.state.steps.follow_engine()
+        return allreduce
 
     def _transport(self) -> HorovodTransport:
         return HorovodTransport(self.process_set, self.timeout, name=self._name)

@@ -34,6 +34,7 @@ from decent_opt.monitoring.measurement import UNTIMED_STEPS
 TIMED_STEPS = 5  # of each kind
 _SETTLING_STEPS = 2  # after a change: the step in which it happens, and one that connects and allocates
 PLAIN_STEPS = _SETTLING_STEPS + TIMED_STEPS
+_STAYS_PLAIN = "compare stays plain"
 
 
 class _Position(NamedTuple):
@@ -48,6 +49,7 @@ class Comparison:
 
     Args:
         polls: The way to the job's other ranks, if it has any. They are asked one step before their answer is needed.
+        team: The models' ranks, or none if they are the whole job.
         has_other_ranks: Returns whether this rank also trains a model with other ranks.
 
     Attributes:
@@ -56,11 +58,13 @@ class Comparison:
         is_done: Whether that is final.
     """
 
-    def __init__(self, polls: Polls | None, has_other_ranks: Callable[[], bool]) -> None:
+    def __init__(self, polls: Polls | None, team: set[int], has_other_ranks: Callable[[], bool]) -> None:
         self.step = 0
         self.is_plain = False
         self.is_done = False
         self._polls = polls
+        self._team = team
+        self._exchanges = 0
         self._has_other_ranks = has_other_ranks
         self._positions: WeakKeyDictionary[Attachment, _Position] = WeakKeyDictionary()
         self._warm_up_steps = UNTIMED_STEPS
@@ -73,6 +77,7 @@ class Comparison:
         """Follow a model's exchange. A new step begins when a model of the current one steps again. Collective."""
         if self.is_done:
             return
+        self._exchanges += 1
         latest = self._positions.get(attachment, _Position(0, 0))
         if latest.own == attachment.steps.number:
             return
@@ -84,6 +89,12 @@ class Comparison:
             synchronize(attachment.device)
             self._began[self.step] = time.perf_counter()
             self._follow_schedule(attachment)
+
+    def adopt_earlier_verdict(self, attachment: Attachment) -> None:
+        """Stay plain if other ranks have decided so before these began to train. Collective."""
+        if self._polls is not None and attachment.max_over_ranks([self._polls.is_answered(_STAYS_PLAIN)])[0]:
+            self.is_plain = True
+            self.is_done = True
 
     def give_up(self, obstacle: str) -> None:
         """End without a result, unless there is one."""
@@ -97,7 +108,7 @@ class Comparison:
     def why_unfinished(self) -> str:
         """Return the sentence for a run that has ended before the verdict."""
         if self.step <= 1:
-            return "--compare measured nothing, because rank 0 saw no optimizer steps with compressed gradients."
+            return "--compare measured nothing on rank 0, which saw no optimizer steps with compressed gradients."
         needed = self._plain_steps.stop
         return f"--compare needs {needed} optimizer steps whose gradients decent-opt exchanges, got {self.step}."
 
@@ -116,15 +127,22 @@ class Comparison:
         first = self._pausing_step + _SETTLING_STEPS
         return range(first, first + TIMED_STEPS)
 
+    @property
+    def _timed_steps(self) -> tuple[range, range]:
+        return self._compressed_steps, self._plain_steps
+
     def _follow_schedule(self, attachment: Attachment) -> None:
         if self.step == 1:
             self._answer("start", [attachment.has_collectives, bool(attachment.sharded.active)])
         elif self.step == 2:
             self._start(attachment)
         elif self.step == self._pausing_step - 1:
-            self._answer("pause", [self._has_other_ranks()])
+            self._answer("pause", [self._has_other_ranks(), self._exchanges, -self._exchanges])
         elif self.step == self._pausing_step:
             self._pause(attachment)
+        elif self.step == self._plain_steps.stop - 1:
+            before, after = (median(self._trained_tensors[step - 1] for step in steps) for steps in self._timed_steps)
+            self._answer("change", [before != after])
         elif self.step == self._plain_steps.stop:
             self._conclude(attachment)
 
@@ -142,8 +160,9 @@ class Comparison:
         )
 
     def _pause(self, attachment: Attachment) -> None:
-        (has_other_ranks,), ranks = self._maximum("pause", attachment)
+        (has_other_ranks, most_exchanges, minus_fewest), ranks = self._maximum("pause", attachment)
         is_apart = self._polls is not None and (ranks != self._ranks or dist.get_rank() not in ranks)
+        is_apart |= most_exchanges != -minus_fewest
         self._ranks = ranks
         if has_other_ranks:
             self.give_up("its models train on different sets of ranks")
@@ -153,18 +172,19 @@ class Comparison:
             self.is_plain = True
 
     def _conclude(self, attachment: Attachment) -> None:
-        kinds = self._compressed_steps, self._plain_steps
-        before, after = (median(self._trained_tensors[step] for step in steps) for steps in kinds)
-        own = [self._began[step + 1] - self._began[step] for steps in kinds for step in steps]
-        self._answer("times", [before != after, *own])
-        (has_changed, *seconds), _ = self._maximum("times", attachment)
+        (has_changed,), _ = self._maximum("change", attachment)
         if has_changed:
             self.give_up("the trained parameters changed during the measurement")
             return
+        own = [self._began[step + 1] - self._began[step] for steps in self._timed_steps for step in steps]
+        self._answer("times", own)  # The first ranks to arrive measure for all, whose steps take equally long.
+        seconds, _ = self._maximum("times", attachment)
         compressed = seconds[:TIMED_STEPS]
         plain = seconds[TIMED_STEPS:]
         self.is_done = True
         self.is_plain = median(plain) <= median(compressed)
+        if self.is_plain and self._polls is not None:
+            self._polls.answer(_STAYS_PLAIN, True)
         self._report(compressed, plain, _baseline(attachment))
 
     # -- the other ranks -----------------------------------------------------------------------------------------
@@ -176,10 +196,9 @@ class Comparison:
 
     def _maximum(self, topic: str, attachment: Attachment) -> tuple[list[float], set[int]]:
         """Return the elementwise maximum of the job's answers, and the ranks that have given them to a poll."""
-        if self._polls is None:
-            return attachment.max_over_ranks(self._answers[topic]), set()
-        answers = self._polls.read(f"compare {topic}")
-        return attachment.max_over_ranks(list(map(max, zip(*answers.values(), strict=True)))), set(answers)
+        answers = {} if self._polls is None else self._polls.read(f"compare {topic}")
+        rows = [row for own in answers.values() for row in own] or [self._answers[topic]]
+        return attachment.max_over_ranks(list(map(max, zip(*rows, strict=True)))), set(answers)
 
     def _report(self, compressed: list[float], plain: list[float], baseline: str) -> None:
         speedup = median(plain) / median(compressed)
@@ -194,8 +213,9 @@ class Comparison:
 
     @property
     def _prints(self) -> bool:
-        """Whether this is the first of the ranks that train."""
-        return dist.get_rank() == min(self._ranks) if self._ranks else is_first_rank()
+        """Whether this is the first of the ranks that train together."""
+        ranks = self._ranks if self._ranks & self._team else self._team
+        return dist.get_rank() == min(ranks) if ranks else is_first_rank()
 
     def _say(self, sentence: str) -> None:
         if self._prints:

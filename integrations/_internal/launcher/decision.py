@@ -100,10 +100,10 @@ def report_unfinished_comparison() -> None:
 
 
 class _Answer(NamedTuple):
-    """What a rank tells the job before its first exchange.
+    """What a rank tells the job about each model before its first exchange. A frozen model has the defaults.
 
     Attributes:
-        model: A digest of the parameters' names, which tensor-parallel peers share.
+        model: A digest of its modules' names, which tensor-parallel peers share.
         spread: How the model's ranks are spread over the hosts, or "" if it has nothing to compress.
         bits: The measured bandwidth per GPU.
         obstacle: Why this rank has fallen back.
@@ -151,7 +151,7 @@ class Job:
         if attachment.modules and dist.is_initialized() and attachment.ranks < dist.get_world_size():
             ranks = frozenset(rank for group in attachment.groups for rank in dist.get_process_group_ranks(group))
         if ranks not in self.teams:
-            self.teams[ranks] = Team(self, is_whole_job=ranks is None)
+            self.teams[ranks] = Team(self, ranks)
         self.teams[ranks].examine(attachment)
         return self.teams[ranks]
 
@@ -162,8 +162,7 @@ class Job:
             if any(map(is_left_plain, attachment.modules)):
                 attachment.close()
         if self.polls is not None and all(attachment.is_closed for attachment in attachments):
-            with suppress(dist.DistError, ValueError):  # The store or the world may be gone.
-                self.polls.answer(f"start {self.trained_teams}", _Answer(obstacle=obstacle))
+            self.polls.answer(f"start {self.trained_teams}", _Answer(obstacle=obstacle))
 
 
 @dataclass
@@ -179,12 +178,12 @@ class Team:
         is_plain: Whether those with the launcher's default method keep the framework's collectives.
     """
 
-    def __init__(self, job: Job, is_whole_job: bool) -> None:
+    def __init__(self, job: Job, ranks: frozenset[int] | None) -> None:
         self.is_plain = False
         self.comparison: Comparison | None = None
         self._job = job
-        self._is_whole_job = is_whole_job
-        self._polls = None if is_whole_job else job.polls
+        self._is_whole_job = ranks is None
+        self._polls = None if ranks is None else job.polls
         self._topic = f"start {job.trained_teams}"
         self._members: WeakKeyDictionary[Attachment, _Member] = WeakKeyDictionary()
         self._bits: float | None = None
@@ -192,7 +191,7 @@ class Team:
         self._has_trained = False
         self._exchanges = 0
         if Switch.COMPARE.is_on:
-            self.comparison = Comparison(self._polls, lambda: job.trained_teams > 1)
+            self.comparison = Comparison(self._polls, set(ranks or ()), lambda: job.trained_teams > 1)
 
     @property
     def attachments(self) -> list[Attachment]:
@@ -209,7 +208,9 @@ class Team:
                 if dist.get_rank() == 0:
                     fast_network.report(self._bits, attachment)
         if self._polls is not None and not self._has_trained:
-            self._polls.answer(self._topic, _Answer(_digest(attachment), _spread(attachment), self._bits))
+            trains = any(parameter.requires_grad for parameter in attachment.parameters())
+            answer = _Answer(_digest(attachment), _spread(attachment), self._bits) if trains else _Answer()
+            self._polls.answer(self._topic, answer)
 
     def add(self, attachment: Attachment) -> None:
         """Apply the decisions so far to a new attachment, and follow its exchanges."""
@@ -222,15 +223,17 @@ class Team:
         attachment.observer = self
         self._apply(attachment)
 
-    def begin_exchange(self, attachment: Attachment) -> None:
+    def begin_reduction(self, attachment: Attachment) -> None:
         """Agree with the job's other teams, before any gradient is quantized."""
         if not self._has_trained:
             self._has_trained = True
             self._job.trained_teams += 1
             if self._polls is not None:
                 synchronize(attachment.device)  # The host may be ahead of the forward pass, and so of its peers.
-                answers = {rank: _Answer(*answer) for rank, answer in self._polls.read(self._topic).items()}
-                self._follow_job(attachment, answers)
+                answers = self._polls.read(self._topic)
+                self._follow_job(attachment, {rank: [_Answer(*one) for one in own] for rank, own in answers.items()})
+                if self.comparison is not None:
+                    self.comparison.adopt_earlier_verdict(attachment)
                 self._apply_to_all(attachment)
 
     def end_exchange(self, attachment: Attachment) -> None:
@@ -241,10 +244,10 @@ class Team:
             self._exchanges += 1
             self._members[attachment].latest_exchange = self._exchanges
 
-    def _follow_job(self, attachment: Attachment, answers: dict[int, _Answer]) -> None:
+    def _follow_job(self, attachment: Attachment, answers: dict[int, list[_Answer]]) -> None:
         """Train plain if other ranks cannot compress alike, or if the network of all of them is fast."""
-        compressing = {rank: answer for rank, answer in answers.items() if answer.spread}
-        bits = min(speed or 0.0 for speed in (self._bits, *(answer.bits for answer in compressing.values())))
+        compressing = [(rank, answer.bits) for rank, own in answers.items() for answer in own if answer.spread]
+        bits = min(self._bits or 0.0, min((speed or 0.0 for _, speed in compressing), default=0.0))
         obstacle = _why_unlike(answers)
         may_fall_back = self._members[attachment].may_stay_plain and not Switch.REQUIRE.is_on
         is_plain = fast_network.is_fast(bits) or (obstacle is not None and may_fall_back)
@@ -252,7 +255,7 @@ class Team:
         self.is_plain |= not attachment.max_over_ranks([not is_plain])[0]
         if self.is_plain and self.comparison is not None:
             self.comparison.is_done = True
-        if dist.get_rank() != min(compressing, default=0):
+        if dist.get_rank() != min((rank for rank, _ in compressing), default=0):
             return
         if obstacle is not None and self.is_plain:
             remedy = announcements.launcher_usage().spell(algorithm="allreduce")
@@ -302,7 +305,7 @@ def _may_stay_plain(attachment: Attachment) -> bool:
 def _digest(attachment: Attachment) -> str:
     if attachment.adapter.checks_tensor_parallel_peers:
         return ""
-    names = [name for name, _ in attachment.modules[0].named_parameters()]
+    names = [name for name, _ in attachment.modules[0].named_modules()]
     return hashlib.sha256(repr((names, attachment.ranks)).encode()).hexdigest()[:16]
 
 
@@ -313,13 +316,14 @@ def _spread(attachment: Attachment) -> str:
     return hashlib.sha256(repr((hosts, attachment.state.network.workers)).encode()).hexdigest()[:16]
 
 
-def _why_unlike(answers: dict[int, _Answer]) -> str | None:
+def _why_unlike(answers: dict[int, list[_Answer]]) -> str | None:
     """Return a sentence that says why ranks would not quantize their gradients alike, if they would not."""
-    first_of_model: dict[str, int] = {}
-    for rank, answer in sorted(answers.items()):
-        if answer.obstacle:
-            return f"rank {rank} cannot compress. {answer.obstacle}"
-        first = first_of_model.setdefault(answer.model, rank)
-        if answer.model and answer.spread != answers[first].spread:
-            return f"the data-parallel groups of ranks {first} and {rank} are spread differently over the hosts."
+    first_of_model: dict[tuple[int, str], int] = {}
+    for rank, own in sorted(answers.items()):
+        if own[-1].obstacle:
+            return f"rank {rank} cannot compress. {own[-1].obstacle}"
+        for index, answer in enumerate(own):  # Peers attach their models in one order.
+            first = first_of_model.setdefault((index, answer.model), rank)
+            if answer.model and answer.spread != answers[first][index].spread:
+                return f"the data-parallel groups of ranks {first} and {rank} are spread differently over the hosts."
     return None
