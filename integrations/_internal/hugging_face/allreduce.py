@@ -78,7 +78,7 @@ class AttachedModel:
             for optimizer in optimizers:
                 setattr(optimizer, _ATTRIBUTE, self)
                 process.served_optimizers.add(optimizer)
-            optimizers[-1].register_step_post_hook(lambda *_: self._set_steps(self._steps + 1))
+            optimizers[-1].register_step_post_hook(self._count_step)
 
     def configure(self, method: ResolvedMethod) -> None:
         """Continue with the method of a checkpoint."""
@@ -103,9 +103,13 @@ class AttachedModel:
             self._wrappers = together(self._optimizers, model=model, allreduce=allreduce, config=self.config)
             self._set_steps(self._steps)
             if ddp is not None:
-                self._wrappers[-1].rounds.leave_averaging_to_hook((), ddp.join)
+                worker: Any = self._wrappers[-1].rounds
+                worker.leave_averaging_to_hook((), ddp.join)
         wrapper: Decentralized = self._wrappers[self._optimizers.index(optimizer)]
         return wrapper
+
+    def _count_step(self, *_: object) -> None:
+        self._set_steps((self._wrappers[-1].decent_step if self._wrappers else self._steps) + 1)
 
     def _set_steps(self, steps: int) -> None:
         self._steps = steps
