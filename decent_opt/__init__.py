@@ -1,16 +1,22 @@
 """Data-parallel training over slow networks for PyTorch."""
 
+import os
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from decent_opt._extras import name_missing_extras
-from decent_opt._moved import keep_old_names
+from decent_opt._moved import import_attribute, keep_old_names
 from decent_opt._version import __version__
-from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, Disagreement, NotFinite, PeerLost
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
-from decent_opt.integrations._internal.launcher.enable import enable
-from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.integrations.dispatch import decentralize
-from decent_opt.monitoring import JsonLines, Monitor, RoundRecord
-from decent_opt.optim import CPDSGDM, IASGD, ISAGA, PDSGDM, AsynchronousISGD, Decentralized, LocalAdamW
+
+if TYPE_CHECKING:
+    from decent_opt.config import DecentConfig
+    from decent_opt.integrations._internal.launcher.enable import enable
+    from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+    from decent_opt.integrations.dispatch import decentralize
+    from decent_opt.monitoring import JsonLines, Monitor, RoundRecord
+    from decent_opt.optim import CPDSGDM, IASGD, ISAGA, PDSGDM, AsynchronousISGD, Decentralized, LocalAdamW
 
 __all__ = [
     "CPDSGDM",
@@ -36,6 +42,31 @@ __all__ = [
     "quantized_hook",
 ]
 
+# These are imported on first use, so that a process loads only the methods that it runs.
+_LAZY_NAMES = {
+    "config": ["DecentConfig"],
+    "integrations._internal.launcher.enable": ["enable"],
+    "integrations.ddp_quantized": ["QuantizedState", "quantized_hook"],
+    "integrations.dispatch": ["decentralize"],
+    "monitoring": ["JsonLines", "Monitor", "RoundRecord"],
+    "optim": ["CPDSGDM", "IASGD", "ISAGA", "PDSGDM", "AsynchronousISGD", "Decentralized", "LocalAdamW"],
+}
+
+if not TYPE_CHECKING:  # Type checkers would accept any name.
+
+    def __getattr__(name: str) -> object:
+        for module, names in _LAZY_NAMES.items():
+            if name in names:
+                return globals().setdefault(name, getattr(import_module(f"{__name__}.{module}"), name))
+        return import_attribute(__name__, name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
 name_missing_extras()
 keep_old_names()
 refuse_unread_blocks()
+if "PYTHON_DECENT_OPT_MARKER" in os.environ:
+    import_module("torch")  # Under `decent-opt run`, this import activates the launcher, which waits for torch.

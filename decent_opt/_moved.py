@@ -18,13 +18,15 @@ from functools import partial, wraps
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from inspect import isfunction
 from types import ModuleType
-from typing import Any
-
-from torch import Tensor
+from typing import TYPE_CHECKING, Any
 
 from decent_opt._patching import after_import, import_hook
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 _PREFIX = "decent_opt."  # left out of all module names in the tables
 
@@ -481,11 +483,6 @@ def keep_old_names() -> None:
     import_hook.aliases = {_PREFIX + old: OldNames().spec for old in (*MODULES, *PACKAGES)}
     for name in sorted(_PATCHED):
         after_import((_PREFIX + name).rstrip("."), _add_old_names)
-    for old, current in MODULES.items():
-        # An import binds the module in its package. That must not replace a function such as `optim.proximal`.
-        package, _, child = old.rpartition(".")
-        if child in getattr(sys.modules.get(_PREFIX + package), "__all__", ()):
-            sys.modules[_PREFIX + old] = import_module(_PREFIX + current)
 
 
 def earlier_names(name: str) -> set[str]:
@@ -524,7 +521,10 @@ def _add_old_names(module: ModuleType) -> None:
     exported = vars(module).get("__all__", [])
     for old, location in NAMES.get(short, {}).items():
         source, _, current = location.rpartition(":")
-        setattr(module, old, getattr(import_module(_PREFIX + source) if source else module, current))
+        # Other modules' names wait for their first use: such a module may be half imported, or not needed at all.
+        # Recipes and removed packages get them now, for `import *`.
+        if not source or short in PACKAGES or short.startswith("recipes."):
+            setattr(module, old, getattr(import_module(_PREFIX + source) if source else module, current))
         if current in exported and old not in exported:
             exported.append(old)
     for name, members in MEMBERS.get(short, {}).items():
@@ -535,16 +535,22 @@ def _add_old_names(module: ModuleType) -> None:
         name, _, method = location.partition(".")
         cls = getattr(module, name)
         setattr(cls, method, _accept_old_keywords(getattr(cls, method), keywords))
-    if short in _PARENTS:
-        vars(module)["__getattr__"] = partial(_import_old_child, module.__name__)
+    for name in exported:
+        # An import binds the module in its package. That must not replace a function such as `optim.proximal`.
+        if moved := MODULES.get(f"{short}.{name}"):
+            sys.modules[f"{module.__name__}.{name}"] = import_module(_PREFIX + moved)
+    vars(module).setdefault("__getattr__", partial(import_attribute, module.__name__))
 
 
-def _import_old_child(package: str, child: str) -> ModuleType:
-    """Import an old module when it is read as an attribute of its package, as in `decent_opt.optim.iasgd.IASGD`."""
-    short = f"{package}.{child}".removeprefix(_PREFIX)
-    if short not in MODULES and short not in PACKAGES:
-        raise AttributeError(f"module {package!r} has no attribute {child!r}")
-    return import_module(_PREFIX + short)
+def import_attribute(module: str, name: str) -> Any:
+    """Import a name that has left a module, or a current or old submodule, as in `decent_opt.optim.iasgd.IASGD`."""
+    short = module.partition(".")[2]
+    source, _, current = NAMES.get(short, {}).get(name, "").rpartition(":")
+    if source:
+        return getattr(import_module(_PREFIX + source), current)
+    if short in _PARENTS and name.isidentifier() and not name.startswith("__") and find_spec(f"{module}.{name}"):
+        return import_module(f"{module}.{name}")
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
 def _forward(cls: type, name: str) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 
 import networkx as nx
@@ -161,6 +162,7 @@ def test_the_default_path_does_not_depend_on_local_steps() -> None:
 
 
 def test_algorithms_derive_from_the_interface_alone_and_nothing_asks_for_their_type() -> None:
+    import_module("decent_opt.algorithms.setup")  # imports every algorithm
     classes = Algorithm.__subclasses__()
     assert len(classes) == 3
     assert all(cls.__bases__ == (Algorithm,) and not cls.__subclasses__() for cls in classes)

@@ -12,6 +12,8 @@ from typing import Any, TypeVar
 
 import torch
 
+import decent_opt.monitoring  # noqa: F401 (registers its exit hooks first, so that they run after `_finish`)
+
 _Result = TypeVar("_Result")
 _Calls = SimpleQueue[tuple[Callable[[], Any], Future[Any], int | None] | None]
 LAST_WAIT = 5.0  # seconds to wait at exit for unfinished calls, such as those that receive neighbors' messages

@@ -10,7 +10,29 @@ def test_import_loads_no_optional_packages() -> None:
     # Compared with torch alone, which may import rich for its own reasons.
     code = "import sys, torch; before = set(sys.modules)\n"
     code += "import decent_opt, decent_opt.communication, decent_opt.topology, decent_opt.recipes.catalogue\n"
+    code += "from decent_opt import *\n"
     code += "heavy = {'typer', 'rich', 'networkx', 'matplotlib', 'transformers', 'deepspeed'}\n"
     code += "print(sorted(heavy & (set(sys.modules) - before)))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=100)
     assert done.stdout.strip() == "[]"
+
+
+LAZY_IMPORT = """
+import sys
+import decent_opt
+
+assert set(decent_opt.__all__) <= set(dir(decent_opt))
+assert "torch" not in sys.modules
+folders = {name.split(".")[1] for name in sys.modules if name.startswith("decent_opt.")}
+assert not folders & {"checkpoint", "islands", "optim", "topology", "worker"}, folders
+
+import decent_opt.optim.proximal
+
+assert callable(decent_opt.optim.proximal)
+assert decent_opt.optim.PDSGDM is decent_opt.PDSGDM
+assert decent_opt.integrations.ddp.decentralize
+"""
+
+
+def test_names_and_submodules_are_imported_on_first_use() -> None:
+    subprocess.run([sys.executable, "-c", LAZY_IMPORT], check=True, timeout=100)

@@ -15,9 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from decent_opt._patching import after_import, patch
-from decent_opt.config.switches import why_off
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.fallback import is_left_plain
 
 BLOCK = "decent_opt"
 """The top-level key of the decent-opt block in the DeepSpeed config."""
@@ -59,6 +57,10 @@ def refuse_unread_blocks() -> None:
 
 def _guard_step(module: ModuleType) -> None:
     """Wrap the step method of a module's engine class with the check."""
+    # These import pydantic and torch, which `import decent_opt` does not need.
+    from decent_opt.config.switches import why_off
+    from decent_opt.integrations._internal.fallback import is_left_plain
+
     class_name, method = _STEP_METHODS[module.__name__]
     engine = getattr(module, class_name, None)
     step = getattr(engine, method, None)
