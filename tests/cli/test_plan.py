@@ -17,10 +17,11 @@ from typer.testing import CliRunner, Result
 
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.cli import app
-from decent_opt.cli.plan_command import command
-from decent_opt.cli.plan_output import wrapped
+from decent_opt.cli.plan.advice import command
+from decent_opt.cli.plan.output import parameter_count, wrapped
 from decent_opt.config import DecentConfig
 from decent_opt.run import read_arguments
+from decent_opt.theory.evidence import studies_at
 from decent_opt.theory.methods import methods
 from decent_opt.theory.time import Job
 from decent_opt.topology import make_topology
@@ -104,11 +105,24 @@ def test_an_ordinary_fine_tuning_gets_the_default_although_local_steps_are_faste
     assert all(name in below and name not in above for name in ("cpd", "onebit", "2 bits"))
 
 
-def test_a_method_that_changes_the_training_shows_the_size_of_its_evidence() -> None:
-    text, _ = asked(FINE_TUNING)
-    assert re.search(r"^\d+ +cpd +[\d.]+ +[\d.]+ GB +22\.7M +4 +240 +\S+ to \+0\.061$", text, re.MULTILINE)
-    text, _ = asked(f"{FINE_TUNING} --tokens 128K --steps 500")
-    assert re.search(r"onebit, period 2 .* 416K +4 +400 +\+0\.056\n +at period 4", text)
+@pytest.mark.parametrize(
+    ("more", "name", "period"), [("", "cpd", None), ("--tokens 128K --steps 500", "onebit, period 2", 4)]
+)
+def test_a_method_that_changes_the_training_shows_the_size_of_its_evidence(
+    more: str, name: str, period: int | None
+) -> None:
+    text, found = asked(f"{FINE_TUNING} {more}")
+    row = found["by_name"][name]
+    assert row["changes_training"]
+    nearest = row["nearest_run"]
+    studies = [
+        study for study in studies_at(nearest["method"], period or nearest["period"]) if study.optimizer == "adamw"
+    ]
+    parameters, steps, workers = max((study.parameters, study.steps, study.workers) for study in studies)
+    worst_gap = max(study.loss_gap for study in studies)
+    cells = next(line for line in text.splitlines() if f" {name}  " in line).split()
+    assert {parameter_count(parameters), str(steps), str(workers), f"{worst_gap:+.3f}"} <= set(cells)
+    assert period is None or f"at period {period}" in text
 
 
 @pytest.mark.parametrize("line", [LLAMA, FINE_TUNING])

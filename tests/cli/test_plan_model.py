@@ -10,8 +10,9 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from decent_opt.cli import app, plan_model
-from decent_opt.cli.plan_model import read_shape
+from decent_opt.cli import app
+from decent_opt.cli.plan import model_shape
+from decent_opt.cli.plan.model_shape import read_shape
 from decent_opt.errors import ConfigError
 
 transformers = pytest.importorskip("transformers")
@@ -136,7 +137,7 @@ QWEN3_ADAPTERS = 845_512_704 if transformers.__version__.startswith("4.") else 9
 def test_without_peft_the_adapters_follow_from_the_layers(
     name: str, adapters: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(plan_model, "find_spec", lambda package: None if package == "peft" else True)
+    monkeypatch.setattr(model_shape, "find_spec", lambda package: None if package == "peft" else True)
     shape = read_shape(folder_with(MODELS[name][0], tmp_path), with_lora=True)
     assert 16 * shape.lora_per_rank == adapters
 
@@ -196,7 +197,7 @@ def test_a_failed_download_is_explained(raised: str, message: str, monkeypatch: 
 
 
 def test_missing_transformers_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plan_model, "find_spec", lambda name: None)
+    monkeypatch.setattr(model_shape, "find_spec", lambda name: None)
     with pytest.raises(ConfigError, match="pip install transformers"):
         read_shape("a/b")
 
@@ -210,7 +211,7 @@ def test_nested_settings_of_experts_are_found(tmp_path: Path) -> None:
 
 
 def test_adapters_are_marked_as_estimated_without_peft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plan_model, "find_spec", lambda name: None if name == "peft" else name)
+    monkeypatch.setattr(model_shape, "find_spec", lambda name: None if name == "peft" else name)
     line = "--lora 16 --step 1 --hosts 2 --bandwidth 1gbit"
     printed = CliRunner().invoke(app, ["plan", "--model", folder_with(LLAMA_8B, tmp_path), *line.split()]).output
     assert "The adapters' size is estimated" in " ".join(printed.split())

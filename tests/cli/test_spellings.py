@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from decent_opt.cli import app, quantities
-from decent_opt.cli.plan_names import read_gpu
+from decent_opt.cli.plan.options import read_gpu
 from decent_opt.errors import ConfigError
 from decent_opt.theory.workload import GPU_MODELS
 

@@ -36,3 +36,10 @@ assert decent_opt.integrations.ddp.decentralize
 
 def test_names_and_submodules_are_imported_on_first_use() -> None:
     subprocess.run([sys.executable, "-c", LAZY_IMPORT], check=True, timeout=100)
+
+
+def test_help_does_not_import_torch() -> None:
+    code = "import sys; from decent_opt.cli import app\n"
+    code += "for command in ([], ['run'], ['plan'], ['doctor']): app([*command, '--help'], standalone_mode=False)\n"
+    code += "assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=100)

@@ -1,0 +1,63 @@
+"""`decent-opt plan`: read the description of a job and its cluster, and say whether decent-opt helps."""
+
+import inspect
+import json
+from dataclasses import replace
+from typing import Any
+
+import typer
+
+from decent_opt.cli.plan.options import Options
+from decent_opt.cli.quantities import Quantity
+from decent_opt.errors import ConfigError
+
+
+def plan(*args: Any, **kwargs: Any) -> None:
+    """Estimate whether decent-opt speeds up your job, and by how much.
+
+    \b
+    decent-opt plan --parameters 8B --gpu h100 --tokens 1M \\
+        --hosts 2 --gpus-per-host 8 --bandwidth 10gbit
+    decent-opt plan --model ./my-model --lora 16 --step 2.5 \\
+        --hosts 2 --memory 24gb --bandwidth 1gbit
+    """  # noqa: D301 (\b keeps the examples' line breaks)
+    # These import torch, which `--help` does not need.
+    from decent_opt.cli.plan.advice import unit_warning
+    from decent_opt.cli.plan.job import read_scenario
+    from decent_opt.cli.plan.output import as_data, show, show_command, wrapped, write_row
+    from decent_opt.theory.plan import plan as ranked
+
+    options = Options(*args, **kwargs)
+    try:
+        scenario = read_scenario(options)
+        job = scenario.job
+        processor = scenario.processor
+        rows = ranked(job, scenario.link, processor)
+
+        count = len(rows)
+        places = Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True)
+        place = 1 if options.row is None else int(places.read(options.row))
+        written = []
+        if options.picture is not None:
+            from decent_opt.cli.plan.plot import draw  # imports matplotlib
+
+            written.append(draw(replace(job, single_host=False), scenario.link_of, processor, options.picture))
+        if options.write is not None:  # last, because a file that is left behind would make the corrected command fail
+            written.append(write_row(rows[place - 1], options.write, options.trainer or job.uses_zero))
+    except ConfigError as error:
+        typer.echo(wrapped(f"decent-opt: {error}"), err=True)
+        raise typer.Exit(2) from None
+    if warning := unit_warning(scenario.micro_tokens):
+        typer.echo(wrapped(warning), err=True)
+    if options.as_json:
+        typer.echo(json.dumps(as_data(rows, job), indent=2))
+    else:
+        hint = [] if options.show_all else [f"--all shows all {count} rows, and --row N the command of one."]
+        show(rows, job, processor.memory, options.show_all, [*scenario.assumptions, *hint], processor.host_memory)
+        if options.row is not None and options.write is None:
+            show_command(rows[place - 1], rows, job)
+    for sentence in written:
+        typer.echo(sentence, err=options.as_json)
+
+
+vars(plan)["__signature__"] = inspect.signature(Options)  # Typer builds the command line from it.
