@@ -20,12 +20,11 @@ import typer
 
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
 from decent_opt.buckets.compressed import Mixable
-from decent_opt.cli.doctor_network import complain, joined, measure_link, slowest
+from decent_opt.cli.doctor.cluster_checks import complain, joined, measure_link, slowest
 from decent_opt.cli.plan.options import Optimizer
 from decent_opt.cli.plan.output import show
 from decent_opt.cli.quantities import PARAMETERS, STEP, STEPS
-from decent_opt.cli.tables import rounded
-from decent_opt.cli.topology_report import in_bytes
+from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.compression import make_compressor

@@ -5,13 +5,23 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import re
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from collections import Counter
+from pathlib import Path
+from typing import Annotated, Any
 
 import typer
 
-if TYPE_CHECKING:
-    from decent_opt.config import DecentConfig
+from decent_opt.config import DecentConfig
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, with_preset
+from decent_opt.config.method import MAX_SGD_WORKERS, TITLES, EntryPoint, OptimizerTraits, resolve_method, takes_preset
+from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, METHOD_OF_OPTION
+from decent_opt.config.sources import LARGEST, as_written, short_repr
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
+from decent_opt.topology import make_topology
+from decent_opt.topology.factory import check_names
 
 app = typer.Typer(help="Validate a configuration, or print its JSON schema.", no_args_is_help=True)
 
@@ -19,8 +29,6 @@ app = typer.Typer(help="Validate a configuration, or print its JSON schema.", no
 @app.command()
 def schema() -> None:
     """Print the JSON schema of a configuration file, for editors and other tools."""
-    from decent_opt.config import DecentConfig  # imports pydantic, which `--help` does not need
-
     typer.echo(json.dumps(DecentConfig.json_schema(), indent=2))
 
 
@@ -45,12 +53,6 @@ def check(
 
     Exits with status 2 if the configuration is invalid.
     """
-    from decent_opt.cli.config_deepspeed import is_deepspeed_file, load_block
-    from decent_opt.config import DecentConfig
-    from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, with_preset
-    from decent_opt.config.method import takes_preset
-    from decent_opt.errors import ConfigError
-
     try:
         for module in modules or ():
             _import(module)
@@ -72,9 +74,6 @@ def check(
 
 def _known_options(config: DecentConfig) -> set[str]:
     """Return the options that apply to the method, except those that depend on the entry point or the optimizer."""
-    from decent_opt.config.method import EntryPoint, resolve_method, takes_preset
-    from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, METHOD_OF_OPTION
-
     unset = {"timeout"} - config.model_fields_set  # Its default is the framework's own, if there is a framework.
     if not config.has_rounds:
         return set(GRADIENT_METHODS[config.algorithm]) - unset
@@ -85,8 +84,6 @@ def _known_options(config: DecentConfig) -> set[str]:
 
 def _describe_methods(config: DecentConfig) -> list[str]:
     """Name the method of a new run and the reason, for each entry point and optimizer that differs."""
-    from decent_opt.config.method import MAX_SGD_WORKERS, TITLES, EntryPoint, OptimizerTraits, resolve_method
-
     optimizers = [
         OptimizerTraits("adam", "Adam"),
         OptimizerTraits("sgd", "momentum SGD"),
@@ -107,8 +104,6 @@ def _describe_methods(config: DecentConfig) -> list[str]:
 
 def _import(module: str) -> None:
     """Import a module, also searching the current directory as `python -m` does."""
-    from decent_opt.errors import ConfigError
-
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     try:
@@ -132,9 +127,6 @@ def _check_exchange(config: DecentConfig, workers: int | None) -> None:
     from decent_opt.algorithms.cpd_sgdm.setup import check_topology
     from decent_opt.algorithms.onebit.algorithm import check_gamma
     from decent_opt.compression import make_compressor, names
-    from decent_opt.errors import ConfigError
-    from decent_opt.topology import make_topology
-    from decent_opt.topology.factory import check_names
 
     if not config.has_rounds:
         return
@@ -152,3 +144,77 @@ def _check_exchange(config: DecentConfig, workers: int | None) -> None:
         if config.compressor.partition(":")[0].strip() in names():
             raise
         raise ConfigError(f"{error} (for a custom compressor, pass its module with --import MODULE)") from None
+
+
+# -- decent-opt's options in a DeepSpeed file --------------------------------------------------------------------------
+
+# These keys are found in the text, so that a file with a syntax error is still recognized.
+_KEYS = (BLOCK, BLOCKS, "zero_optimization", "train_batch_size", "train_micro_batch_size_per_gpu", "bf16", "fp16")
+_ANY_KEY = re.compile(rf"""\b(?:{"|".join(_KEYS)})["']?\s*:""".encode())
+_SCRIPTS_OWN = {"seed"}  # Scripts often keep it in this file.
+
+
+def is_deepspeed_file(file: str) -> bool:
+    """Return whether `file` is the path of a DeepSpeed configuration, rather than a file of options."""
+    path = Path(file)
+    try:
+        is_candidate = path.suffix.lower() not in (".yaml", ".yml") and path.stat().st_size <= LARGEST
+        return is_candidate and _ANY_KEY.search(path.read_bytes()) is not None
+    except (OSError, ValueError):
+        return False
+
+
+def load_block(file: str) -> tuple[DecentConfig, str]:
+    """Return the options in a DeepSpeed configuration, and a sentence that says what was checked.
+
+    Raises:
+        ConfigError: If DeepSpeed could not read the file, or the options are invalid or misplaced.
+    """
+    settings = _read(file)
+    try:
+        key, options = _find_options(settings)
+        config = DecentConfig.load(DecentConfig.options_in(options, key or BLOCK))
+    except ConfigError as error:
+        raise ConfigError(f"{as_written(str(error)).removesuffix('.')} (in {file})") from None
+    found = f'Only its "{key}" block was checked' if key else f'It has no "{BLOCK}" block, so the defaults apply'
+    return config, f"{file} is a DeepSpeed configuration. {found}."
+
+
+def _find_options(settings: dict[str, Any]) -> tuple[str | None, Any]:
+    """Return the key of the block, or None if there is none, and its options."""
+    if misplaced := sorted(settings.keys() & DecentConfig.model_fields.keys() - _SCRIPTS_OWN):
+        raise ConfigError(f'{misplaced[0]} must be inside the "{BLOCK}" block, got it beside DeepSpeed\'s own keys')
+    if not has_block(settings):
+        return None, {}
+    if BLOCKS not in settings:
+        return BLOCK, {} if settings[BLOCK] is None else settings[BLOCK]
+    from decent_opt.integrations._internal.deepspeed.blocks import check_blocks  # imports the algorithms
+
+    zero = settings.get("zero_optimization")
+    check_blocks(settings, settings[BLOCKS], zero.get("stage", 0) if isinstance(zero, dict) else int(bool(zero)))
+    shared = {name: value for name, value in settings[BLOCKS].items() if name in GRADIENT_METHODS["blocks"]}
+    return BLOCKS, {"algorithm": "blocks", **shared}
+
+
+def _read(file: str) -> dict[str, Any]:
+    """Parse the file as DeepSpeed does. Its parser, hjson, accepts comments and trailing commas."""
+    loads = json.loads
+    remedy = ""
+    try:
+        from hjson import loads  # type: ignore[no-redef]
+    except ImportError:
+        remedy = "; for comments and trailing commas, install deepspeed or hjson"
+    try:
+        settings = loads(Path(file).read_text("utf-8"), object_pairs_hook=_without_duplicates)
+    except (ValueError, IndexError, RecursionError) as error:  # hjson raises IndexError in an open comment.
+        raise ConfigError(f"DeepSpeed's config must be valid JSON, got {file}: {error}{remedy}") from None
+    if not isinstance(settings, dict):
+        raise ConfigError(f"DeepSpeed's config must be a mapping, got {short_repr(settings)} in {file}")
+    return settings
+
+
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    for key, count in Counter(key for key, _ in pairs).items():
+        if count > 1:
+            raise ValueError(f"the key {short_repr(key)} appears {count} times")
+    return dict(pairs)

@@ -24,3 +24,12 @@ def table(title: str, *columns: str) -> Table:
 def rounded(number: float, digits: int = 2) -> str:
     """Format a number with `digits` significant digits and no exponent, such as 170 or 0.17."""
     return f"{Decimal(f'{number:.{digits}g}'):f}"
+
+
+def in_bytes(count: float) -> str:
+    """Format a byte count in decimal units with one to three digits before the point, such as 12.3 MB."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if count < 999.5:
+            return f"{count:.3g} {unit}"
+        count /= 1000
+    return f"{count:.4g} TB"

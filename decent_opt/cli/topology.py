@@ -1,14 +1,31 @@
-"""`decent-opt topology`: list the communication graphs, or analyze one."""
+"""`decent-opt topology`: list the communication graphs, or analyze one.
+
+Traffic is the number of models sent times the model size, per worker and round. It excludes the 40-byte message header.
+
+Drawings put workers on a circle, with worker 0 at the top. If exactly one worker is connected to all others, it is placed
+in the center. A time-varying topology is drawn with the edges of all its rounds.
+"""
 
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
+from itertools import chain
+from math import cos, pi, sin
+from os import PathLike
 from pathlib import Path
 from typing import Annotated
 
+import numpy as np
 import typer
 
-from decent_opt.cli.tables import plain_console, table
+from decent_opt.cli.tables import in_bytes, plain_console, table
+from decent_opt.config.options import REQUIRED
+from decent_opt.errors import ConfigError
+from decent_opt.topology import make_topology
+from decent_opt.topology.base import Topology
+from decent_opt.topology.factory import NAMED
+from decent_opt.topology.spectrum import beta, rounds_to_reduce, spectral_gap
 
 _MAX_SHOWN = 1024  # the spectral gap and the mixing time take O(n^3) operations
 
@@ -18,18 +35,15 @@ app = typer.Typer(help="List the gossip topologies, or analyze one's mixing rate
 @app.command("list")
 def list_topologies() -> None:
     """List the available topologies and their options."""
-    from decent_opt.config.options import REQUIRED
-    from decent_opt.topology.factory import NAMED
-
-    rows = table(
+    listing = table(
         'topologies: NAME or NAME:option=value,option=value (or "torus:4x8" for a torus)', "name", "description"
     )
-    rows.add_column("options", overflow="fold")
+    listing.add_column("options", overflow="fold")
     for name, named in NAMED.items():
         options = [(o.key, o.allowed, "required" if o.default is REQUIRED else o.default) for o in named.options]
         lines = [f"{key}: {allowed}" + f" [{default}]" * (default is not None) for key, allowed, default in options]
-        rows.add_row(name, named.about, "\n".join(lines))
-    plain_console().print(rows)
+        listing.add_row(name, named.about, "\n".join(lines))
+    plain_console().print(listing)
 
 
 @app.command("show")
@@ -48,32 +62,25 @@ def show_topology(
     ] = None,
 ) -> None:
     """Show a topology's mixing matrix, mixing rate and traffic per round, and draw its graph."""
-    from decent_opt.cli import drawing
-    from decent_opt.cli import topology_report as report
-    from decent_opt.errors import ConfigError
-    from decent_opt.topology import make_topology
-
     try:
         if size > _MAX_SHOWN:
             raise ConfigError(f"--size must be at most {_MAX_SHOWN} to analyze a graph, got {size}.")
         model_bytes = None if model is None else _bytes(model)
         topology = make_topology(name, size)
-        rows = table(f"{topology.name}, {size} worker{'s' * (size > 1)}", "property", "value")
-        for what, value in report.rows(report.facts(topology), model_bytes):
-            rows.add_row(what, value)
-        plain_console().print(rows)
+        listing = table(f"{topology.name}, {size} worker{'s' * (size > 1)}", "property", "value")
+        for what, value in rows(facts(topology), model_bytes):
+            listing.add_row(what, value)
+        plain_console().print(listing)
         of_round = f" of round {round % topology.period}" if topology.period > 1 else ""
-        if size <= report.READABLE:
-            typer.echo(f"\nW{of_round} (rows are receivers)\n{report.weights_text(topology, round)}\n")
+        if size <= READABLE:
+            typer.echo(f"\nW{of_round} (rows are receivers)\n{weights_text(topology, round)}\n")
             for r in range(topology.period if topology.period > 1 else 0):
-                typer.echo(f"round {r}: {report.links_text(topology, r)}")
-            typer.echo(f"\n{drawing.draw(topology)}")
+                typer.echo(f"round {r}: {links_text(topology, r)}")
+            typer.echo(f"\n{draw(topology)}")
         else:
-            typer.echo(
-                f"W and the drawing are shown for up to {report.READABLE} workers; --png FILE draws larger graphs."
-            )
+            typer.echo(f"W and the drawing are shown for up to {READABLE} workers; --png FILE draws larger graphs.")
         if png is not None:
-            drawing.save_png(topology, png)
+            save_png(topology, png)
             typer.echo(f"\nWrote {png}")
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
@@ -81,9 +88,160 @@ def show_topology(
 
 
 def _bytes(text: str) -> int:
-    from decent_opt.errors import ConfigError
 
     match = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)\s*([kMGT]?)B?", text.strip())
     if match is None or float(match[1]) == 0:
         raise ConfigError(f"--bytes must be a positive number, optionally with kB, MB, GB or TB, got {text!r}")
     return int(float(match[1]) * 1000 ** " kMGT".index(match[2] or " "))
+
+
+# -- the properties of a topology --------------------------------------------------------------------------------------
+
+READABLE = 16  # with more workers neither the matrix nor the drawing fits on a screen
+
+
+@dataclass(frozen=True)
+class Facts:
+    """The properties of a topology.
+
+    Attributes:
+        degree: The minimum and maximum number of messages that a worker sends in a round.
+        messages: The mean number of messages that a worker sends in a round.
+        gap: The spectral gap rho, per round.
+        beta: ||I - W||_2 in the worst round.
+        rounds: The number of rounds that reduce any disagreement between workers by a factor of 100.
+    """
+
+    name: str
+    size: int
+    period: int
+    degree: tuple[int, int]
+    messages: float
+    gap: float
+    beta: float
+    rounds: int
+
+
+def facts(topology: Topology) -> Facts:
+    """Compute a topology's properties in O(n^3) per round of its schedule, or a few times that if it mixes slowly."""
+    degrees = [len(topology.peers(k, r).send) for r in range(topology.period) for k in range(topology.size)]
+    return Facts(
+        name=topology.name,
+        size=topology.size,
+        period=topology.period,
+        degree=(min(degrees), max(degrees)),
+        messages=float(np.mean(degrees)),
+        gap=spectral_gap(topology),
+        beta=beta(topology),
+        rounds=rounds_to_reduce(topology),
+    )
+
+
+def rows(found: Facts, model_bytes: int | None = None) -> list[tuple[str, str]]:
+    """Return the properties as (label, value) pairs, including the traffic in bytes if the model size is known."""
+    low, high = found.degree
+    table = [
+        ("workers", f"{found.size}"),
+        ("schedule length", f"{found.period} round{'s' * (found.period > 1)}"),
+        ("degree (models sent per worker and round)", _range(f"{low}", f"{high}", f"{found.messages:.3g}")),
+        ("spectral gap, per round", f"{found.gap:.5f}"),
+        ("beta = ||I - W||", f"{found.beta:.3f}"),
+        ("rounds to reduce disagreement 100x", f"{found.rounds}"),
+    ]
+    if model_bytes is not None:
+        sent = [in_bytes(count * model_bytes) for count in (low, high, found.messages)]
+        table.append(("bytes sent per worker and round", _range(*sent)))
+        all_reduce = 2 * (found.size - 1) / found.size * model_bytes
+        table.append(("... by a ring all-reduce, for comparison", in_bytes(all_reduce)))
+    return table
+
+
+def weights_text(topology: Topology, round: int) -> str:
+    """Format a round's mixing matrix with three decimals, dots for zeros, and ranks as row and column labels."""
+    cells = [[f"{weight:.3f}".removeprefix("0") if weight else "." for weight in row] for row in topology.matrix(round)]
+    width = max(map(len, chain([str(topology.size)], *cells)))
+    head = " " * 4 + " ".join(f"{j:>{width}}" for j in range(topology.size))
+    lines = [f"{k:>3} " + " ".join(f"{cell:>{width}}" for cell in row) for k, row in enumerate(cells)]
+    return "\n".join([head, *lines])
+
+
+def links_text(topology: Topology, round: int) -> str:
+    """Format a round's edges: "0-1" is bidirectional, and "0>1" is directed."""
+    sent = {(k, i) for k in range(topology.size) for i in topology.peers(k, round).send}
+    both = {(k, i): f"{k}-{i}" for k, i in sent if k < i and (i, k) in sent}
+    one_way = {(k, i): f"{k}>{i}" for k, i in sent if (i, k) not in sent}
+    return "  ".join(text for _, text in sorted({**both, **one_way}.items())) or "nobody"
+
+
+def _range(low: str, high: str, mean: str) -> str:
+    return low if low == high else f"{low} to {high}, mean {mean}"
+
+
+# -- drawing -----------------------------------------------------------------------------------------------------------
+
+_ROWS, _COLUMNS = 17, 41  # a character is about twice as high as wide, and 16 labels must not touch
+
+
+def draw(topology: Topology) -> str:
+    """Return the graph as ASCII art, with ranks as nodes and dots as edges. It is legible for about 16 workers."""
+    canvas = [[" "] * (_COLUMNS + 2) for _ in range(_ROWS)]
+    places = [
+        (round((1 - y) / 2 * (_ROWS - 1)), round((1 + x) / 2 * (_COLUMNS - 1))) for x, y in positions(topology).tolist()
+    ]
+    for k, i in links(topology):
+        steps = max(abs(places[k][0] - places[i][0]), abs(places[k][1] - places[i][1]), 1)
+        for step in range(0, steps + 1, 2 if abs(places[k][0] - places[i][0]) * 2 < steps else 1):
+            row, column = (round(a + (b - a) * step / steps) for a, b in zip(places[k], places[i], strict=True))
+            canvas[row][column] = "."
+    for rank, (row, column) in enumerate(places):
+        canvas[row][column : column + len(str(rank))] = str(rank)
+    return "\n".join("".join(line).rstrip() for line in canvas).strip("\n")
+
+
+def save_png(topology: Topology, path: str | PathLike[str]) -> None:
+    """Draw the graph to a PNG file."""
+    try:
+        from matplotlib.figure import Figure
+    except ImportError:
+        raise ConfigError(
+            "--png needs matplotlib, which is not installed. Run `pip install matplotlib`. "
+            "Graphs of up to 16 workers are also drawn as text."
+        ) from None
+    figure = Figure(figsize=(6, 6), layout="constrained")
+    axes = figure.subplots()
+    places = positions(topology)
+    for k, i in links(topology):
+        axes.plot(places[[k, i], 0], places[[k, i], 1], color="0.6", linewidth=1, zorder=1)
+    size = 400 if topology.size <= 32 else 12000 / topology.size
+    axes.scatter(places[:, 0], places[:, 1], s=size, color="tab:blue", zorder=2)
+    if topology.size <= 64:
+        for rank, (x, y) in enumerate(places.tolist()):
+            axes.annotate(str(rank), (x, y), ha="center", va="center", color="white", fontsize=8)
+    axes.set_title(f"{topology.name}, {topology.size} workers")
+    axes.set_aspect("equal")
+    axes.set_axis_off()
+    try:
+        figure.savefig(path, format="png", dpi=150)
+    except OSError as error:
+        raise ConfigError(
+            f"--png must be a writable file in an existing folder, got {str(path)!r}: {error.strerror}"
+        ) from None
+
+
+def links(topology: Topology) -> list[tuple[int, int]]:
+    """Return the pairs of workers that communicate in any round, in either direction."""
+    W = sum(topology.matrix(r) for r in range(topology.period))
+    return [(int(k), int(i)) for k, i in np.argwhere(np.triu(W + np.transpose(W), 1))]
+
+
+def positions(topology: Topology) -> np.ndarray:
+    """Return each worker's x and y coordinates, between -1 and 1."""
+    size = topology.size
+    degree = np.bincount(np.array(links(topology), dtype=int).ravel(), minlength=size)
+    centre: list[int] = np.flatnonzero(degree == size - 1).tolist() if size > 3 else []
+    around = [k for k in range(size) if len(centre) != 1 or k != centre[0]]
+    places = np.zeros((size, 2))
+    for i, k in enumerate(around):
+        angle = 2 * pi * i / len(around)
+        places[k] = sin(angle), cos(angle)
+    return places

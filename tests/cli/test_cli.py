@@ -10,8 +10,9 @@ from typer.testing import CliRunner
 
 import decent_opt
 from decent_opt._version import __version__
-from decent_opt.cli import app, doctor, topology
-from decent_opt.cli.topology_report import in_bytes
+from decent_opt.cli import app, topology
+from decent_opt.cli.doctor import host_checks
+from decent_opt.cli.tables import in_bytes
 from decent_opt.topology import NAMES
 
 runner = CliRunner(env={"COLUMNS": "120", "NO_COLOR": "1", "TERM": "dumb"})
@@ -38,7 +39,7 @@ def test_an_unknown_command_is_an_error() -> None:
 def test_doctor_reports_what_is_installed_and_that_averaging_works() -> None:
     result = runner.invoke(app, ["doctor"])
     assert result.exit_code == 0, result.output
-    for finding in doctor.packages():
+    for finding in host_checks.packages():
         assert finding.name in result.output
         assert finding.value in result.output
     for word in ("gloo", "nccl", "mpi", "deepspeed", "horovod", "accelerate", "transformers", "C kernels"):
@@ -49,8 +50,8 @@ def test_doctor_reports_what_is_installed_and_that_averaging_works() -> None:
 
 @pytest.mark.parametrize("found", ["0.18.4", "0.19.8", None])
 def test_doctor_warns_of_deepspeed_0_18(found: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    real = doctor.installed_version
-    monkeypatch.setattr(doctor, "installed_version", lambda name: found if name == "deepspeed" else real(name))
+    real = host_checks.installed_version
+    monkeypatch.setattr(host_checks, "installed_version", lambda name: found if name == "deepspeed" else real(name))
     result = runner.invoke(app, ["doctor"])
     assert result.exit_code == 0
     assert ("Warning: DeepSpeed" in result.output) == (found == "0.18.4")
@@ -69,16 +70,16 @@ def test_doctor_averages_between_two_processes_over_gloo() -> None:
 def test_doctor_fails_cleanly_when_package_is_missing_or_old(
     monkeypatch: pytest.MonkeyPatch, found: str | None, sentence: str
 ) -> None:
-    real = doctor.installed_version
-    monkeypatch.setattr(doctor, "REQUIRED", {"torch": (2, 11), "networkx": (2, 5)})
-    monkeypatch.setattr(doctor, "installed_version", lambda name: found if name == "networkx" else real(name))
+    real = host_checks.installed_version
+    monkeypatch.setattr(host_checks, "REQUIRED", {"torch": (2, 11), "networkx": (2, 5)})
+    monkeypatch.setattr(host_checks, "installed_version", lambda name: found if name == "networkx" else real(name))
     result = runner.invoke(app, ["doctor"])
     assert result.exit_code == 1
     assert f"decent-opt: {sentence}" in result.stderr
 
 
 def test_doctor_fails_cleanly_without_torch_distributed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor.dist, "is_available", lambda: False)
+    monkeypatch.setattr(host_checks.dist, "is_available", lambda: False)
     result = runner.invoke(app, ["doctor"])
     assert result.exit_code == 1
     assert "no torch.distributed" in result.stderr
@@ -87,7 +88,7 @@ def test_doctor_fails_cleanly_without_torch_distributed(monkeypatch: pytest.Monk
 def test_doctor_fails_cleanly_when_averaging_gives_something_else(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(doctor, "average_of_ranks", float)  # every worker answers with its own rank
+    monkeypatch.setattr(host_checks, "average_of_ranks", float)  # every worker answers with its own rank
     result = runner.invoke(app, ["doctor"])
     assert result.exit_code == 1
     assert "gave [0.0, 1.0], expected [0.5, 0.5]" in result.stderr
@@ -97,7 +98,7 @@ def test_doctor_continues_after_failed_live_check(monkeypatch: pytest.MonkeyPatc
     def broken(rank: int) -> float:
         raise OSError(f"no network on rank {rank}")
 
-    monkeypatch.setattr(doctor, "average_of_ranks", broken)
+    monkeypatch.setattr(host_checks, "average_of_ranks", broken)
     result = runner.invoke(app, ["doctor"])
     assert result.exit_code == 1
     assert "averaging over loopback between 2 workers failed: OSError: no network on rank" in result.stderr
@@ -105,8 +106,8 @@ def test_doctor_continues_after_failed_live_check(monkeypatch: pytest.MonkeyPatc
 
 
 def test_an_integration_counts_as_shipped_when_its_module_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "FRAMEWORKS", {"ddp": "torch", "nosuch": "no-such-distribution"})
-    ddp, nosuch = doctor.integrations()
+    monkeypatch.setattr(host_checks, "FRAMEWORKS", {"ddp": "torch", "nosuch": "no-such-distribution"})
+    ddp, nosuch = host_checks.integrations()
     assert ddp.shipped
     assert ddp.installed is not None
     assert not nosuch.shipped
@@ -209,7 +210,7 @@ def test_bytes_are_printed_in_a_unit_that_fits(count: float, text: str) -> None:
     [("2.13.0+cpu", (2, 13)), ("2.11", (2, 11)), ("2.12.0a0+git1", (2, 12)), ("3.0rc1", (3, 0)), ("2", (2,))],
 )
 def test_release_numbers(text: str, release: tuple[int, ...]) -> None:
-    assert doctor._release(text) == release
+    assert host_checks._release(text) == release
 
 
 def test_compressors_are_listed_with_their_laws_and_speeds() -> None:

@@ -16,7 +16,7 @@ import torch
 
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.algorithms.sharded import memory
-from decent_opt.cli import doctor, doctor_cluster, doctor_network
+from decent_opt.cli.doctor import cluster_checks, host_checks
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.testing import RankPool
 
@@ -28,12 +28,12 @@ def report_of(rank: int, nodes: str, versions: dict[str, str]) -> tuple[bool, st
     is_odd = nodes[rank] == "1"
     with (
         mock.patch.dict(os.environ, GROUP_RANK=nodes[rank]),
-        mock.patch.object(doctor, "versions", return_value=doctor.versions() | (versions if is_odd else {})),
-        mock.patch.object(doctor, "rdma_obstacles", return_value=["Plug it in."] * is_odd),
-        mock.patch.object(doctor_network, "LARGEST", 2**16),
+        mock.patch.object(host_checks, "versions", return_value=host_checks.versions() | (versions if is_odd else {})),
+        mock.patch.object(host_checks, "rdma_obstacles", return_value=["Plug it in."] * is_odd),
+        mock.patch.object(cluster_checks, "LARGEST", 2**16),
         redirect_stdout(io.StringIO()) as output,
     ):
-        return doctor_cluster.report(torch.device("cpu")), output.getvalue()
+        return cluster_checks.report(torch.device("cpu")), output.getvalue()
 
 
 @pytest.mark.parametrize("nodes", ["0011", "001"])
@@ -67,25 +67,25 @@ def test_different_versions_of_this_package_fail(ranks: RankPool) -> None:
     ],
 )
 def test_verdict(bits: float | None, has_nccl: bool, has_unused_rdma: bool, expected: str) -> None:
-    assert expected in doctor_cluster.verdict(bits, has_nccl, has_unused_rdma, [])
+    assert expected in cluster_checks.verdict(bits, has_nccl, has_unused_rdma, [])
 
 
 def test_the_reported_budget_is_that_of_the_cache() -> None:
-    assert doctor.CACHE_SHARE == memory._SHARE
+    assert host_checks.CACHE_SHARE == memory._SHARE
 
 
 def test_a_faster_interface_is_pointed_out() -> None:
     with (
-        mock.patch.multiple(doctor, interface_speeds=lambda: {"eno1": 1000, "ens5": 25000}),
-        mock.patch.multiple(doctor, gloo_interface=lambda: "eno1"),
-        mock.patch.object(doctor.dist, "get_backend", return_value="gloo"),
+        mock.patch.multiple(host_checks, interface_speeds=lambda: {"eno1": 1000, "ens5": 25000}),
+        mock.patch.multiple(host_checks, gloo_interface=lambda: "eno1"),
+        mock.patch.object(host_checks.dist, "get_backend", return_value="gloo"),
     ):
-        assert doctor.host_facts()["interface"].startswith("eno1 (1 Gbit/s) for gloo; if ens5 (25 Gbit/s) reaches")
+        assert host_checks.host_facts()["interface"].startswith("eno1 (1 Gbit/s) for gloo; if ens5 (25 Gbit/s) reaches")
 
 
 def test_a_wrong_interface_is_named_before_connecting(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "nosuch0")
-    assert not doctor_cluster.run()
+    assert not cluster_checks.run()
     assert "got 'nosuch0'" in capsys.readouterr().err
 
 

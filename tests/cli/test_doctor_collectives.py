@@ -14,7 +14,7 @@ import torch
 from decent_opt.algorithms.sharded.all_gather import CachedAllGather
 from decent_opt.algorithms.sharded.held import HeldSums
 from decent_opt.algorithms.sharded.host import Host
-from decent_opt.cli import doctor_checks, doctor_collectives, doctor_gpu
+from decent_opt.cli.doctor import collective_benchmarks, gpu_checks
 from decent_opt.testing import RankPool
 
 INSIDE = "collectives: inside a host"
@@ -29,15 +29,15 @@ Result = tuple[bool | None, str]
 def check(rank: int, name: str, nodes: str, budget: float = 1e9) -> Result:
     with (
         mock.patch.dict(os.environ, GROUP_RANK=nodes[rank]),
-        mock.patch.multiple(doctor_collectives, LAYER_PARAMETERS=2**18, BUDGET_SECONDS=budget, _REPEATS=1),
+        mock.patch.multiple(collective_benchmarks, LAYER_PARAMETERS=2**18, BUDGET_SECONDS=budget, _REPEATS=1),
         mock.patch("decent_opt.algorithms.sharded.group._groups", {}),  # Earlier tests had other hosts.
     ):
-        return doctor_gpu._attempt(dict(doctor_checks.all_checks())[name], torch.device("cpu"))
+        return gpu_checks._attempt(dict(gpu_checks.all_checks())[name], torch.device("cpu"))
 
 
 @pytest.mark.parametrize("world_size", [2, 16, 24, 1024])
 def test_sizes_grow_to_one_layer(world_size: int) -> None:
-    sizes = doctor_collectives._shard_sizes(world_size)
+    sizes = collective_benchmarks._shard_sizes(world_size)
     assert sizes == sorted(sizes) and sizes[0] < 2**16
     assert sizes[-1] * world_size == pytest.approx(218e6, rel=0.001)
 
@@ -56,7 +56,7 @@ def test_hosts_of_one_rank_skip_the_check_inside_a_host(ranks: RankPool) -> None
 
 def check_with_a_slow_clock_on_rank_1(rank: int) -> Result:
     clock = mock.Mock(perf_counter=lambda: time.perf_counter() * (1e9 if rank else 1))
-    with mock.patch.object(doctor_collectives, "time", clock):
+    with mock.patch.object(collective_benchmarks, "time", clock):
         return check(rank, ACROSS, "00", budget=1e3)
 
 

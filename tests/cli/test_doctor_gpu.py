@@ -15,7 +15,8 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from decent_opt.cli import app, doctor_checks, doctor_gpu, doctor_sharded
+from decent_opt.cli import app
+from decent_opt.cli.doctor import gpu_checks, sharded_runs
 from decent_opt.native import gpu
 from decent_opt.testing import RankPool
 from tests.helpers.doctor import results_in
@@ -40,7 +41,7 @@ def test_every_module_with_a_self_test_is_checked() -> None:
         return False
 
     with mock.patch.object(gpu, "usable", usable):
-        for _, self_test in doctor_checks._self_tests():
+        for _, self_test in gpu_checks._self_tests():
             self_test(torch.device("cuda"))
     assert callers == {module for module, file in sources().items() if "gpu.usable(" in file.read_text("utf-8")}
 
@@ -51,13 +52,13 @@ def report_of_a_rank(rank: int) -> tuple[bool, str]:
             raise RuntimeError("out of memory")
         return "fine"
 
-    checks = [("first", fails_on_rank_1), *(item for item in doctor_checks.all_checks() if "training" in item[0])]
+    checks = [("first", fails_on_rank_1), *(item for item in gpu_checks.all_checks() if "training" in item[0])]
     with (
-        mock.patch.object(doctor_checks, "all_checks", return_value=checks),
+        mock.patch.object(gpu_checks, "all_checks", return_value=checks),
         mock.patch.object(torch.cuda, "get_device_properties", return_value=PROPERTIES),
         redirect_stdout(io.StringIO()) as output,
     ):
-        return doctor_gpu.report(torch.device("cpu")), output.getvalue()
+        return gpu_checks.report(torch.device("cpu")), output.getvalue()
 
 
 def test_ranks_train_under_ddp_and_all_learn_of_one_ranks_failure(ranks: RankPool) -> None:
@@ -77,7 +78,7 @@ def train_with_a_deviating_replica(rank: int) -> tuple[bool | None, str]:
         self.param_groups[0]["params"][0].data[0, 0] += 1e-6 * rank
 
     with mock.patch.object(torch.optim.AdamW, "step", deviate):
-        return doctor_gpu._attempt(dict(doctor_checks.all_checks())["training: allreduce"], torch.device("cpu"))
+        return gpu_checks._attempt(dict(gpu_checks.all_checks())["training: allreduce"], torch.device("cpu"))
 
 
 def test_replicas_that_differ_fail_the_check(ranks: RankPool) -> None:
@@ -89,7 +90,7 @@ def check_sharding(rank: int, engine: str, nodes: str) -> tuple[bool | None, str
     if engine == "ZeRO-3":
         ready()
     with mock.patch.dict(os.environ, GROUP_RANK=nodes[rank]):
-        return doctor_gpu._attempt(dict(doctor_checks.all_checks())[f"sharding: {engine}"], torch.device("cpu"))
+        return gpu_checks._attempt(dict(gpu_checks.all_checks())[f"sharding: {engine}"], torch.device("cpu"))
 
 
 @pytest.mark.timeout(300)
@@ -110,7 +111,7 @@ def test_sharding_matches_the_plain_run(deepspeed_ranks: RankPool, engine: str, 
 
 
 def check_sharding_with_a_fault(rank: int, fault: str) -> tuple[bool | None, str]:
-    quantize = doctor_sharded.quantize_all_reduce
+    quantize = sharded_runs.quantize_all_reduce
 
     def damage(layer: Any, inputs: Any) -> None:
         if rank == 1 and len(layer.seen) == 2:
@@ -125,7 +126,7 @@ def check_sharding_with_a_fault(rank: int, fault: str) -> tuple[bool | None, str
             return None
         return quantize(model, config=config)
 
-    with mock.patch.multiple(doctor_sharded, STEPS=3, quantize_all_reduce=quantize_badly):
+    with mock.patch.multiple(sharded_runs, STEPS=3, quantize_all_reduce=quantize_badly):
         return check_sharding(rank, "FSDP2", "00")
 
 
@@ -139,8 +140,8 @@ def test_faulty_sharding_fails_the_check(ranks: RankPool, fault: str, message: s
 
 
 def check_with_deepspeed_on_rank_0(rank: int) -> tuple[bool | None, str]:
-    with mock.patch.object(doctor_checks, "find_spec", return_value=None if rank else object()):
-        return doctor_gpu._attempt(dict(doctor_checks.all_checks())["sharding: ZeRO-3"], torch.device("cpu"))
+    with mock.patch.object(gpu_checks, "find_spec", return_value=None if rank else object()):
+        return gpu_checks._attempt(dict(gpu_checks.all_checks())["sharding: ZeRO-3"], torch.device("cpu"))
 
 
 def test_all_ranks_skip_zero_sharding_if_one_lacks_deepspeed(ranks: RankPool) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from decent_opt.cli.drawing import draw, links, positions
+from decent_opt.cli.topology import draw, links, positions
 from decent_opt.topology import make_topology
 
 

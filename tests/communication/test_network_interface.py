@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 import torch.distributed as dist
 
-from decent_opt.cli import doctor
+from decent_opt.cli.doctor import host_checks
 from decent_opt.communication import network_interface
 from decent_opt.integrations._internal.launcher import environment, start
 
@@ -105,13 +105,13 @@ def test_user_setting_takes_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_doctor_names_path_and_interface(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "own_address", lambda: IPv4Address("127.0.1.1"))
-    path, found = doctor.messages()
+    monkeypatch.setattr(host_checks, "own_address", lambda: IPv4Address("127.0.1.1"))
+    path, found = host_checks.messages()
     assert path.value.endswith("over gloo") and found.value.endswith("GLOO_SOCKET_IFNAME=eth0") and not found.problem
-    monkeypatch.setattr(doctor, "own_address", lambda: IPv4Address("10.1.0.5"))
-    assert "10.1.0.5" in doctor.messages()[1].value
+    monkeypatch.setattr(host_checks, "own_address", lambda: IPv4Address("10.1.0.5"))
+    assert "10.1.0.5" in host_checks.messages()[1].value
     monkeypatch.setenv(network_interface.VARIABLE, "lo,eth77")
-    problem = str(doctor.messages()[1].problem)
+    problem = str(host_checks.messages()[1].problem)
     assert problem.startswith("GLOO_SOCKET_IFNAME must name interfaces of this host (")
     assert problem.endswith("), got 'eth77'.")
 
@@ -133,11 +133,11 @@ def test_doctor_names_path_and_interface(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_gloo_follows_nccl(monkeypatch: pytest.MonkeyPatch, value: str, name: str | None) -> None:
     monkeypatch.setattr(network_interface, "_running_interfaces", lambda: ["docker0", "eth0", "eth10", "eth1", "ib0"])
     monkeypatch.setattr(network_interface, "own_address", lambda: IPv4Address("192.168.0.5"))
-    monkeypatch.setattr(doctor, "own_address", network_interface.own_address)
+    monkeypatch.setattr(host_checks, "own_address", network_interface.own_address)
     monkeypatch.setenv("MASTER_ADDR", "login")
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", value)
     assert told() == name
-    assert (name or "192.168.0.5") in doctor.messages()[1].value
+    assert (name or "192.168.0.5") in host_checks.messages()[1].value
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "wg0")
     assert network_interface.missing_interface("login") is None
 

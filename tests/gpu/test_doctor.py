@@ -15,7 +15,8 @@ import torch
 from emulated_gpu.activation import is_active
 from typer.testing import CliRunner
 
-from decent_opt.cli import app, doctor_checks, doctor_collectives, doctor_gpu
+from decent_opt.cli import app
+from decent_opt.cli.doctor import collective_benchmarks, gpu_checks
 from decent_opt.compression import hadamard
 from decent_opt.native import gpu, hadamard_gpu
 from decent_opt.testing import RankPool
@@ -28,9 +29,9 @@ pytestmark = pytest.mark.gpu
 
 def doctor(pattern: str) -> tuple[int, str]:
     """Run the command in this process, with small sizes and the checks whose names match."""
-    checks = [(name, check) for name, check in doctor_checks.all_checks() if re.search(pattern, name)]
+    checks = [(name, check) for name, check in gpu_checks.all_checks() if re.search(pattern, name)]
     gpu.usable.cache_clear()
-    with mock.patch.multiple(doctor_checks, all_checks=lambda: checks, CODEC_SHAPE=(16, 256), _REPEATS=1, STEPS=6):
+    with mock.patch.multiple(gpu_checks, all_checks=lambda: checks, CODEC_SHAPE=(16, 256), _REPEATS=1, STEPS=6):
         result = CliRunner().invoke(app, ["doctor", "--gpu"], catch_exceptions=False)
     gpu.usable.cache_clear()  # Later tests must not see a patched kernel's result.
     return result.exit_code, result.output
@@ -45,7 +46,7 @@ def test_doctor_passes_alone_and_under_torchrun(processes: int) -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=900, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert ("2 ranks on 1 host" if processes == 2 else "2 virtual workers") in done.stdout
-    expected = {name: "ok" for name, _ in doctor_checks.all_checks()}
+    expected = {name: "ok" for name, _ in gpu_checks.all_checks()}
     if processes == 1 or not (is_active() or torch.cuda.device_count() > 1):  # NCCL needs a GPU for each rank.
         expected["sharding: FSDP2"] = expected["sharding: ZeRO-3"] = expected["collectives: across hosts"] = "skip"
     expected["collectives: inside a host"] = "skip"  # Two ranks are two emulated hosts.
@@ -68,13 +69,13 @@ def test_one_process_trains_and_times_both_methods_and_skips_sharding() -> None:
 
 
 def time_collectives(free_bytes_of_rank_1: int) -> list[tuple[bool | None, str]]:
-    checks = [check for name, check in doctor_checks.all_checks() if name.startswith("collectives")]
+    checks = [check for name, check in gpu_checks.all_checks() if name.startswith("collectives")]
     free = free_bytes_of_rank_1 if torch.distributed.get_rank() == 1 else 2**40
     with (
-        mock.patch.multiple(doctor_collectives, LAYER_PARAMETERS=2**18, BUDGET_SECONDS=1e9, _REPEATS=1),
+        mock.patch.multiple(collective_benchmarks, LAYER_PARAMETERS=2**18, BUDGET_SECONDS=1e9, _REPEATS=1),
         mock.patch.object(torch.cuda, "mem_get_info", return_value=(free, 2**40)),
     ):
-        return [doctor_gpu._attempt(check, torch.device("cuda", 0)) for check in checks]
+        return [gpu_checks._attempt(check, torch.device("cuda", 0)) for check in checks]
 
 
 @pytest.mark.emulated
@@ -125,7 +126,7 @@ def test_an_error_is_reported_without_host_names_addresses_and_paths() -> None:
     with (
         mock.patch.object(socket, "gethostname", return_value="gpu-7"),
         mock.patch.object(gpu, "uniform_", side_effect=error),
-        mock.patch.object(doctor_checks, "decentralize", side_effect=error),
+        mock.patch.object(gpu_checks, "decentralize", side_effect=error),
     ):
         code, output = doctor("random numbers|training: onebit")
     redacted = "OSError: no cc in '<path>' on <host>, peer [<address>]:80 or [<address>]:80"

@@ -22,7 +22,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from decent_opt import Decentralized
 from decent_opt.algorithms.onebit import rare_rows
-from decent_opt.cli import doctor_checks, doctor_sharded
+from decent_opt.cli.doctor import gpu_checks, sharded_runs
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.native import gpu
@@ -195,12 +195,12 @@ def test_training_matches_cpu(ranks: RankPool, name: str, run: Any) -> None:
             assert (moment - same_moment).abs().mean() <= share * same_moment.abs().mean()
 
 
-@mock.patch.multiple(doctor_sharded, STEPS=3, MICRO_BATCHES=1, _LAYERS=1)
+@mock.patch.multiple(sharded_runs, STEPS=3, MICRO_BATCHES=1, _LAYERS=1)
 def train_fsdp(rank: int) -> tuple[Tensor, Tensor, set[str]]:
     mesh = DeviceMesh.from_group(dist.new_group(backend="nccl"), "cuda")  # The pool's default group uses gloo.
-    with mock.patch.object(doctor_sharded, "init_device_mesh", return_value=mesh), launched() as variants:
-        plain = doctor_sharded.train_fsdp(DEVICE, None)
-        run = doctor_sharded.train_fsdp(DEVICE, DecentConfig.load({"algorithm": "allreduce", "host_size": 2}))
+    with mock.patch.object(sharded_runs, "init_device_mesh", return_value=mesh), launched() as variants:
+        plain = sharded_runs.train_fsdp(DEVICE, None)
+        run = sharded_runs.train_fsdp(DEVICE, DecentConfig.load({"algorithm": "allreduce", "host_size": 2}))
     return run.weights, plain.weights, {name for name, _ in variants}
 
 
@@ -214,10 +214,10 @@ def test_fsdp_on_two_hosts_uses_the_hadamard_and_lossless_kernels(ranks: RankPoo
     assert needed <= set().union(*(names for _, _, names in results))
 
 
-@mock.patch.object(doctor_checks, "STEPS", 2)
+@mock.patch.object(gpu_checks, "STEPS", 2)
 def train_ddp(rank: int) -> set[str]:
     with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2)), launched() as variants:
-        doctor_checks._train(rank, "allreduce", DEVICE)  # It compares the replicas, and the loss with the CPU's.
+        gpu_checks._train(rank, "allreduce", DEVICE)  # It compares the replicas, and the loss with the CPU's.
     return {name for name, _ in variants}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from decent_opt.cli.doctor import REQUIRED
+from decent_opt.cli.doctor.host_checks import REQUIRED
 
 ROOT = Path(__file__).resolve().parents[2]
 

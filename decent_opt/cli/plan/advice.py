@@ -8,8 +8,7 @@ import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
 
-from decent_opt.cli.tables import rounded
-from decent_opt.cli.topology_report import in_bytes
+from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.integrations._internal.launcher.comparison import PLAIN_STEPS
 from decent_opt.theory import message_sizes

@@ -34,8 +34,7 @@ from decent_opt.cli.plan.advice import (
     ways_to_fit,
     weight_range,
 )
-from decent_opt.cli.tables import rounded
-from decent_opt.cli.topology_report import in_bytes
+from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.config.sources import VARIABLE, short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.theory.evidence import FAR, OTHER, studies_at

@@ -45,7 +45,7 @@ def install() -> None:
     _setting.is_real = mode == "interpreter"
     after_import("triton.runtime.interpreter", _patch_interpreter)
     after_import("decent_opt.native.gpu", _patch_usable)
-    after_import("decent_opt.cli.doctor_checks", _patch_doctor)
+    after_import("decent_opt.cli.doctor.gpu_checks", _patch_doctor)
     hadamard = {"encode": _quantize, "decode_mean": _dequantize, "mean_in_order_": _mean_in_order_}
     after_import("decent_opt.native.hadamard_gpu", partial(_add_stand_ins, hadamard))
     lossless = {"checksum": _checksum, "encode": _encode, "encode_padded": _encode_padded, "decode_": _decode_}

@@ -1,16 +1,30 @@
-"""The checks of `decent-opt doctor --gpu`. Each returns what it has found, or raises if it fails."""
+"""The checks of `decent-opt doctor --gpu`. Each returns what it has found, or raises if it fails.
+
+Under torchrun every rank runs all checks on its own GPU, and rank 0 prints. Each result is printed as soon as it is
+known, so the report is also useful if the driver or NCCL ends the process.
+"""
 
 from __future__ import annotations
 
 import hashlib
+import logging
+import os
 import pkgutil
+import platform
+import re
+import socket
+import sys
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
+from datetime import timedelta
 from fnmatch import fnmatch
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from logging.handlers import BufferingHandler
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -21,7 +35,8 @@ from decent_opt import buckets
 from decent_opt.algorithms import onebit
 from decent_opt.algorithms.gradient_allreduce import intra_node
 from decent_opt.algorithms.sharded.group import ShardGroup, shard_group
-from decent_opt.cli import doctor_collectives, doctor_sharded
+from decent_opt.cli.doctor import collective_benchmarks, sharded_runs
+from decent_opt.cli.doctor.host_checks import versions
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox
@@ -29,9 +44,10 @@ from decent_opt.compression.fused import Fused
 from decent_opt.compression.tiles import matrix_of, tiles_of
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.errors import DecentError
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.native import gpu, hadamard_gpu
-from decent_opt.testing import run_ranks
+from decent_opt.testing import RankFailed, run_ranks
 
 Check = Callable[[torch.device], str]
 
@@ -60,8 +76,8 @@ def all_checks() -> Iterator[tuple[str, Check]]:
     # These come last, because NCCL ends the process if a collective fails.
     for algorithm in ("allreduce", "onebit"):
         yield f"training: {algorithm}", partial(_check_training, algorithm)
-    yield "sharding: FSDP2", partial(_check_sharding, "torch", doctor_sharded.train_fsdp)
-    yield "sharding: ZeRO-3", partial(_check_sharding, "deepspeed", doctor_sharded.train_zero3)
+    yield "sharding: FSDP2", partial(_check_sharding, "torch", sharded_runs.train_fsdp)
+    yield "sharding: ZeRO-3", partial(_check_sharding, "deepspeed", sharded_runs.train_zero3)
     yield "collectives: inside a host", _time_inside_host
     yield "collectives: across hosts", _time_across_hosts
 
@@ -246,7 +262,7 @@ def _reference_losses(workers: int) -> tuple[float, float]:
 
 
 def _check_sharding(
-    package: str, train: Callable[[torch.device, DecentConfig | None], doctor_sharded.Run], device: torch.device
+    package: str, train: Callable[[torch.device, DecentConfig | None], sharded_runs.Run], device: torch.device
 ) -> str:
     """Train a model that is sharded over all ranks with and without decent-opt, and compare the runs. Collective."""
     _require_ranks(device)
@@ -281,7 +297,7 @@ def _require_ranks(device: torch.device) -> None:
 
 def _sharded_config(transport: Transport) -> tuple[DecentConfig, str]:
     """Return the options for a model that is sharded over all ranks, and a description of the hosts. Collective."""
-    options = {"timeout": TIMEOUT, "report": False, "micro_batches": doctor_sharded.MICRO_BATCHES}
+    options = {"timeout": TIMEOUT, "report": False, "micro_batches": sharded_runs.MICRO_BATCHES}
     hosts = len(find_hosts(transport))
     layout = f"{hosts} hosts"
     if hosts == 1:  # Nothing is compressed inside a host.
@@ -298,8 +314,8 @@ def _time_inside_host(device: torch.device) -> str:
     group, config, layout = _connect_shards(device)
     if len(group.hosts) == group.size:
         raise CheckSkipped(f"needs a host with two or more ranks, got {layout} with one each")
-    measurement = doctor_collectives.inside_host(group, config, device)
-    gigabytes = measurement.parameters * doctor_collectives.DTYPE.itemsize / 1e9
+    measurement = collective_benchmarks.inside_host(group, config, device)
+    gigabytes = measurement.parameters * collective_benchmarks.DTYPE.itemsize / 1e9
     speeds = {name: f"{gigabytes / seconds:.3g}" for name, seconds in measurement.seconds.items()}
     return (
         f"{layout}; {_checked_size(measurement)}; "
@@ -310,7 +326,7 @@ def _time_inside_host(device: torch.device) -> str:
 
 def _time_across_hosts(device: torch.device) -> str:
     group, config, layout = _connect_shards(device)
-    measurement = doctor_collectives.across_hosts(group, config, device)
+    measurement = collective_benchmarks.across_hosts(group, config, device)
     times = {name: f"{1000 * seconds:.1f}" for name, seconds in measurement.seconds.items()}
     return (
         f"{layout}; {_checked_size(measurement)}; "
@@ -331,9 +347,134 @@ def _connect_shards(device: torch.device) -> tuple[ShardGroup, DecentConfig, str
     return group, config, layout
 
 
-def _checked_size(measurement: doctor_collectives.Measurement) -> str:
+def _checked_size(measurement: collective_benchmarks.Measurement) -> str:
     """Describe the size that was measured, or raise if a result was wrong."""
     size = f"{measurement.parameters / 1e6:.3g}M parameters"
     if measurement.problems:
         raise CheckFailed(f"{size}: {'; '.join(measurement.problems)}")
     return size if measurement.limit is None else f"{size} (limited by {measurement.limit})"
+
+
+# -- running the checks, and the report to paste into a bug report -----------------------------------------------------
+
+_PATIENCE = 300.0  # seconds that a rank waits for the others' results, which may first run into their own timeouts
+_STATUS = {True: "ok", False: "FAILED", None: "skip"}
+_PRIVATE = {
+    "<path>": r"(?<![\w/])/[^\s'\",]+",
+    "<address>": r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}\b",
+}
+
+
+def run() -> bool:
+    """Check the GPU of this process, and return whether all checks have passed on all ranks."""
+    if not torch.cuda.is_available():
+        print(f"decent-opt: doctor --gpu needs a GPU, but torch {torch.__version__} finds none.", file=sys.stderr)
+        return False
+    gpus = torch.cuda.device_count()
+    device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % gpus)
+    torch.cuda.set_device(device)
+    if int(os.environ.get("WORLD_SIZE") or 1) == 1:
+        return report(device)
+    # NCCL needs a GPU for each rank.
+    has_nccl = dist.is_nccl_available() and int(os.environ.get("LOCAL_WORLD_SIZE", "1")) <= gpus
+    dist.init_process_group("nccl" if has_nccl else "gloo", timeout=timedelta(seconds=_PATIENCE))
+    passed = report(device)
+    if passed:  # After a failed collective this could wait forever.
+        dist.destroy_process_group()
+    return passed
+
+
+def report(device: torch.device) -> bool:
+    """Run all checks on a device, print their results, and return whether all have passed. Collective."""
+    start = time.monotonic()
+    results = []
+    with closing(connect(timeout=_PATIENCE, cpu_only=True)) as transport:
+        hosts = set(map(str, transport.gather(socket.gethostname())))
+        devices = list(map(str, transport.gather(_describe(device))))
+        _print(transport, _header(devices, len(find_hosts(transport))))
+        for name, check in all_checks():
+            check_start = time.monotonic()
+            passed, found = _of_all_ranks(transport, _attempt(check, device))
+            if passed is not None:
+                results.append(passed)
+            status = _STATUS[passed]
+            found = _redact(found, hosts) if passed is False else found
+            _print(transport, f"{status:<7}{name:<39}{time.monotonic() - check_start:5.1f} s  {found}")
+        _print(transport, f"\n{sum(results)} of {len(results)} checks passed in {time.monotonic() - start:.0f} s.")
+    return all(results)
+
+
+def _print(transport: Transport, text: str) -> None:
+    if transport.rank == 0:
+        print(text, flush=True)
+
+
+def _header(devices: Sequence[str], hosts: int) -> str:
+    workers = "2 virtual workers in one process"
+    if dist.is_initialized():
+        workers = f"{len(devices)} ranks on {hosts} host{'s' * (hosts > 1)}, over {dist.get_backend()}"
+    lines = [
+        f"versions: {', '.join(f'{name} {release}' for name, release in versions().items())}",
+        f"system:   {platform.system()} {platform.machine()}",
+        *(f"device:   {count} x {name}" for name, count in Counter(devices).items()),
+        f"workers:  {workers}\n",
+    ]
+    return "\n".join(lines)
+
+
+def _describe(device: torch.device) -> str:
+    found = torch.cuda.get_device_properties(device)
+    return f"{found.name}, {found.total_memory / 2**30:.0f} GiB, compute capability {found.major}.{found.minor}"
+
+
+def _attempt(check: Check, device: torch.device) -> tuple[bool | None, str]:
+    """Run a check, and return whether it has passed (None if it was skipped) and what it has found."""
+    # A kernel that fails its self-test is replaced by torch operations, and only the log says so and why.
+    warnings = BufferingHandler(capacity=sys.maxsize)
+    warnings.setLevel(logging.WARNING)
+    gpu.logger.addHandler(warnings)
+    try:
+        passed, found = True, check(device)
+    except CheckSkipped as reason:
+        return None, str(reason)
+    except CheckFailed as failure:
+        passed, found = False, str(failure)
+    except Exception as error:  # The remaining checks still run.
+        passed, found = False, _cause(error)
+    finally:
+        gpu.logger.removeHandler(warnings)
+    if warnings.buffer:
+        return False, " ".join(record.getMessage() for record in warnings.buffer)
+    return passed, found
+
+
+def _cause(error: Exception) -> str:
+    """Describe an exception. That of a virtual worker holds tracebacks, of which only the last lines are kept."""
+    if not isinstance(error, RankFailed):
+        return f"{type(error).__name__}: {error}"
+    lines = (line for line in str(error).splitlines() if not line.startswith((" ", "rank ", "Traceback")))
+    return " ".join(dict.fromkeys(lines))
+
+
+def _of_all_ranks(transport: Transport, result: tuple[bool | None, str]) -> tuple[bool | None, str]:
+    """Return rank 0's result if a check has passed on all ranks, and otherwise the failures with their ranks."""
+    try:
+        results = cast("list[tuple[bool | None, str]]", transport.gather(result))
+    except DecentError as error:
+        return False, f"{result[1]}; no result from the other ranks: {error}"
+    failures: dict[str, list[str]] = {}
+    for rank, (passed, found) in enumerate(results):
+        if passed is False:
+            failures.setdefault(found, []).append(str(rank))
+    if not failures or len(results) == 1:
+        return results[0]
+    return False, "; ".join(f"rank {', '.join(ranks)}: {found}" for found, ranks in failures.items())
+
+
+def _redact(text: str, hosts: Iterable[str]) -> str:
+    """Return an error message on one line, without host names, addresses and paths."""
+    for placeholder, pattern in _PRIVATE.items():
+        text = re.sub(pattern, placeholder, text)
+    for host in filter(None, [*hosts, os.environ.get("MASTER_ADDR")]):
+        text = re.sub(rf"\b{re.escape(host.partition('.')[0])}(\.[\w-]+)*\b", "<host>", text)
+    return " ".join(text.split())

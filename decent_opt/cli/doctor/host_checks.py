@@ -1,4 +1,4 @@
-"""The checks of `decent-opt doctor`: what is installed and what works on this machine. `main.py` prints the results.
+"""The checks of `decent-opt doctor`: what is installed and what works on this machine.
 
 No framework is imported: versions come from the installed metadata, and an integration counts as shipped if its module
 can be found. The live checks start two real workers that average one number.
