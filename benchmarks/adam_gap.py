@@ -29,8 +29,8 @@ from torch import nn
 
 from decent_opt import Decentralized, LocalAdamW
 from decent_opt.recipes.causal_lm import Settings, learning_rate
-from decent_opt.recipes.models import new_model
-from decent_opt.recipes.text import Corpus, batch, load_corpus
+from decent_opt.recipes.support.models import new_model
+from decent_opt.recipes.support.text import Corpus, batch, load_corpus
 from decent_opt.testing import run_ranks, seeded
 
 RESULTS = Path(__file__).parent / "results" / "adam_gap.jsonl"

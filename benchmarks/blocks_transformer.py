@@ -21,7 +21,7 @@ from rich.table import Table
 
 from decent_opt.recipes.causal_lm import Settings
 from decent_opt.recipes.demo import Row, run_rows
-from decent_opt.recipes.text import load_corpus
+from decent_opt.recipes.support.text import load_corpus
 
 RESULTS = Path(__file__).parent / "results" / "blocks_transformer.jsonl"
 STEPS, WORKERS = 600, 4

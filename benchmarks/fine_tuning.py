@@ -21,7 +21,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from decent_opt.recipes.report import Run
+from decent_opt.recipes.support.report import Run
 from decent_opt.testing import RankPool
 
 WORKERS = 4

@@ -27,7 +27,7 @@ from torch import nn
 from benchmarks import jsonl
 from benchmarks.methods import METHODS, Method, find
 from benchmarks.recipe_defaults import as_under_torchrun
-from decent_opt.recipes.workers import one_first
+from decent_opt.recipes.support.workers import one_first
 from decent_opt.testing import RankFailed, RankPool
 
 RESULTS = jsonl.RESULTS / "loss.jsonl"

@@ -28,7 +28,7 @@ from benchmarks import jsonl
 from benchmarks.methods import find
 from benchmarks.workers import rate
 from decent_opt import Decentralized
-from decent_opt.recipes.text import Corpus, batch, load_corpus
+from decent_opt.recipes.support.text import Corpus, batch, load_corpus
 from decent_opt.testing import run_ranks
 
 RESULTS = jsonl.RESULTS / "real_models.jsonl"

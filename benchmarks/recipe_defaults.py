@@ -30,8 +30,8 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, DEFAULT_EXCHANGE_WITH_SGD
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.optim import Decentralized, LocalAdamW
-from decent_opt.recipes.labelled import FASHION
-from decent_opt.recipes.report import Run
+from decent_opt.recipes.support.labelled import FASHION
+from decent_opt.recipes.support.report import Run
 from decent_opt.testing import RankPool
 
 WORKERS = 4
@@ -125,7 +125,7 @@ def plain_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
 
 def with_trainer(recipe: Any, method: str, change: Change, seed: int) -> Run:
     """Run a Trainer recipe with the options of its configuration file, overridden by `change`."""
-    from decent_opt.recipes.trainer_report import parse_flags
+    from decent_opt.recipes.support.trainer_report import parse_flags
 
     options = DecentConfig.load(CONFIGS / "decent.yaml").model_dump(exclude_unset=True)
     gossip = json.dumps(options | (SIGNS if method == "cpd" else {}) | change)

@@ -23,7 +23,7 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from benchmarks import jsonl, real_models, speed
-from decent_opt.recipes.picture import COLOURS
+from decent_opt.recipes.support.picture import COLOURS
 
 LABELS = {
     "ddp": "DDP",

@@ -38,7 +38,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import connect
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.monitoring import Monitor
-from decent_opt.recipes.text import Corpus, batch, load_corpus
+from decent_opt.recipes.support.text import Corpus, batch, load_corpus
 from decent_opt.testing import run_ranks, seeded
 
 RESULTS = jsonl.RESULTS / "workers.jsonl"

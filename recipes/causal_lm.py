@@ -25,11 +25,12 @@ from decent_opt import Decentralized, JsonLines, Monitor, RoundRecord, decentral
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.optim import LocalAdamW
-from decent_opt.recipes.baseline import AllReduce, counted_all_reduce
-from decent_opt.recipes.flags import flag, parse
-from decent_opt.recipes.methods import (
+from decent_opt.recipes.support.flags import flag, parse
+from decent_opt.recipes.support.methods import (
     GOSSIP,
+    AllReduce,
     compressor_flag,
+    counted_all_reduce,
     method_flag,
     method_of,
     name_of,
@@ -38,11 +39,11 @@ from decent_opt.recipes.methods import (
     period_flag,
     topology_flag,
 )
-from decent_opt.recipes.models import new_model, pretrained, with_adapters
-from decent_opt.recipes.progress import progress_bar
-from decent_opt.recipes.report import Run, report
-from decent_opt.recipes.text import Corpus, batch, load_corpus
-from decent_opt.recipes.workers import device_of, one_first, process_group, shards_of, world
+from decent_opt.recipes.support.models import new_model, pretrained, with_adapters
+from decent_opt.recipes.support.progress import progress_bar
+from decent_opt.recipes.support.report import Run, report
+from decent_opt.recipes.support.text import Corpus, batch, load_corpus
+from decent_opt.recipes.support.workers import device_of, one_first, process_group, shards_of, world
 
 # The learning rate of each optimizer for a new model, for a pretrained one, and for adapters on one.
 RATES = {"sgd": (0.5, 0.05, 0.5), "adamw": (1e-3, 5e-5, 5e-4)}

@@ -29,12 +29,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.deepspeed import init_distributed, initialize
-from decent_opt.recipes.flags import flag, parse
-from decent_opt.recipes.methods import ALGORITHMS, describe
-from decent_opt.recipes.models import new_model, pretrained
-from decent_opt.recipes.report import Run, report
-from decent_opt.recipes.text import Corpus, batch, load_corpus
-from decent_opt.recipes.workers import leave_together, one_first
+from decent_opt.recipes.support.flags import flag, parse
+from decent_opt.recipes.support.methods import ALGORITHMS, describe
+from decent_opt.recipes.support.models import new_model, pretrained
+from decent_opt.recipes.support.report import Run, report
+from decent_opt.recipes.support.text import Corpus, batch, load_corpus
+from decent_opt.recipes.support.workers import leave_together, one_first
 
 
 @dataclass(frozen=True)

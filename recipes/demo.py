@@ -24,12 +24,12 @@ from rich.console import Console
 from rich.table import Table
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes import demo_sharded
 from decent_opt.recipes.causal_lm import Settings, train
-from decent_opt.recipes.picture import COLOURS, tidy
-from decent_opt.recipes.progress import progress_bar
-from decent_opt.recipes.report import print_whole
-from decent_opt.recipes.text import load_corpus
+from decent_opt.recipes.support import demo_sharded
+from decent_opt.recipes.support.picture import COLOURS, tidy
+from decent_opt.recipes.support.progress import progress_bar
+from decent_opt.recipes.support.report import print_whole
+from decent_opt.recipes.support.text import load_corpus
 from decent_opt.testing import RankPool
 
 ADAMW = Settings(

@@ -24,13 +24,20 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from decent_opt import Decentralized, decentralize
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.flags import flag, parse
-from decent_opt.recipes.methods import compressor_flag, method_flag, name_of, options_of, period_flag, topology_flag
-from decent_opt.recipes.models import new_model, pretrained
-from decent_opt.recipes.progress import progress_bar
-from decent_opt.recipes.report import Run, report
-from decent_opt.recipes.text import Corpus, batch, load_corpus
-from decent_opt.recipes.workers import device_of, one_first, process_group, world
+from decent_opt.recipes.support.flags import flag, parse
+from decent_opt.recipes.support.methods import (
+    compressor_flag,
+    method_flag,
+    name_of,
+    options_of,
+    period_flag,
+    topology_flag,
+)
+from decent_opt.recipes.support.models import new_model, pretrained
+from decent_opt.recipes.support.progress import progress_bar
+from decent_opt.recipes.support.report import Run, report
+from decent_opt.recipes.support.text import Corpus, batch, load_corpus
+from decent_opt.recipes.support.workers import device_of, one_first, process_group, world
 
 
 @dataclass(frozen=True)

@@ -22,11 +22,11 @@ from decent_opt import Decentralized
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.horovod import SharedCompression, decentralize, gather_compressed, hvd, quantize_gradients
-from decent_opt.recipes import methods
-from decent_opt.recipes.flags import flag, parse
-from decent_opt.recipes.models import new_model, pretrained
-from decent_opt.recipes.report import Run, report
-from decent_opt.recipes.text import Corpus, batch, load_corpus
+from decent_opt.recipes.support import methods
+from decent_opt.recipes.support.flags import flag, parse
+from decent_opt.recipes.support.models import new_model, pretrained
+from decent_opt.recipes.support.report import Run, report
+from decent_opt.recipes.support.text import Corpus, batch, load_corpus
 
 GRADIENT_METHODS = {
     "none": "Horovod's own all-reduce",

@@ -23,12 +23,13 @@ from decent_opt import DecentConfig, Decentralized, Monitor
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import averaged, decentralized, prepare
 from decent_opt.optim import LocalAdamW
-from decent_opt.recipes.baseline import AllReduce, counted_all_reduce
-from decent_opt.recipes.flags import flag, parse
-from decent_opt.recipes.labelled import Labelled, batch, load_images
-from decent_opt.recipes.methods import (
+from decent_opt.recipes.support.flags import flag, parse
+from decent_opt.recipes.support.labelled import Labelled, batch, load_images
+from decent_opt.recipes.support.methods import (
     GOSSIP,
+    AllReduce,
     compressor_flag,
+    counted_all_reduce,
     method_flag,
     method_of,
     name_of,
@@ -37,10 +38,10 @@ from decent_opt.recipes.methods import (
     period_flag,
     topology_flag,
 )
-from decent_opt.recipes.models import image_classifier, side_of
-from decent_opt.recipes.progress import progress_bar
-from decent_opt.recipes.report import Run, report
-from decent_opt.recipes.workers import leave_together, one_first, shards_of, world
+from decent_opt.recipes.support.models import image_classifier, side_of
+from decent_opt.recipes.support.progress import progress_bar
+from decent_opt.recipes.support.report import Run, report
+from decent_opt.recipes.support.workers import leave_together, one_first, shards_of, world
 
 
 @dataclass(frozen=True)

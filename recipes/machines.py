@@ -14,12 +14,12 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import decentralize
 from decent_opt.errors import ConfigError
 from decent_opt.islands import hand_over, shard
-from decent_opt.recipes.flags import flag, parse
-from decent_opt.recipes.labelled import Labelled, batch, load_images
-from decent_opt.recipes.methods import options_of
-from decent_opt.recipes.models import image_classifier
+from decent_opt.recipes.support.flags import flag, parse
+from decent_opt.recipes.support.labelled import Labelled, batch, load_images
+from decent_opt.recipes.support.methods import options_of
+from decent_opt.recipes.support.models import image_classifier
+from decent_opt.recipes.support.workers import device_of, process_group, world
 from decent_opt.recipes.text_classification import evaluate
-from decent_opt.recipes.workers import device_of, process_group, world
 
 
 @dataclass(frozen=True)

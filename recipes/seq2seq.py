@@ -24,13 +24,12 @@ from transformers import (
 
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.transformers import DecentArguments, DecentTrainerMixin  # (*)
-from decent_opt.recipes.models import pretrained
-from decent_opt.recipes.pieces import read_text
-from decent_opt.recipes.report import Run, report
-from decent_opt.recipes.tables import read_columns
-from decent_opt.recipes.text import split
-from decent_opt.recipes.trainer_report import Start, parse_flags, run_of_trainer
-from decent_opt.recipes.workers import leave_together, one_first
+from decent_opt.recipes.support.models import pretrained
+from decent_opt.recipes.support.report import Run, report
+from decent_opt.recipes.support.tables import read_columns
+from decent_opt.recipes.support.text import read_text, split
+from decent_opt.recipes.support.trainer_report import Start, parse_flags, run_of_trainer
+from decent_opt.recipes.support.workers import leave_together, one_first
 
 
 class DecentSeq2SeqTrainer(DecentTrainerMixin, Seq2SeqTrainer):  # (*) the mixin also works with your own subclass

@@ -19,10 +19,10 @@ from trl import SFTConfig, SFTTrainer
 from decent_opt import DecentConfig, enable  # (*)
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.transformers import DecentTrainerMixin
-from decent_opt.recipes.chats import load_chats
-from decent_opt.recipes.models import pretrained
-from decent_opt.recipes.trainer_report import parse_flags
-from decent_opt.recipes.workers import leave_together, one_first
+from decent_opt.recipes.support.chats import load_chats
+from decent_opt.recipes.support.models import pretrained
+from decent_opt.recipes.support.trainer_report import parse_flags
+from decent_opt.recipes.support.workers import leave_together, one_first
 
 
 @dataclass

@@ -22,12 +22,13 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from decent_opt import Decentralized, Monitor, decentralize
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.baseline import AllReduce, counted_all_reduce
-from decent_opt.recipes.flags import flag, parse
-from decent_opt.recipes.labelled import Labelled, batch, load_texts
-from decent_opt.recipes.methods import (
+from decent_opt.recipes.support.flags import flag, parse
+from decent_opt.recipes.support.labelled import Labelled, batch, load_texts
+from decent_opt.recipes.support.methods import (
     GOSSIP,
+    AllReduce,
     compressor_flag,
+    counted_all_reduce,
     method_flag,
     method_of,
     name_of,
@@ -36,10 +37,10 @@ from decent_opt.recipes.methods import (
     period_flag,
     topology_flag,
 )
-from decent_opt.recipes.models import classifier, pretrained, with_padding
-from decent_opt.recipes.progress import progress_bar
-from decent_opt.recipes.report import Run, report
-from decent_opt.recipes.workers import device_of, one_first, process_group, shards_of, world
+from decent_opt.recipes.support.models import classifier, pretrained, with_padding
+from decent_opt.recipes.support.progress import progress_bar
+from decent_opt.recipes.support.report import Run, report
+from decent_opt.recipes.support.workers import device_of, one_first, process_group, shards_of, world
 
 
 @dataclass(frozen=True)

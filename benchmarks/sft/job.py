@@ -92,7 +92,7 @@ def write_model_and_data(job: Job, folder: Path) -> jsonl.Row:
     """Write what the hosts cannot download, and return the number of weights and their RMS."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    from decent_opt.recipes.text import batch, load_corpus
+    from decent_opt.recipes.support.text import batch, load_corpus
 
     model = AutoModelForCausalLM.from_pretrained(job.model, dtype="bfloat16")
     tokenizer = AutoTokenizer.from_pretrained(job.model)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from decent_opt.recipes.text import load_corpus
+from decent_opt.recipes.support.text import load_corpus
 
 WORDS, WIDTH, LAYERS, HEADS, CONTEXT, WINDOWS, TOKENS = 512, 32, 2, 2, 16, 8, 65536
 AT_ONCE = 8  # workers that are computed together, as many as fit into the CPU cache

@@ -15,7 +15,7 @@ def recipes(context: typer.Context) -> None:
     """List the recipes and their launch commands."""
     if context.invoked_subcommand is not None:
         return
-    from decent_opt.recipes.catalogue import RECIPES
+    from decent_opt.recipes.support.catalogue import RECIPES
 
     for name, recipe in RECIPES.items():  # a table would wrap the names and commands that users copy
         typer.echo(f"{name}: {recipe.about}")
@@ -34,7 +34,7 @@ def copy(
 ) -> None:
     """Copy a recipe and its configs into a folder. Existing files are never overwritten."""
     from decent_opt.errors import ConfigError
-    from decent_opt.recipes import catalogue
+    from decent_opt.recipes.support import catalogue
 
     try:
         written = catalogue.copy(name, folder)

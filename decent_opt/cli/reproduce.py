@@ -41,11 +41,10 @@ def reproduce(name: str, module: str, out: Path, full: bool) -> None:
         raise typer.Exit(1)
     study: Any = import_module("decent_opt.recipes.papers.study")
     claims: Any = import_module(f"decent_opt.recipes.papers.{module}")
-    picture: Any = import_module(f"decent_opt.recipes.papers.{module}_picture")
     try:
         rows = study.complete(claims.runs(full), out / f"{name}.jsonl", name)
         study.write_csv(rows, out / f"{name}.csv")
-        pictures = picture.draw(rows, out / f"{name}.png")
+        pictures = claims.draw(rows, out / f"{name}.png")
     except OSError as error:
         typer.echo(f"decent-opt: --out must be a writable folder, got {out}: {error.strerror}", err=True)
         raise typer.Exit(2) from None

@@ -1,4 +1,4 @@
-"""Runs and tables for the claims of "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437).
+"""Runs, tables and plots for "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437).
 
 1. Each of n workers needs to send only 1/n of its gradient, at the cost of at most twice the steps (IBCD).
 2. The same holds for heterogeneous data (ISEGA), finite sums (ISAGA) and acceleration (IASGD).
@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
 
+from matplotlib.figure import Figure
 from rich.table import Table
 
 from decent_opt.recipes.papers.block_methods import (
@@ -22,6 +25,7 @@ from decent_opt.recipes.papers.block_methods import (
     steps_to_optimum,
 )
 from decent_opt.recipes.papers.study import Row, Run, over_seeds
+from decent_opt.recipes.support.picture import tidy
 from decent_opt.theory import ibcd_slowdown
 
 COORDINATES = 128  # of the planted problem; each is a block
@@ -151,3 +155,89 @@ def _floors(rows: Sequence[Row]) -> Table:
     for method, kept in FLOORS:
         table.add_row(method, f"{kept} of 10", f"{found(rows, 'left', method=method, kept=kept) / dense:.1f}")
     return table
+
+
+# -- plots -------------------------------------------------------------------------------------------------------------
+
+OURS, CLASSICAL, BAD = "#0072B2", "#000000", "#D55E00"
+
+
+def draw(rows: Sequence[Row], path: Path) -> list[Path]:
+    """Save the plot, and return its path in a list."""
+    figure = Figure(figsize=(13, 8.5), layout="constrained")
+    steps, fewer = price(rows, PAIRS[0])
+    figure.suptitle(
+        f"{PAIRS[0].workers} workers that each send an independent 1/{PAIRS[0].workers} of their gradient need "
+        f"{steps:.1f} times the steps and 1/{fewer:.0f} of the traffic",
+        fontsize="x-large",
+    )
+    (over_tau, over_n), (pairs, floors) = figure.subplots(2, 2)
+    _plot_over_tau(over_tau, rows)
+    _plot_over_n(over_n, rows)
+    _plot_pairs(pairs, rows)
+    _plot_floors(floors, rows)
+    figure.savefig(path, dpi=110)
+    return [path]
+
+
+def _plot_over_tau(axes: Any, rows: Sequence[Row]) -> None:
+    n = m = COORDINATES
+    shares = [kept / m for kept in kepts()]
+    own = [slowdown(rows, n, kept) for kept in kepts()]
+    one = [(kept / m, slowdown(rows, n, kept, "shared")) for kept in kepts() if kept >= SHARED_TO]
+    axes.plot(shares, [ibcd_slowdown(n, share) for share in shares], "k--", label="predicted")
+    axes.plot(shares, own, "o-", color=OURS, label="independent masks")
+    axes.plot(*zip(*one, strict=True), "s-", color=BAD, label="shared mask")
+    axes.set(xscale="log", yscale="log", xlabel="fraction of the blocks sent per worker")
+    axes.set(ylabel="steps relative to gradient descent", title=f"IBCD, {n} workers: lower is better")
+    axes.set_yticks([1, 2, 5, 10, 20], ["1", "2", "5", "10", "20"])
+    axes.set_xticks(shares, ["all", *(f"1/{n // kept}" for kept in kepts()[1:])])
+    axes.tick_params(which="minor", length=0)
+    axes.invert_xaxis()
+    axes.legend(frameon=False)
+    tidy(axes)
+
+
+def _plot_over_n(axes: Any, rows: Sequence[Row]) -> None:
+    workers = kepts()[::-1]
+    axes.plot(workers, [2 - 1 / n for n in workers], "k--", label="predicted, 2 - 1/n")
+    axes.plot(workers, [slowdown(rows, n, COORDINATES // n) for n in workers], "o-", color=OURS, label="measured")
+    axes.set(xscale="log", xlabel="workers n, each sending 1/n", ylabel="steps relative to gradient descent")
+    axes.set(ylim=(0, 2.5), title="The number of steps roughly doubles at most")
+    axes.set_xticks(workers, [str(n) for n in workers])
+    axes.set_xticks([], minor=True)
+    axes.legend(frameon=False, loc="lower right")
+    tidy(axes)
+
+
+def _plot_pairs(axes: Any, rows: Sequence[Row]) -> None:
+    names = []
+    for place, pair in enumerate(reversed(PAIRS)):
+        steps, fewer = price(rows, pair)
+        names.append(f"{pair.method}, {pair.workers} workers\n{pair.data}")
+        axes.barh(place, 1 / fewer, color=OURS, height=0.6)
+        inside = fewer < 2  # a long bar leaves no room for a label next to it
+        look = {"ha": "right", "color": "white"} if inside else {"ha": "left"}
+        axes.annotate(f" 1/{fewer:.2g}, in {steps:.1f} times the steps ", (1 / fewer, place), va="center", **look)
+    axes.axvline(1, color=CLASSICAL)
+    axes.annotate("all blocks ", (1, len(PAIRS) - 0.55), ha="right", va="bottom")
+    axes.set_yticks(range(len(PAIRS)), names, fontsize="small")
+    axes.set(xlim=(0, 1.05), ylim=(-0.6, len(PAIRS) - 0.2), xlabel="traffic to equal accuracy, relative to all blocks")
+    axes.set_title("Each method against its baseline: shorter is better")
+    tidy(axes)
+
+
+def _plot_floors(axes: Any, rows: Sequence[Row]) -> None:
+    dense = found(rows, "left", method="ISGD", kept=10)
+    for place, (method, kept) in enumerate(reversed(FLOORS)):
+        left = found(rows, "left", method=method, kept=kept) / dense
+        colour = CLASSICAL if kept == 10 else OURS if method == "error feedback" else BAD
+        axes.barh(place, left, color=colour, height=0.6)
+        axes.annotate(f" {left:.1f}", (left, place), va="center")
+    names = [f"{method}\n{10 * kept} % of the blocks" for method, kept in reversed(FLOORS)]
+    axes.set_yticks(range(len(FLOORS)), names)
+    axes.set(
+        xlabel="steady-state squared error, relative to all blocks",
+        title="Noisy gradients, 10 workers: shorter is better",
+    )
+    tidy(axes)

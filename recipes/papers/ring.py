@@ -7,16 +7,45 @@ All methods use the same number of steps, learning rates and batches.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
 import torch
+from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from decent_opt import PDSGDM
-from decent_opt.recipes.labelled import FASHION, Labelled, load_images
-from decent_opt.recipes.papers import nets
+from decent_opt.recipes.support.labelled import FASHION, Labelled, load_images
 from decent_opt.testing import run_ranks, seeded
+
+CONVOLUTIONAL, RESIDUAL = "small convolutional net", "small residual net"
+
+
+def make(name: str, shape: Sequence[int], classes: int) -> nn.Module:
+    """Create a network for images of shape (channels, height, width): 4 x 4 patches, then 3 x 3 convolutions."""
+    channels, height, width = shape
+    patches = nn.Conv2d(channels, 16, 4, stride=4)
+    classifier = [nn.ReLU(), nn.Flatten(), nn.Linear(16 * (height // 4) * (width // 4), classes)]
+    if name == CONVOLUTIONAL:
+        return nn.Sequential(patches, nn.ReLU(), nn.Conv2d(16, 16, 3, padding=1), *classifier)
+    return nn.Sequential(patches, Residual(16), *classifier)
+
+
+class Residual(nn.Module):
+    """A residual block, x + conv(relu(conv(norm(x)))). The norm is per image, so workers share no statistics."""
+
+    def __init__(self, channels: int) -> None:
+        super().__init__()
+        first, second = (nn.Conv2d(channels, channels, 3, padding=1) for _ in range(2))
+        self.inside = nn.Sequential(nn.GroupNorm(1, channels), first, nn.ReLU(), second)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return x + inside(x)."""
+        return x + self.inside(x)
+
+
+# -- training ----------------------------------------------------------------------------------------------------------
 
 WORKERS = 8
 PERIODS = (4, 8, 16)
@@ -30,7 +59,7 @@ METHODS: dict[str, dict[str, Any]] = {
     **{f"PD-SGDM, p={p}": {"period": p, "topology": "ring"} for p in PERIODS},
     **{f"CPD-SGDM fresh, p={p}": {"period": p, "topology": "ring", **SIGNS} for p in PERIODS},
 }
-LARGEST_LR = {nets.CONVOLUTIONAL: 0.05, nets.RESIDUAL: 0.03}  # with 0.05 a residual net's local steps may diverge
+LARGEST_LR = {CONVOLUTIONAL: 0.05, RESIDUAL: 0.03}  # with 0.05 a residual net's local steps may diverge
 SAMPLE = 2000  # test images per point of the curve; the last point uses all of them
 
 
@@ -50,7 +79,7 @@ def train(method: str, net: str, data: str, seed: int, steps: int) -> dict[str, 
 
     Args:
         method: A key of `METHODS`.
-        net: A network name from `nets`.
+        net: `CONVOLUTIONAL` or `RESIDUAL`.
         data: The dataset's name. It only identifies the run, so that results for different datasets are kept apart.
         seed: The seed of the network and the batches.
         steps: The number of steps per worker.
@@ -69,7 +98,7 @@ def work(rank: int, method: str, net: str, seed: int, steps: int) -> list[dict[s
     train_set, test_set = images()
     shard = train_set.shard(rank, WORKERS)
     with seeded(seed):
-        model = nets.make(net, train_set.inputs.shape[1:], len(train_set.names))
+        model = make(net, train_set.inputs.shape[1:], len(train_set.names))
     warmup = steps if method == ALL_REDUCE else 0  # steps in which gradients are averaged, as DDP does
     optimizer = PDSGDM(model.parameters(), LARGEST_LR[net], model=model, warmup_steps=warmup, **METHODS[method])
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rise_and_fall(step / steps))

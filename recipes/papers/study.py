@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.progress import progress_bar
+from decent_opt.recipes.support.progress import progress_bar
 
 Row = dict[str, Any]
 MOST_PROCESSES = 8  # each process holds a copy of the data

@@ -65,7 +65,7 @@ def test_the_planner_predicts_the_bytes_within_15_percent(job: Job) -> None:
 def save_small_model(folder: Path) -> None:
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    from decent_opt.recipes.text import load_corpus
+    from decent_opt.recipes.support.text import load_corpus
     from decent_opt.testing import seeded
 
     tokenizer = load_corpus().tokenizer

@@ -9,8 +9,8 @@ import pytest
 from typer.testing import CliRunner
 
 from decent_opt.cli import app
-from decent_opt.recipes import catalogue
-from decent_opt.recipes.catalogue import RECIPES, files_of
+from decent_opt.recipes.support import catalogue
+from decent_opt.recipes.support.catalogue import RECIPES, files_of
 
 runner = CliRunner(env={"COLUMNS": "80", "NO_COLOR": "1", "TERM": "dumb"})
 

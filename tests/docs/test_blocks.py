@@ -25,7 +25,7 @@ from typer.testing import CliRunner
 import decent_opt
 from decent_opt.cli import app
 from decent_opt.config import DecentConfig
-from decent_opt.recipes.catalogue import HERE, RECIPES
+from decent_opt.recipes.support.catalogue import HERE, RECIPES
 from decent_opt.run import read_arguments
 from decent_opt.testing import RankPool
 from tests.docs.blocks import BLOCKS, COMMANDS, PROGRAMS, ROOT, Block, run

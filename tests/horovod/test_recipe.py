@@ -9,8 +9,8 @@ import pytest
 pytest.importorskip("horovod.torch", reason="Horovod is not installed; run `make horovod`")
 
 from decent_opt.recipes.horovod_lm import METHODS, Settings, train
-from decent_opt.recipes.report import Run
-from decent_opt.recipes.text import load_corpus
+from decent_opt.recipes.support.report import Run
+from decent_opt.recipes.support.text import load_corpus
 from tests.horovod.pool import HorovodPool
 from tests.recipes.launching import launch
 from tests.recipes.toys import check_language_model, saved, unigram, write_text

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from decent_opt import __version__
-from decent_opt.recipes import catalogue
+from decent_opt.recipes.support import catalogue
 from tests.docs import quickstart
 
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -197,7 +197,7 @@ for name in sys.argv[1:]:
 
 def test_sdist_contains_each_file_once_despite_a_stale_egg_info(expected: set[str], tmp_path: Path) -> None:
     source = copy_checkout(tmp_path / "source", symlinks=True)
-    stale = ("decent_opt/integrations/ddp.py", "decent_opt/recipes/catalogue.py", "decent_opt/deleted.py")
+    stale = ("decent_opt/integrations/ddp.py", "decent_opt/recipes/support/catalogue.py", "decent_opt/deleted.py")
     write(source / "decent_opt.egg-info/SOURCES.txt", "\n".join(stale))
     write(source / "tests/test_layout.py")
     with tarfile.open(build_sdist(source, tmp_path)) as archive:
@@ -218,7 +218,7 @@ def test_editable_install_without_symlinks_imports_from_the_root(environment: En
     # In the root folder, Python finds decent_opt through the working directory before it asks the editable install.
     write(source / "integrations/added_after_install/__init__.py")
     code = """
-import decent_opt.integrations.added_after_install, decent_opt.integrations.ddp, decent_opt.recipes.catalogue
+import decent_opt.integrations.added_after_install, decent_opt.integrations.ddp, decent_opt.recipes.support.catalogue
 print(decent_opt.integrations.ddp.__file__)
 """
     imported = Path(run(environment.python, "-c", code, cwd=source).strip())

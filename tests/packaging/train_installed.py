@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import decent_opt
 from decent_opt.integrations import ddp
-from decent_opt.recipes import catalogue
+from decent_opt.recipes.support import catalogue
 
 WORLD_SIZE = 2
 STEPS = 10

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import Qwen3Config, Qwen3ForCausalLM
 
-from decent_opt.recipes.text import train_tokenizer
+from decent_opt.recipes.support.text import train_tokenizer
 from decent_opt.testing import seeded
 from tests.programs.two_hosts import HERE, STEPS, TIMEOUT, check_same_training, installed, train_both
 from tests.recipes.sft_runs import ALPACA

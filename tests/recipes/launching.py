@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from decent_opt.native import build
-from decent_opt.recipes.catalogue import HERE, RECIPES, copy
+from decent_opt.recipes.support.catalogue import HERE, RECIPES, copy
 
 ROOT = Path(__file__).resolve().parents[2]
 # These launchers take port 29500 unless they are told otherwise, which other runs on this machine may do, too.
@@ -106,7 +106,7 @@ def read_flags(name: str, flags: list[str]) -> object:
 
         # Constructing the arguments would switch DeepSpeed or FSDP on for this whole process.
         return HfArgumentParser((module.Settings, module.Arguments)).parse_known_args(flags)[1] or None
-    from decent_opt.recipes.flags import parse
+    from decent_opt.recipes.support.flags import parse
 
     parse(module.Settings, name, "", flags)
     return None

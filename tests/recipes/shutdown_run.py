@@ -12,7 +12,7 @@ import time  # noqa: E402
 import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
 
-from decent_opt.recipes.workers import leave_together  # noqa: E402
+from decent_opt.recipes.support.workers import leave_together  # noqa: E402
 
 with leave_together():
     dist.init_process_group("gloo")

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from decent_opt.recipes.causal_lm import Settings, train
-from decent_opt.recipes.text import load_corpus
+from decent_opt.recipes.support.text import load_corpus
 from decent_opt.testing import RankPool
 
 SETTINGS = Settings(

@@ -12,8 +12,8 @@ import pytest
 
 from decent_opt import ConfigError
 from decent_opt.config import DecentConfig
-from decent_opt.recipes import catalogue
-from decent_opt.recipes.catalogue import HERE, RECIPES, copy, files_of
+from decent_opt.recipes.support import catalogue
+from decent_opt.recipes.support.catalogue import HERE, RECIPES, copy, files_of
 from tests.recipes.launching import free_port, read_flags, run
 from tests.recipes.toys import saved
 
@@ -51,7 +51,7 @@ def test_a_launch_line_names_files_of_the_copy_and_flags_of_the_recipe(name: str
 
 def test_plain_trainer_resumes_from_newest_checkpoint() -> None:
     from decent_opt.recipes import seq2seq
-    from decent_opt.recipes.trainer_report import parse_flags
+    from decent_opt.recipes.support.trainer_report import parse_flags
 
     flags = ["--all_reduce", "--resume_from_checkpoint", "true"]
     assert parse_flags("seq2seq", seq2seq.Settings, seq2seq.Arguments, flags)[1].resume_from_checkpoint is True

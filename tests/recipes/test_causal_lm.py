@@ -12,7 +12,7 @@ import pytest
 from transformers import AutoTokenizer
 
 from decent_opt.recipes.causal_lm import Result, Settings, learning_rate, main, train
-from decent_opt.recipes.text import load_corpus
+from decent_opt.recipes.support.text import load_corpus
 from decent_opt.testing import RankPool
 from tests.recipes.launching import launch, share_kernels
 from tests.recipes.toys import check_language_model, saved, start, write_text

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from decent_opt import ConfigError
-from decent_opt.recipes.chats import Chat, load_chats, read_chats, to_chat
-from decent_opt.recipes.text import read_text
+from decent_opt.recipes.support.chats import Chat, load_chats, read_chats, to_chat
+from decent_opt.recipes.support.text import read_text
 from tests.recipes.toys import chat_tokenizer, write_lines
 
 datasets = pytest.importorskip("datasets", reason="datasets is not installed")

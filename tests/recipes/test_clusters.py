@@ -12,7 +12,7 @@ import pytest
 import yaml
 from torch.distributed.run import get_args_parser
 
-from decent_opt.recipes.catalogue import HERE
+from decent_opt.recipes.support.catalogue import HERE
 from decent_opt.run import read_arguments
 
 STAND_INS = {

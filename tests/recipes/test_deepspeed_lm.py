@@ -15,10 +15,11 @@ pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
-from decent_opt.recipes import catalogue, deepspeed_lm
+from decent_opt.recipes import deepspeed_lm
 from decent_opt.recipes.deepspeed_lm import Settings, train
-from decent_opt.recipes.report import Run
-from decent_opt.recipes.text import load_corpus
+from decent_opt.recipes.support import catalogue
+from decent_opt.recipes.support.report import Run
+from decent_opt.recipes.support.text import load_corpus
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.deepspeed.small_deepspeed import ready

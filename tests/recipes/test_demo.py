@@ -12,9 +12,10 @@ from unittest import mock
 import pytest
 from rich.console import Console
 
-from decent_opt.recipes import demo, demo_sharded
+from decent_opt.recipes import demo
 from decent_opt.recipes.causal_lm import Settings
 from decent_opt.recipes.demo import ROWS, Outcome, main, tabulate
+from decent_opt.recipes.support import demo_sharded
 
 
 def outcome(name: str, **values: object) -> Outcome:

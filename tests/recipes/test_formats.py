@@ -16,11 +16,10 @@ import openpyxl
 import pytest
 
 from decent_opt import ConfigError
-from decent_opt.recipes import files, pieces
-from decent_opt.recipes.labelled import class_names
-from decent_opt.recipes.pieces import read_text
-from decent_opt.recipes.tables import read_columns
-from decent_opt.recipes.text import load_corpus
+from decent_opt.recipes.support import files
+from decent_opt.recipes.support.labelled import class_names
+from decent_opt.recipes.support.tables import read_columns
+from decent_opt.recipes.support.text import PIECE, load_corpus, pieces_of, read_text
 from tests.recipes.toys import write_text
 
 ROWS = [("Good, cheap", "1"), ("Très bon", "12")]
@@ -113,13 +112,13 @@ def test_zip_archive_is_unpacked(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["a.txt.gz", pytest.param("a.jsonl.gz", marks=pytest.mark.long)])
 def test_a_corpus_is_not_in_memory(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE", 10_000)
+    monkeypatch.setattr("decent_opt.recipes.support.text.PIECE", 10_000)
     texts = [f"{number} " * 500 for number in range(4000)]  # 9 MB
     (tmp_path / "a.txt").write_text("\n".join(texts), "utf-8")
     file = packed(tmp_path / name, "\n".join(json.dumps({"text": text}) if "json" in name else text for text in texts))
     tracemalloc.start()
     try:
-        pairs = zip(pieces.pieces_of([str(file)]), pieces.pieces_of([str(tmp_path / "a.txt")]), strict=True)
+        pairs = zip(pieces_of([str(file)]), pieces_of([str(tmp_path / "a.txt")]), strict=True)
         assert all(one == other for one, other in pairs)
         assert tracemalloc.get_traced_memory()[1] < 4e6
     finally:
@@ -131,7 +130,7 @@ def test_a_corpus_in_csv_is_not_in_memory(name: str, mark: str, tmp_path: Path) 
     file = packed(tmp_path / name, f"id{mark}text\n" + f"1{mark}{'word ' * 1000}\n" * 5000)  # 25 MB
     tracemalloc.start()
     try:
-        assert sum(map(len, pieces.pieces_of([str(file)]))) == 5001 * 5000 - 1
+        assert sum(map(len, pieces_of([str(file)]))) == 5001 * 5000 - 1
         assert tracemalloc.get_traced_memory()[1] < 20e6  # less than one copy
     finally:
         tracemalloc.stop()
@@ -191,8 +190,8 @@ def test_tokens_are_those_that_the_tokenizer_gives(tmp_path: Path, monkeypatch: 
     words = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), "▁", *sorted(set(text) - set(" \n"))]
     tokenizer = LlamaTokenizer(vocab={word: number for number, word in enumerate(words)}, merges=[])
     whole = tokenizer(text, add_special_tokens=False)["input_ids"]
-    for size in (pieces.PIECE, 1000):
-        monkeypatch.setattr(pieces, "PIECE", size)
+    for size in (PIECE, 1000):
+        monkeypatch.setattr("decent_opt.recipes.support.text.PIECE", size)
         corpus = load_corpus([file], tokenizer=tokenizer, cache=tmp_path / str(size))
         ids = [*corpus.train.tolist(), *corpus.validation.tolist()]
         assert corpus.train.tolist() == whole[: len(corpus.train)]

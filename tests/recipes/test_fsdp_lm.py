@@ -11,8 +11,8 @@ from transformers import AutoModelForCausalLM
 
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.fsdp_lm import Settings, train
-from decent_opt.recipes.report import Run
-from decent_opt.recipes.text import load_corpus
+from decent_opt.recipes.support.report import Run
+from decent_opt.recipes.support.text import load_corpus
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.recipes.launching import launch

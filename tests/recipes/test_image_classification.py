@@ -12,7 +12,7 @@ from transformers import AutoModelForImageClassification, pipeline
 
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.image_classification import Settings, new_model
-from decent_opt.recipes.labelled import Labelled, load_images
+from decent_opt.recipes.support.labelled import Labelled, load_images
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.recipes.launching import launch

@@ -11,8 +11,8 @@ import pytest
 from PIL import Image
 
 from decent_opt import ConfigError
-from decent_opt.recipes.images import as_trained
-from decent_opt.recipes.labelled import load_images
+from decent_opt.recipes.support.images import as_trained
+from decent_opt.recipes.support.labelled import load_images
 
 ORIENTATION = 0x0112  # a tag of EXIF: how the camera was held
 

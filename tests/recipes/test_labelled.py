@@ -14,10 +14,10 @@ import pytest
 import torch
 
 from decent_opt import ConfigError
-from decent_opt.recipes import labelled
-from decent_opt.recipes.labelled import Labelled, batch, class_names, load_images, load_texts
-from decent_opt.recipes.pieces import read_text
-from decent_opt.recipes.tables import read_columns
+from decent_opt.recipes.support import labelled
+from decent_opt.recipes.support.labelled import Labelled, batch, class_names, load_images, load_texts
+from decent_opt.recipes.support.tables import read_columns
+from decent_opt.recipes.support.text import read_text
 from tests.recipes.toys import write_csv, write_images
 
 LETTERS = Labelled([chr(97 + i) for i in range(26)], torch.arange(26) % 3, ("x", "y", "z"))

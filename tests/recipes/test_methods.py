@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from decent_opt.recipes import causal_lm, fsdp_lm, image_classification, machines, text_classification
-from decent_opt.recipes.catalogue import HERE
-from decent_opt.recipes.flags import parse
-from decent_opt.recipes.methods import options_of
+from decent_opt.recipes.support.catalogue import HERE
+from decent_opt.recipes.support.flags import parse
+from decent_opt.recipes.support.methods import options_of
 
 RING = {"period": 8, "topology": "ring"}
 SIGNS = {"algorithm": "cpd", "compressor": "sign", "order": "fresh", **RING}

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from decent_opt.cli import app, reproduce
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.papers import block_methods, nets, ninety_nine, pd_sgdm, ring, study
+from decent_opt.recipes.papers import block_methods, ninety_nine, pd_sgdm, ring, study
 from decent_opt.recipes.papers.study import Run
 from tests.helpers.combinations import quick
 
@@ -60,7 +60,7 @@ def test_unrelated_file_is_rejected(tmp_path: Path) -> None:
         study.complete([], tmp_path / "runs.jsonl", "test")
 
 
-@pytest.mark.parametrize("net", [nets.CONVOLUTIONAL, nets.RESIDUAL])
+@pytest.mark.parametrize("net", [ring.CONVOLUTIONAL, ring.RESIDUAL])
 @pytest.mark.long
 def test_every_method_trains_and_sends_reported_bytes(net: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ring, "load_images", lambda: digits)
@@ -70,7 +70,7 @@ def test_every_method_trains_and_sends_reported_bytes(net: str, monkeypatch: pyt
     assert ring.data_name() == "digits of scikit-learn"
     found = {method: ring.train(method, net, "digits", seed=0, steps=16) for method in ring.METHODS}
     ring.images.cache_clear()
-    model = nets.make(net, digits[0].inputs.shape[1:], 10)
+    model = ring.make(net, digits[0].inputs.shape[1:], 10)
     size = 4 * sum(parameter.numel() for parameter in model.parameters()) / 1e6
     # An all-reduce cuts what it averages into equal parts, so the last one is filled up.
     assert found["all-reduce"]["MB sent"] == pytest.approx(16 * 2 * 7 / 8 * size, rel=0.01)
@@ -85,7 +85,7 @@ def test_every_method_trains_and_sends_reported_bytes(net: str, monkeypatch: pyt
 
 
 def load_digits() -> Any:
-    from decent_opt.recipes import labelled
+    from decent_opt.recipes.support import labelled
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(labelled, "FASHION", Path("nowhere"))

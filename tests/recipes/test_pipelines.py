@@ -9,8 +9,8 @@ import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, pipeline
 
 from decent_opt.recipes import causal_lm, text_classification
-from decent_opt.recipes.labelled import Labelled
-from decent_opt.recipes.models import classifier
+from decent_opt.recipes.support.labelled import Labelled
+from decent_opt.recipes.support.models import classifier
 from tests.recipes.toys import texts, write_csv, write_encoder, write_language_model, write_text
 
 ROWS = texts(48, 0)

@@ -10,8 +10,8 @@ import pytest
 from transformers import AutoModelForImageClassification
 
 from decent_opt.recipes import plain_loop
-from decent_opt.recipes.labelled import load_images
 from decent_opt.recipes.plain_loop import Settings
+from decent_opt.recipes.support.labelled import load_images
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.recipes.launching import launch

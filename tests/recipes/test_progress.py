@@ -10,8 +10,8 @@ from unittest import mock
 
 import pytest
 
-from decent_opt.recipes import progress
-from decent_opt.recipes.catalogue import HERE
+from decent_opt.recipes.support import progress
+from decent_opt.recipes.support.catalogue import HERE
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])

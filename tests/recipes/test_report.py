@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.recipes.report import Run, report
+from decent_opt.recipes.support.report import Run, report
 
 
 def test_names_are_no_markup_and_no_formulas(tmp_path: Path) -> None:

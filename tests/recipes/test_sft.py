@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import pipeline
 
-from decent_opt.recipes.catalogue import HERE
+from decent_opt.recipes.support.catalogue import HERE
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import on_hosts
 from tests.integrations.hugging_face.sharded_trainer import as_on_gpus

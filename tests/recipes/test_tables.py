@@ -8,8 +8,8 @@ import openpyxl
 import pytest
 
 from decent_opt import ConfigError
-from decent_opt.recipes import files
-from decent_opt.recipes.tables import read_columns
+from decent_opt.recipes.support import files
+from decent_opt.recipes.support.tables import read_columns
 
 CLEAN = [("Rain, then sun", "weather"), ('He said "no"', "talk")]
 QUOTED = '"Rain, then sun",weather\n"He said ""no""",talk\n'

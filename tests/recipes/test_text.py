@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes import pieces, text
+from decent_opt.recipes.support import text
 
 LINES = [f"{i} bottles of beer on the wall, {i} bottles of beer; take {i % 7} down.\n" for i in range(1500)]
 
@@ -151,7 +151,7 @@ def test_the_tokenizer_learns_from_long_words_in_pieces(tmp_path: Path, monkeypa
 
 
 def test_a_missing_default_text_names_the_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "_TEXT_PACKAGE", "surely_not_installed")
+    monkeypatch.setattr(text, "_TEXT_PACKAGE", "surely_not_installed")
     with pytest.raises(ConfigError, match="pip install --no-deps surely-not-installed`, or pass --data"):
         text.read_text()
 

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.workers import one_first
+from decent_opt.recipes.support.workers import one_first
 from decent_opt.testing import RankPool
 from tests.recipes.launching import free_port, run
 

@@ -19,9 +19,9 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from decent_opt.recipes.labelled import load_images
-from decent_opt.recipes.models import new_model
-from decent_opt.recipes.text import Corpus, load_corpus
+from decent_opt.recipes.support.labelled import load_images
+from decent_opt.recipes.support.models import new_model
+from decent_opt.recipes.support.text import Corpus, load_corpus
 from decent_opt.testing import seeded
 from tests.integrations.hugging_face.environment import launched
 

@@ -41,7 +41,7 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
     try:
         from matplotlib.figure import Figure
 
-        from decent_opt.recipes.picture import COLOURS, tidy
+        from decent_opt.recipes.support.picture import COLOURS, tidy
     except ImportError:
         raise ConfigError("--picture needs matplotlib. Run `pip install matplotlib`.") from None
     if path.suffix.lower() not in (".svg", ".png", ".pdf"):

@@ -17,7 +17,7 @@ from transformers import TrainerCallback
 
 from decent_opt import PDSGDM, ConfigError, Disagreement, checkpoint
 from decent_opt.integrations._internal.ddp import hosts
-from decent_opt.recipes.trainer_report import run_of_trainer
+from decent_opt.recipes.support.trainer_report import run_of_trainer
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import flat, launched, net, on_hosts
 from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2

@@ -14,7 +14,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from decent_opt.recipes.files import check_size
+from decent_opt.recipes.support.files import check_size
 
 Row = tuple[str, dict[str, Any]]  # "line 7", and its cells by column
 HEADER_WITHIN = 50  # rows to search for the header, which may follow a title and notes

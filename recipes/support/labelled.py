@@ -24,9 +24,16 @@ import torch
 from torch import Tensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.images import class_folders, folder_examples, hub_examples, range_of, read_images, to_tensor
-from decent_opt.recipes.rows import same
-from decent_opt.recipes.tables import read_rows
+from decent_opt.recipes.support.images import (
+    class_folders,
+    folder_examples,
+    hub_examples,
+    range_of,
+    read_images,
+    to_tensor,
+)
+from decent_opt.recipes.support.rows import same
+from decent_opt.recipes.support.tables import read_rows
 
 logger = logging.getLogger(__name__)
 

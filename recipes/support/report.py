@@ -16,12 +16,12 @@ from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.monitoring import Monitor, RoundRecord
 
 if TYPE_CHECKING:
-    from decent_opt.recipes.picture import Curve
+    from decent_opt.recipes.support.picture import Curve
 
 
 def draw(rows: Sequence["Curve"], path: Path) -> None:
     """Call `picture.draw`. The import is lazy because matplotlib takes 0.4 s to load and only one worker plots."""
-    from decent_opt.recipes import picture
+    from decent_opt.recipes.support import picture
 
     picture.draw(rows, path)
 

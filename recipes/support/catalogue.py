@@ -11,7 +11,7 @@ from pathlib import Path
 
 from decent_opt.errors import ConfigError
 
-HERE = Path(__file__).parent
+HERE = Path(__file__).parents[1]  # the folder of the scripts
 TORCHRUN = "torchrun --nproc-per-node 4"
 HOROVODRUN = "horovodrun -np 4 --gloo -H localhost:4"  # several nodes: -np 8 -H first:4,second:4
 BUILD = "horovod_install.sh"
@@ -29,7 +29,7 @@ class Recipe:
     Attributes:
         about: A one-line description.
         launches: Command lines to run in the folder that the recipe is copied to.
-        configs: Files that are copied with the script, relative to this package.
+        configs: Files that are copied with the script, relative to `HERE`.
         needs: Required packages besides `decent-opt[recipes]`.
     """
 
@@ -124,7 +124,7 @@ RECIPES = {
 
 
 def files_of(name: str) -> list[str]:
-    """Return the paths of a recipe's script and configs, relative to this package.
+    """Return the paths of a recipe's script and configs, relative to `HERE`.
 
     Raises:
         ConfigError: If there is no such recipe.

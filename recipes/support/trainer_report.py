@@ -13,9 +13,9 @@ from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.monitoring import RoundRecord
-from decent_opt.recipes.methods import describe
-from decent_opt.recipes.progress import hide_library_bars_in_pipes
-from decent_opt.recipes.report import Run
+from decent_opt.recipes.support.methods import describe
+from decent_opt.recipes.support.progress import hide_library_bars_in_pipes
+from decent_opt.recipes.support.report import Run
 
 ABOUT_CHECKPOINTS = ("save_steps", "save_total_limit", "save_only_model", "load_best_model_at_end")
 

@@ -15,8 +15,8 @@ from textwrap import shorten
 from typing import Any
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.files import find
-from decent_opt.recipes.tables import cell_text, each_object
+from decent_opt.recipes.support.files import find
+from decent_opt.recipes.support.tables import cell_text, each_object
 
 Message = dict[str, Any]
 

@@ -18,8 +18,8 @@ from rich.table import Table
 from decent_opt.config import VARIABLE
 from decent_opt.config.switches import Switch
 from decent_opt.native import build
-from decent_opt.recipes.progress import progress_bar
-from decent_opt.recipes.text import Corpus, batch
+from decent_opt.recipes.support.progress import progress_bar
+from decent_opt.recipes.support.text import Corpus, batch
 
 HOSTS = 2
 MICRO_BATCHES = 4

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.files import PACKED_ENDINGS, ending, find, first_bytes, is_plain, open_plain, text_of
-from decent_opt.recipes.rows import (
+from decent_opt.recipes.support.files import PACKED_ENDINGS, ending, find, first_bytes, is_plain, open_plain, text_of
+from decent_opt.recipes.support.rows import (
     Row,
     advice_for_chats,
     columns_of,

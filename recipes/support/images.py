@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.files import is_data
-from decent_opt.recipes.tables import load_split
-from decent_opt.recipes.workers import world
+from decent_opt.recipes.support.files import is_data
+from decent_opt.recipes.support.tables import load_split
+from decent_opt.recipes.support.workers import world
 
 logger = logging.getLogger(__name__)
 
@@ -94,7 +94,7 @@ def read_images(examples: Iterable[Example], side: int, place: str) -> tuple[lis
     if others and world()[0] == 0:
         logger.warning(
             "%d images, such as %s, are transparent or have more than 8 bits, which transformers' pipeline misreads. "
-            "Pass it decent_opt.recipes.images.as_trained(file, classify.model.config) instead of such a file.",
+            "Pass it decent_opt.recipes.support.images.as_trained(file, classify.model.config) instead of such a file.",
             len(others),
             others[0],
         )

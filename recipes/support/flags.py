@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import Field, field, fields
 from typing import Any, TypeVar
 
-from decent_opt.recipes.progress import hide_library_bars_in_pipes
+from decent_opt.recipes.support.progress import hide_library_bars_in_pipes
 
 S = TypeVar("S")
 
