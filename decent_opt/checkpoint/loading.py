@@ -1,12 +1,20 @@
-"""Load a checkpoint, resharding its tensors and averaging its replicas if the layout has changed."""
+"""Load a checkpoint, resharding its tensors and averaging its replicas if the layout has changed.
+
+Choose the saved replicas that a rank reads.
+
+same number of ranks             its own state, bit-exact
+only the average was saved       the average
+different number of replicas     the mean of all replicas, of which each rank reads some (`resized`)
+"""
 
 from __future__ import annotations
 
 import json
 import logging
 import os
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -15,12 +23,12 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt._moved import earlier_names
 from decent_opt.checkpoint.collect import HasState, base_of, check_optimizer, to_all
-from decent_opt.checkpoint.files import Part, part_of
+from decent_opt.checkpoint.files import Part, part_of, parts_in
 from decent_opt.checkpoint.layout import RankLayout, bare
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.checkpoint.origin import Origin, check_same_save
+from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.resized import resized
-from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_replicas, share_of
 from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.config import DecentConfig
@@ -278,3 +286,65 @@ def _shard(local: Tensor, like: DTensor) -> DTensor:
     return DTensor.from_local(
         local, like.device_mesh, like.placements, run_check=False, shape=like.shape, stride=like.stride()
     )
+
+
+# -- choosing the saved replicas ---------------------------------------------------------------------------------------
+
+
+class Source(NamedTuple):
+    """The parts from which a rank reads one saved replica.
+
+    Attributes:
+        parts: The ranks whose parts are needed.
+        home: The one among them whose rank-local state is used.
+    """
+
+    parts: Sequence[int]
+    home: int
+
+    def open(self, folder: Path, found: Found, here: RankLayout | None) -> Replica:
+        """Open the replica. Raises `ConfigError` if it cannot be read."""
+        return Replica(folder, found.ranks, self.parts, self.home, here)
+
+
+def goes_on(found: Found, here: RankLayout) -> bool:
+    """Return whether each rank can resume from its own part."""
+    if found.ranks != here.ranks:
+        return False
+    if not found.about.machines:  # earlier releases could resume only this way
+        return True
+    whole = not found.about.cuts and not here.cuts
+    return whole or (bool(found.about.cuts and here.cuts) and here.replicas == saved_replicas(found))
+
+
+def saved_replicas(found: Found) -> list[list[int]]:
+    """Return the ranks of each saved replica."""
+    return found.about.replicas(found.ranks)
+
+
+def source_of(index: int, found: Found, here: RankLayout) -> Source:
+    """Return the source of the saved replica with the given index, modulo the number of replicas."""
+    saved = saved_replicas(found)
+    ranks = saved[index % len(saved)]
+    home = ranks[here.place % len(ranks)]
+    same_shards = bool(here.cuts) and len(ranks) == len(here.replica)
+    in_one_part = (same_shards or not found.about.cuts) and not found.about.shard_state
+    return Source([home] if in_one_part else ranks, home)
+
+
+def first_there(found: Found, here: RankLayout) -> Source:
+    """Return the saved replica with this rank's replica index, or the next one that some machine still has."""
+    every = [source_of(here.index + step, found, here) for step in range(len(saved_replicas(found)))]
+    return next((source for source in every if found.parts.issuperset(source.parts)), every[0])
+
+
+def share_of(folder: Path, found: Found, here: RankLayout, across: Transport) -> list[Source]:
+    """Return the replicas that this rank reads. Each goes to a rank that has it locally, if any does. Collective."""
+    have = cast("list[set[int]]", across.gather(set(parts_in(folder).get(found.ranks, ()))))
+    shares = []
+    for index in range(len(saved_replicas(found))):
+        source = source_of(index, found, here)
+        readers = [rank for rank, parts in enumerate(have) if parts.issuperset(source.parts)] or range(across.size)
+        if readers[index % len(readers)] == across.rank:
+            shares.append(source)
+    return shares

@@ -2,8 +2,8 @@
 
 from decent_opt.config.default_exchange import slow_exchange
 from decent_opt.config.fields import DecentConfig, Source
+from decent_opt.config.merge import resolve
 from decent_opt.config.options import share, whole
-from decent_opt.config.resolved import resolve
 from decent_opt.config.schema import ALLOWED, BufferRule, Period
 from decent_opt.config.sources import VARIABLE, drop_none, read, short_repr, unknown
 from decent_opt.errors import ConfigError

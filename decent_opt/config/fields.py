@@ -16,7 +16,6 @@ from typing import Any, TypeAlias
 import numpy as np
 from pydantic import ValidationError
 
-from decent_opt.config.hints import value_hint
 from decent_opt.config.layers import Layers
 from decent_opt.config.method_rules import (
     GRADIENT_METHODS,
@@ -27,7 +26,7 @@ from decent_opt.config.method_rules import (
     with_outer_step,
 )
 from decent_opt.config.schema import ALLOWED, OptionSchema
-from decent_opt.config.sources import as_written, read, short_repr, unknown
+from decent_opt.config.sources import as_written, read, short_repr, unknown, value_hint
 from decent_opt.errors import ConfigError
 
 Source: TypeAlias = "str | os.PathLike[str] | Mapping[str, Any] | DecentConfig | Layers | None"

@@ -220,3 +220,16 @@ def _warn_on_first_rank(sentences: Iterable[str]) -> None:
 @cache  # A run merges its options several times.
 def _warn(sentence: str) -> None:
     logger.warning("%s", sentence)
+
+
+# -- merging without raising, so that a rank with an invalid option can inform the others first ------------------------
+
+
+def resolve(
+    config: Source, options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None
+) -> DecentConfig | ConfigError:
+    """Return the result of `merge` for the same arguments, or its error."""
+    try:
+        return merge(config, options, defaults)
+    except ConfigError as error:
+        return error

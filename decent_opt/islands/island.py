@@ -1,15 +1,22 @@
 """One island of a run, with its view of the membership and its connections to the other members.
 
 Background threads receive the other members' messages. Between steps, the main thread checks for membership changes.
+
+Decide which silent members an island treats as lost.
+
+The other members trust an island that reports a lost member. An island that is itself cut off must therefore not report
+them one by one: each would drop those that were reported before it, and the run would fall apart.
 """
 
 from __future__ import annotations
 
 import atexit
 import logging
+import math
 import threading
 import time
 import uuid
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
@@ -18,7 +25,6 @@ from decent_opt.islands.connections import Connections, MembersChanging, link_to
 from decent_opt.islands.link import Link
 from decent_opt.islands.partitions import PartitionMerger
 from decent_opt.islands.serialization import Message
-from decent_opt.islands.silence import Silence
 from decent_opt.islands.transport import IslandTransport
 from decent_opt.islands.views import Member, Membership, View
 
@@ -290,3 +296,30 @@ class Island:
                 with self._changed:
                     self._merger.seek()
             time.sleep(BEAT)
+
+
+# -- silent members ----------------------------------------------------------------------------------------------------
+
+TOGETHER = 2.0  # seconds; the maximum spread of the others' last heartbeats when this island is cut off
+
+
+class Silence:
+    """Measures silence in this island's own heartbeats, so that a pause of its process counts as a single beat.
+
+    Args:
+        limit: Seconds without a byte after which a member is lost.
+        beat: Seconds between heartbeats.
+    """
+
+    def __init__(self, connections: Connections, limit: float, beat: float) -> None:
+        beats = math.ceil(limit / beat)
+        self._connections = connections
+        self._times = deque([time.monotonic()] * (beats + 1), maxlen=beats + 1)
+        self._together = min(math.ceil(TOGETHER / beat), beats // 3)
+
+    def beat(self) -> list[str]:
+        """Count a heartbeat, and return the members that timed out and those that fell silent with them."""
+        self._times.append(time.monotonic())
+        if not self._connections.silent_since(self._times[0]):
+            return []
+        return self._connections.silent_since(self._times[self._together])

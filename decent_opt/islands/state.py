@@ -20,8 +20,7 @@ from torch import Tensor, nn
 
 from decent_opt.buckets.bucket import bytes_of
 from decent_opt.errors import ConfigError
-from decent_opt.islands.connections import MembersChanging
-from decent_opt.islands.inbox import Channel, Gone
+from decent_opt.islands.connections import Channel, Gone, MembersChanging
 from decent_opt.islands.island import Island, StateRequest
 from decent_opt.islands.link import STATE
 from decent_opt.islands.serialization import deserialize, serialize

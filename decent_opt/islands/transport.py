@@ -19,7 +19,7 @@ from decent_opt.buckets.bucket import bytes_of
 from decent_opt.communication import Traffic
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.errors import PeerLost
-from decent_opt.islands.inbox import Channel, Gone, Inbox
+from decent_opt.islands.connections import Channel, Gone, Inbox
 from decent_opt.islands.link import COLLECTIVE, ROUND
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.views import View

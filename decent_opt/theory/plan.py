@@ -1,7 +1,7 @@
 """Estimate the step time, traffic and memory of each method for a job.
 
 `methods` lists the candidates, `evidence` has the measured losses, and `recommendation` decides. The formulas are in
-`time`, `message_sizes`, `memory`, `host_memory` and `sharded_overhead`.
+`time`, `message_sizes`, `memory`, `host_memory` and `overhead`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from functools import reduce
 
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
 from decent_opt.config.default_exchange import waiting_rounds
-from decent_opt.theory import host_memory, memory, message_sizes, sharded_overhead
+from decent_opt.theory import host_memory, memory, message_sizes, overhead
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
 from decent_opt.theory.methods import (
     DEFAULT_BITS,
@@ -174,9 +174,9 @@ def _compute_seconds(job: Job, processor: Processor, method: Method) -> float:
     """Return the time of a step's kernels or of their launches, including those of the sharded collectives."""
     if not (method.cached and processor.is_gpu):
         return job.step
-    traffic = sharded_overhead.traffic(job, method.key == LOSSLESS, method.caches_on_host)
+    traffic = overhead.traffic(job, method.key == LOSSLESS, method.caches_on_host)
     # Their streams have priority, so their kernels displace the model's. A copy reads and writes.
-    return max(job.step + traffic / 2 / processor.copies, sharded_overhead.cpu_seconds(job))
+    return max(job.step + traffic / 2 / processor.copies, overhead.cpu_seconds(job))
 
 
 def _as_run(job: Job, method: Method) -> Job:

@@ -8,9 +8,8 @@ the period. This package is only data and linear algebra, independent of process
 
 from __future__ import annotations
 
-from decent_opt.topology.base import CyclicTopology, Peers, Topology
+from decent_opt.topology.base import CyclicTopology, Peers, Topology, permute
 from decent_opt.topology.factory import NAMES, TopologySpec, make_topology
-from decent_opt.topology.placement import permute
 from decent_opt.topology.spectrum import beta, consensus_factor, rounds_to_reduce, spectral_gap
 from decent_opt.topology.weights import fastest_mixing, metropolis_hastings, uniform_weights
 

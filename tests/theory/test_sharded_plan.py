@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from decent_opt.algorithms.sharded.held import MAX_MICRO_BATCHES
-from decent_opt.theory import host_memory, memory, sharded_overhead
+from decent_opt.theory import host_memory, memory, overhead
 from decent_opt.theory.methods import FSDP, LOSSLESS, MEGATRON, MEGATRON_INSTANCES, SHARDED_DDP, ZERO2
 from decent_opt.theory.plan import Row, inside_host, plan
 from decent_opt.theory.time import FORWARD, Job, Link, Processor
@@ -43,11 +43,9 @@ def test_the_collectives_cost_what_was_counted(engine, layout, model, parameters
     assert (cache.upload, cache.download) == pytest.approx((upload, download), rel=0.03)
     assert cache.nbytes == pytest.approx(pinned, rel=0.08)  # Pinned slabs have unused ends.
     assert memory.staging(job) == pytest.approx(max(peaks) + nccl, rel=0.04)
-    traffic = sharded_overhead.traffic(job, lossless=False, caches_on_host=True)
+    traffic = overhead.traffic(job, lossless=False, caches_on_host=True)
     assert traffic == pytest.approx(by_torch + by_triton, rel=0.06)  # The codecs' constants serve both layouts.
-    assert sharded_overhead.launches(job) == pytest.approx(
-        per_step(fast[1]), rel=0.1
-    )  # Larger layers have more pieces.
+    assert overhead.launches(job) == pytest.approx(per_step(fast[1]), rel=0.1)  # Larger layers have more pieces.
 
 
 @pytest.mark.parametrize(("engine", "held"), [("fsdp2", 4), ("zero3", 2)])
@@ -71,7 +69,7 @@ def test_every_micro_batch_pays_for_memory_traffic_and_launches() -> None:
 
     # FSDP2 moves about 2.5 bytes per parameter, and ZeRO-3 launches about 3,800 kernels and copies.
     assert seconds("fsdp2", 9) - seconds("fsdp2", 8) == pytest.approx(2.5 * 7e9 / (2 * GPU.copies), rel=0.1)
-    assert seconds("zero3", 65) - seconds("zero3", 64) == pytest.approx(3800 * sharded_overhead.CPU_PER_LAUNCH, rel=0.1)
+    assert seconds("zero3", 65) - seconds("zero3", 64) == pytest.approx(3800 * overhead.CPU_PER_LAUNCH, rel=0.1)
 
 
 @pytest.mark.parametrize(("inside", "shares_the_bus"), [(2e9, False), (1e9, True)])
