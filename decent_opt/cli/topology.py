@@ -2,7 +2,7 @@
 
 Traffic is the number of models sent times the model size, per worker and round. It excludes the 40-byte message header.
 
-Drawings put workers on a circle, with worker 0 at the top. If exactly one worker is connected to all others, it is placed
+Drawings put workers on a circle, with worker 0 at the top. If exactly one worker is connected to all others, it is
 in the center. A time-varying topology is drawn with the edges of all its rounds.
 """
 
