@@ -18,13 +18,15 @@ from functools import partial, wraps
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from inspect import isfunction
 from types import ModuleType
-from typing import Any
-
-from torch import Tensor
+from typing import TYPE_CHECKING, Any
 
 from decent_opt._patching import after_import, import_hook
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 _PREFIX = "decent_opt."  # left out of all module names in the tables
 
@@ -45,10 +47,17 @@ MODULES: dict[str, str] = {
     "checkpoint.given": "checkpoint.collect",
     "checkpoint.lending": "checkpoint.transfer",
     "checkpoint.room": "checkpoint.disk_full",
+    "checkpoint.source": "checkpoint.loading",
     "checkpoint_files": "checkpoint.files",
     "checkpoint_resized": "checkpoint.resized",
-    "cli.plan_picture": "cli.plan_plot",
-    "cli.plan_shown": "cli.plan_output",
+    "cli.doctor_checks": "cli.doctor.gpu_checks",
+    "cli.doctor_gpu": "cli.doctor.gpu_checks",
+    "cli.drawing": "cli.topology",
+    "cli.plan_command": "cli.plan.advice",
+    "cli.plan_model": "cli.plan.model_shape",
+    "cli.plan_picture": "cli.plan.plot",
+    "cli.plan_shown": "cli.plan.output",
+    "cli.topology_report": "cli.topology",
     "communication.alarm": "communication.watchdog",
     "communication.beside": "communication.message_thread",
     "communication.board": "communication.watchdog",
@@ -62,10 +71,11 @@ MODULES: dict[str, str] = {
     "compressors_cli": "cli.compressors",
     "config.allowed": "config.fields",
     "config.kinds": "config.fields",
+    "config.resolved": "config.merge",
     "config.unasked": "config.default_exchange",
     "config_cli": "cli.config",
     "config_sources": "config",
-    "doctor": "cli.doctor",
+    "doctor": "cli.doctor.host_checks",
     "gossip.bucket_state": "buckets.compressed",
     "gossip.buckets": "buckets.bucket",
     "gossip.common": "algorithms.onebit.exchange",
@@ -165,12 +175,14 @@ MODULES: dict[str, str] = {
     "islands.copies": "islands.ranks",
     "islands.crew": "islands.ranks",
     "islands.doors": "islands.listener",
+    "islands.inbox": "islands.connections",
     "islands.meeting": "islands.rendezvous",
     "islands.messages": "islands.serialization",
     "islands.notice": "islands.termination",
     "islands.plain": "islands.serialization",
     "islands.rest": "islands.state",
     "islands.sides": "islands.partitions",
+    "islands.silence": "islands.island",
     "islands.status": "islands.connections",
     "native.calls": "native.cpu",
     "native.gpu_moments": "native.gpu",
@@ -198,6 +210,28 @@ MODULES: dict[str, str] = {
     "optim.survival": "worker.peer_loss",
     "optim.together": "optim.multi",
     "options": "config.options",
+    "recipes.baseline": "recipes.support.methods",
+    "recipes.catalogue": "recipes.support.catalogue",
+    "recipes.chats": "recipes.support.chats",
+    "recipes.files": "recipes.support.files",
+    "recipes.flags": "recipes.support.flags",
+    "recipes.images": "recipes.support.images",
+    "recipes.labelled": "recipes.support.labelled",
+    "recipes.methods": "recipes.support.methods",
+    "recipes.models": "recipes.support.models",
+    "recipes.papers.nets": "recipes.papers.ring",
+    "recipes.papers.ninety_nine_picture": "recipes.papers.ninety_nine",
+    "recipes.papers.pd_sgdm_picture": "recipes.papers.pd_sgdm",
+    "recipes.papers.speedup": "recipes.papers.pd_sgdm",
+    "recipes.picture": "recipes.support.picture",
+    "recipes.pieces": "recipes.support.text",
+    "recipes.progress": "recipes.support.progress",
+    "recipes.report": "recipes.support.report",
+    "recipes.rows": "recipes.support.rows",
+    "recipes.tables": "recipes.support.tables",
+    "recipes.text": "recipes.support.text",
+    "recipes.trainer_report": "recipes.support.trainer_report",
+    "recipes.workers": "recipes.support.workers",
     "recipes_cli": "cli.recipes",
     "rounds.amp": "worker.local_step",
     "rounds.auto_period": "worker.auto_period",
@@ -254,8 +288,9 @@ MODULES: dict[str, str] = {
     "rounds.untraced": "_compile",
     "rounds.worker": "worker.worker",
     "rounds.zeros": "algorithms.onebit.keep_zeros",
-    "topology.drawing": "cli.drawing",
-    "topology.report": "cli.topology_report",
+    "topology.drawing": "cli.topology",
+    "topology.placement": "topology.base",
+    "topology.report": "cli.topology",
 }
 
 PACKAGES: set[str] = {
@@ -341,15 +376,31 @@ NAMES: dict[str, dict[str, str]] = {
         "load": "checkpoint.loading:load",
         "saved_ranks": "checkpoint.files:saved_ranks",
     },
-    "cli.plan": {"answer": "cli.plan_advice:answer"},
-    "cli.plan_output": {"to_loss": "cli.plan_tables:to_loss"},
+    "cli.doctor": {
+        "Finding": "cli.doctor.host_checks:Finding",
+        "Integration": "cli.doctor.host_checks:Integration",
+        "average_of_ranks": "cli.doctor.host_checks:average_of_ranks",
+        "backends": "cli.doctor.host_checks:backends",
+        "compiled_code": "cli.doctor.host_checks:compiled_code",
+        "devices": "cli.doctor.host_checks:devices",
+        "installed_version": "cli.doctor.host_checks:installed_version",
+        "integrations": "cli.doctor.host_checks:integrations",
+        "live_check": "cli.doctor.host_checks:live_check",
+        "messages": "cli.doctor.host_checks:messages",
+        "packages": "cli.doctor.host_checks:packages",
+    },
+    "cli.plan": {
+        "answer": "cli.plan.advice:answer",
+        **{name: f"cli.plan.options:{name}" for name in ("Device", "Network", "Optimizer", "Precision")},
+        **{name: f"cli.plan.output:{name}" for name in ("as_data", "show", "write_row")},
+    },
     "communication": {"in_world": "global_rank"},
     "communication.transport": {"in_world": "global_rank"},
     "communication.two_levels": {"host_name": "communication.hosts:host_name"},
     "config": {"given": "drop_none", "shown": "short_repr"},
     "config.default_exchange": {"EXCHANGE_OPTIONS": "config.method_rules:EXCHANGE_OPTIONS", "with_rule": "with_preset"},
     "config.fields": {"replaces_default": "config.method_rules:replaces_default"},
-    "config.resolved": {"tell_if_unheard": "config.merge:merge"},
+    "config.merge": {"tell_if_unheard": "merge"},
     "config.sources": {"given": "drop_none", "shown": "short_repr"},
     "gossip": {
         "Bucket": "buckets.bucket:Bucket",
@@ -422,16 +473,15 @@ NAMES: dict[str, dict[str, str]] = {
         "JoinedState": "CombinedState",
         "Last": "PrimaryOptimizer",
     },
-    "recipes.labelled": {
-        "is_data": "recipes.files:is_data",
-        "load_split": "recipes.tables:load_split",
-        "read_columns": "recipes.tables:read_columns",
+    "recipes.support.labelled": {
+        "is_data": "recipes.support.files:is_data",
+        "load_split": "recipes.support.tables:load_split",
+        "read_columns": "recipes.support.tables:read_columns",
     },
-    "recipes.text": {
-        "find": "recipes.files:find",
-        "read_columns": "recipes.tables:read_columns",
-        "read_text": "recipes.pieces:read_text",
-        "text_of": "recipes.files:text_of",
+    "recipes.support.text": {
+        "find": "recipes.support.files:find",
+        "read_columns": "recipes.support.tables:read_columns",
+        "text_of": "recipes.support.files:text_of",
     },
     "simulation": {
         "BlockTwin": "BlockSimulator",
@@ -499,11 +549,6 @@ def keep_old_names() -> None:
     import_hook.aliases = {_PREFIX + old: OldNames().spec for old in (*MODULES, *PACKAGES)}
     for name in sorted(_PATCHED):
         after_import((_PREFIX + name).rstrip("."), _add_old_names)
-    for old, current in MODULES.items():
-        # An import binds the module in its package. That must not replace a function such as `optim.proximal`.
-        package, _, child = old.rpartition(".")
-        if child in getattr(sys.modules.get(_PREFIX + package), "__all__", ()):
-            sys.modules[_PREFIX + old] = import_module(_PREFIX + current)
 
 
 def earlier_names(name: str) -> set[str]:
@@ -542,7 +587,10 @@ def _add_old_names(module: ModuleType) -> None:
     exported = vars(module).get("__all__", [])
     for old, location in NAMES.get(short, {}).items():
         source, _, current = location.rpartition(":")
-        setattr(module, old, getattr(import_module(_PREFIX + source) if source else module, current))
+        # Other modules' names wait for their first use: such a module may be half imported, or not needed at all.
+        # Recipes and removed packages get them now, for `import *`.
+        if not source or short in PACKAGES or short.startswith("recipes."):
+            setattr(module, old, getattr(import_module(_PREFIX + source) if source else module, current))
         if current in exported and old not in exported:
             exported.append(old)
     for name, members in MEMBERS.get(short, {}).items():
@@ -553,16 +601,22 @@ def _add_old_names(module: ModuleType) -> None:
         name, _, method = location.partition(".")
         cls = getattr(module, name)
         setattr(cls, method, _accept_old_keywords(getattr(cls, method), keywords))
-    if short in _PARENTS:
-        vars(module)["__getattr__"] = partial(_import_old_child, module.__name__)
+    for name in exported:
+        # An import binds the module in its package. That must not replace a function such as `optim.proximal`.
+        if moved := MODULES.get(f"{short}.{name}"):
+            sys.modules[f"{module.__name__}.{name}"] = import_module(_PREFIX + moved)
+    vars(module).setdefault("__getattr__", partial(import_attribute, module.__name__))
 
 
-def _import_old_child(package: str, child: str) -> ModuleType:
-    """Import an old module when it is read as an attribute of its package, as in `decent_opt.optim.iasgd.IASGD`."""
-    short = f"{package}.{child}".removeprefix(_PREFIX)
-    if short not in MODULES and short not in PACKAGES:
-        raise AttributeError(f"module {package!r} has no attribute {child!r}")
-    return import_module(_PREFIX + short)
+def import_attribute(module: str, name: str) -> Any:
+    """Import a name that has left a module, or a current or old submodule, as in `decent_opt.optim.iasgd.IASGD`."""
+    short = module.partition(".")[2]
+    source, _, current = NAMES.get(short, {}).get(name, "").rpartition(":")
+    if source:
+        return getattr(import_module(_PREFIX + source), current)
+    if short in _PARENTS and name.isidentifier() and not name.startswith("__") and find_spec(f"{module}.{name}"):
+        return import_module(f"{module}.{name}")
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
 def _forward(cls: type, name: str) -> Any:

@@ -1,0 +1,349 @@
+"""What `decent-opt plan` advises: a method, its command and its costs, and how to make a job fit."""
+
+from __future__ import annotations
+
+import json
+import math
+import textwrap
+from collections.abc import Sequence
+from dataclasses import replace
+
+from decent_opt.cli.tables import in_bytes, rounded
+from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
+from decent_opt.integrations._internal.launcher.comparison import PLAIN_STEPS
+from decent_opt.theory import message_sizes
+from decent_opt.theory.host_memory import cache_budget
+from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, SHARDED_DDP, Method, methods
+from decent_opt.theory.plan import memory_per_gpu, memory_per_host, missing_resources, split_micro_batches
+from decent_opt.theory.recommendation import (
+    ERROR,
+    WORTH_IT,
+    Row,
+    Verdict,
+    best_baseline,
+    default_row,
+    is_clearly_faster,
+    own_baseline,
+    verdict,
+)
+from decent_opt.theory.time import Job
+from decent_opt.theory.workload import ModelShape
+
+WIDTH = 100  # columns of everything that `decent-opt plan` prints
+
+BASELINE_SETUP = {
+    BF16_HOOK: "Add to your script: model.register_comm_hook(None, default_hooks.bf16_compress_hook)",
+    SHARDED_DDP: "Call fully_shard with a (replicas, GPUs per shard group) mesh.",
+    MEGATRON_INSTANCES: "Set Megatron's num_distributed_optimizer_instances to the number of hosts.",
+}
+ENGINES = {None: "FSDP2", "fsdp2": "FSDP2", "zero3": "ZeRO-3", "zero2": "ZeRO-2", "megatron": "Megatron"}
+
+
+def command(method: Method, job: Job, compare: bool = False, always: bool = False) -> str:
+    """Return the shell command that starts `train.py` with a baseline or with a method that the launcher supports.
+
+    Args:
+        compare: Whether the launcher also times plain steps.
+        always: Whether to name the method, so that the launcher does not step aside on a fast network.
+    """
+    if job.single_host:
+        torchrun = f"torchrun --standalone --nproc-per-node {job.workers} train.py"
+    else:
+        torchrun = (
+            f"torchrun --nnodes {job.hosts} --nproc-per-node {job.gpus_per_host} \\\n"
+            "    --node-rank $NODE_RANK --master-addr $MASTER_ADDR train.py"
+        )
+    if method.baseline:
+        return torchrun
+    launcher = f"decent-opt run {'--compare ' * compare}{_config_flag(method, always)}--"
+    if len(launcher) + len(torchrun.splitlines()[0]) < WIDTH - 2:
+        return f"{launcher} {torchrun}"
+    # Only JSON text is long enough to be wrapped, and it may contain line breaks.
+    lines = textwrap.wrap(launcher, WIDTH - 10, subsequent_indent="    ", break_on_hyphens=False)
+    last = lines.pop()
+    if last.strip() == "--":
+        last = f"{lines.pop()} --"
+    return "\n".join([*lines, f"{last} \\", f"    {torchrun}"])
+
+
+def _config_flag(method: Method, always: bool) -> str:
+    """Return the shortest `--config` that selects a method, followed by a space; nothing for the default."""
+    if method.quantized:  # the launcher's default, which detects hosts itself
+        implied: dict[str, object] = {"algorithm": "allreduce", "host_size": "auto"}
+        if method.mixes != "shards":  # `shard_group_size` alone names no method
+            implied["bits"] = DEFAULT_BITS
+        needed = {name: value for name, value in method.options.items() if implied.get(name) != value}
+        options = {"algorithm": "allreduce"} | needed if always else needed
+    else:
+        options = method.options | ({"host_size": "auto"} if method.mixes == "hosts" else {})
+    if not options:
+        return ""
+    if options.keys() == {"algorithm"}:
+        return f"--config {options['algorithm']} "
+    return f"--config '{json.dumps(options)}' "
+
+
+def setup(method: Method, job: Job | None = None) -> str:
+    """Return what the script must do for the command to match the plan, or "" if any DDP script will do."""
+    if not method.sharded:
+        return BASELINE_SETUP.get(method.name, "")
+    if job is not None and job.uses_megatron:
+        return BASELINE_SETUP.get(method.name, "Your script must set use_distributed_optimizer.")
+    engine = "FSDP2" if job is None or method.name == SHARDED_DDP else ENGINES[job.engine]
+    if method.mixes == "world":
+        text = f"Your script must shard the model over all GPUs with {engine}."
+        if "micro_batches" in method.options:
+            text += " Set micro_batches to its gradient accumulation steps; with the Trainer, plan with --trainer."
+        return text
+    text = BASELINE_SETUP.get(method.name, f"Your script must use {engine}; each shard group gets one replica.")
+    if engine != "FSDP2" or (job is not None and job.trainer):
+        return text
+    if method.local_steps:
+        return f"{text} Without the Trainer or Accelerate, it calls `decentralize` instead: docs/local-steps.md."
+    if job is not None and job.accumulation > 1:
+        return f"{text} Call set_requires_all_reduce(False) for all micro-batches but the last."
+    return text
+
+
+# -- the recommendation ------------------------------------------------------------------------------------------------
+
+MOSTLY_IDLE = 0.5  # of a step
+SHORT_SEQUENCE = 128  # tokens
+SLOW_COMPARISON = 600  # seconds
+TRIAL = 10  # a trial run has this many times fewer steps than the whole run
+
+
+def answer(rows: Sequence[Row], job: Job) -> str:
+    """Return the recommendation as one sentence."""
+    best = rows[0]
+    plain = spoken(best_baseline(rows).method, job)
+    found = verdict(rows)
+    if found is Verdict.NOTHING_FITS:
+        return f"Nothing fits: {plain} needs an estimated {_memory_needs(best.needs, best.host_bytes)}."
+    if found is Verdict.DEFAULT:
+        return f"Use the default: an estimated {_gains(best, rows, job)}."
+    if found is Verdict.UNDECIDED:
+        speed = speedup(best, best_baseline(rows))
+        return (
+            f"The estimate cannot decide: the default is {speed} as fast as {plain}, which is within the planner's "
+            f"error of {ERROR:.0%}. Measure it:"
+        )
+    return f"Use {spoken(best.method, job)}: {_why_plain(rows, job)}."
+
+
+def _why_plain(rows: Sequence[Row], job: Job) -> str:
+    default = default_row(rows)
+    if default is None or (job.single_host and default.too_large and rows[0].method.sharded):
+        return "a model that is sharded inside one host has nothing to compress"
+    if default.steps_aside:
+        return f"`decent-opt run` steps aside from {FAST_BITS_PER_GPU / 1e9:g} Gbit/s per GPU, which this link reaches"
+    if rows[0].hardly_waits:
+        return f"it is estimated to wait for the network less than {WORTH_IT - 1:.0%} of the time"
+    if default.too_large:
+        return "the default is estimated not to fit in memory"
+    if not is_clearly_faster(rows[0], default):
+        return f"neither the default nor another layout is faster by more than the planner's error of {ERROR:.0%}"
+    return f"an estimated {speedup(rows[0], default)} as fast as the default"
+
+
+def _gains(row: Row, rows: Sequence[Row], job: Job) -> str:
+    """Return a row's speed relative to the script's own engine and, if that is another, to the best plain layout."""
+    plain = {other.method.name: other for other in (own_baseline(rows), best_baseline(rows))}
+    return ", and ".join(f"{speedup(row, other)} as fast as {spoken(other.method, job)}" for other in plain.values())
+
+
+def other_gain(rows: Sequence[Row], job: Job) -> str:
+    """Return the default's gain if it is not recommended but clearly beats the script's own engine, or else ""."""
+    default = default_row(rows)
+    own = own_baseline(rows)
+    if default is None or default.too_large or verdict(rows) is Verdict.DEFAULT or not is_clearly_faster(default, own):
+        return ""
+    if default.steps_aside:
+        return (
+            f"Compression is still an estimated {_gains(default, rows, job)}; `decent-opt run --compare` measures it."
+        )
+    return (
+        f"The default needs no other layout, and is an estimated {speedup(default, own)} as fast as "
+        f"{spoken(own.method, job)}. `decent-opt run --compare` measures only that gain, so time "
+        f"{spoken(best_baseline(rows).method, job)} in a run of its own."
+    )
+
+
+def micro_batch_caveat(rows: Sequence[Row], job: Job) -> str:
+    """Return the micro-batches behind a stated gain over an engine whose traffic grows with their number, or ""."""
+    own = own_baseline(rows)
+    is_stated = verdict(rows) is Verdict.DEFAULT or bool(other_gain(rows, job))
+    if not is_stated or not own.method.sharded or job.uses_megatron:
+        return ""
+    assumes = f"The gain over {spoken(own.method, job)} assumes"
+    if not job.micro_batch_tokens:
+        return f"{assumes} no gradient accumulation. `decent-opt plan --tokens` accounts for it."
+    if not own.micro_batch_wait:
+        return ""
+    return (
+        f"{assumes} {job.accumulation} micro-batches of {job.micro_batch_tokens:.0f} tokens per GPU, each of which "
+        "repeats its traffic between hosts. Larger ones shrink the gain, so pass your --micro-batch."
+    )
+
+
+def unit_warning(micro_batch_tokens: float) -> str:
+    """Return a warning if a batch size seems to count sequences, as the frameworks' options do, or else ""."""
+    if micro_batch_tokens >= SHORT_SEQUENCE:
+        return ""
+    return (
+        f"Warning: the tokens per GPU and forward pass are only {micro_batch_tokens:.3g}. --tokens and --micro-batch "
+        "count tokens, so multiply a number of sequences by their length."
+    )
+
+
+def comparison_cost(rows: Sequence[Row], job: Job) -> str:
+    """Return how long the plain steps of `--compare` take if the plan suggests it and they are slow, or else ""."""
+    own = own_baseline(rows)
+    seconds = PLAIN_STEPS * own.seconds
+    if seconds < SLOW_COMPARISON or not (verdict(rows) is Verdict.UNDECIDED or other_gain(rows, job)):
+        return ""
+    duration = f"{rounded(seconds / 60)} minutes" if seconds < 7200 else f"{rounded(seconds / 3600)} hours"
+    return f"The {PLAIN_STEPS} plain steps of --compare take an estimated {duration}."
+
+
+def other_layout(rows: Sequence[Row]) -> Row | None:
+    """Return the fastest row that trains like the default in another layout, if it clearly beats the recommendation."""
+    alike = [row for row in rows if row.method.options.get("bits") == DEFAULT_BITS and not row.method.is_default]
+    faster = [row for row in alike if not row.too_large and is_clearly_faster(row, rows[0])]
+    return min(faster, key=lambda row: row.seconds, default=None)
+
+
+def tradeoff(rows: Sequence[Row]) -> str:
+    """Return what `other_layout` gains and what it costs, or "" if there is none."""
+    row = other_layout(rows)
+    if row is None:
+        return ""
+    change = "keeps the cache on the GPUs" if row.method.cached else "shards the model differently, also in checkpoints"
+    return (
+        f"Row {rows.index(row) + 1} trains like the default, but {change}: an estimated {speedup(row, rows[0])} as "
+        f"fast as row 1, with {in_bytes(row.needs)} per GPU."
+    )
+
+
+def spoken(baseline: Method, job: Job) -> str:
+    """Return a baseline's name as it reads in a sentence."""
+    if baseline.mixes == "world":
+        return f"plain {ENGINES[job.engine]}"
+    names = {BF16_HOOK: "DDP with the bf16 hook", MEGATRON_INSTANCES: "plain Megatron with one instance per host"}
+    return names.get(baseline.name, f"plain {baseline.name}")
+
+
+def speedup(row: Row, other: Row) -> str:
+    """Return a row's steps per second relative to another's, such as 1.06x."""
+    return times(other.seconds / row.seconds)
+
+
+def times(ratio: float) -> str:
+    """Return a ratio as text, with the digits that matter near 1."""
+    return f"{ratio:.2f}x" if 0.1 <= ratio < 2 else f"{rounded(ratio)}x"
+
+
+def ways_to_fit(rows: Sequence[Row], job: Job, memory: float, host_memory: float) -> str:
+    """Return how to make room for the job, or for a default that only its memory rules out, and otherwise ""."""
+    best = rows[0]
+    default = default_row(rows)
+    if default is not None and (default.steps_aside or not is_clearly_faster(default, best)):
+        default = None  # It is not worth more memory.
+    if best.too_large:
+        ways = [best.too_large, *_cheaper_training(best, job, memory, host_memory)]
+        text = f"It would fit with {', or with '.join(ways)}."
+        if default is None or not default.method.cached:
+            return text
+        added = _memory_needs(default.needs - best.needs, default.cache_bytes)
+        return f"{text} That is for plain training: on the present hosts, the default adds {added}."
+    if default is None or not default.too_large:
+        return ""
+    ways = [default.too_large] if default.method.sharded else []
+    ways += _cheaper_training(default, job, memory, host_memory)
+    return f"The default would fit with {', or with '.join(ways)}. Plan that job to see its speed." if ways else ""
+
+
+def _cheaper_training(row: Row, job: Job, memory: float, host_memory: float) -> list[str]:
+    """Return the changes to the job, such as offloading or LoRA, with each of which a method would fit a GPU."""
+    if row.needs <= memory:
+        return []
+    ways = []
+    eight_bit = job.optimizer == "adamw" and not (job.offload or job.uses_megatron)
+    lora = 16 * ModelShape.typical(job.parameters).lora_per_rank
+    changes = {
+        "--precision bf16" + " --optimizer adamw8bit" * eight_bit: replace(job, precision="bf16", eight_bit=eight_bit),
+        "--precision bf16 --lora 16": replace(job, precision="bf16", adapters=lora),
+    }
+    if job.adapters:
+        changes = {"--precision bf16": replace(job, precision="bf16")}
+    elif job.active_parameters:  # The adapters of a mixture of experts cannot be derived from its size.
+        del changes["--precision bf16 --lora 16"]
+    if row.method.sharded:
+        if not (job.eight_bit or job.uses_megatron):
+            changes = {"--offload": replace(job, offload=True)} | changes
+        if job.optimizer != "muon":
+            changes = {"--engine zero3": replace(job, engine="zero3")} | changes
+    changes = {"half the micro-batch": split_micro_batches(job, 2)} | changes
+    # More GPUs do not divide unsharded weights or gradients, so it is worth naming another engine together with them.
+    keeps_unsharded = job.replicates_weights or job.reductions < job.accumulation
+    same = (row.method.key, row.method.mixes)
+    for change, changed in changes.items():
+        method = next((method for method in methods(changed) if (method.key, method.mixes) == same), row.method)
+        needs = memory_per_gpu(changed, method)
+        missing = missing_resources(changed, method, memory, host_memory)
+        if not missing:
+            ways.append(f"{change} ({_memory_needs(needs, memory_per_host(changed, method))})")
+        elif needs <= memory or (keeps_unsharded and changed.engine != job.engine):
+            ways.append(" and ".join([change, *missing]))
+    return ways
+
+
+def _memory_needs(gpu_bytes: float, host_bytes: float) -> str:
+    on_host = f" and {in_bytes(host_bytes)} per host" if host_bytes else ""
+    return f"{in_bytes(gpu_bytes)} per GPU{on_host}"
+
+
+def comparison(best: Row, job: Job) -> str:
+    """Return advice to check the loss if no similar job has been measured, and otherwise ""."""
+    if best.between is None or best.method.baseline:
+        return ""
+    steps = max(1, job.steps // TRIAL)
+    trial = "1 step" if steps == 1 else f"{steps} steps"
+    return f"Its loss was tested only on small jobs: first compare it with `--config lossless` for {trial}."
+
+
+def host_costs(row: Row, job: Job) -> str:
+    """Return a row's host memory and PCIe time, or "" if it uses neither."""
+    if not row.host_bytes:
+        return ""
+    text = f"Each host needs {in_bytes(row.host_bytes)} of memory"
+    if row.cache_bytes:
+        share = "for the cache" if row.cache_bytes == row.host_bytes else f"({in_bytes(row.cache_bytes)} for the cache)"
+        per_rank = math.ceil(cache_budget(row.cache_bytes / job.gpus_per_host) / 1e9)
+        text += f" {share}. Unless twice the cache is free, raise its limit with the option cache_gb={per_rank}"
+    return f"{text}. PCIe copies take {rounded(row.pcie_seconds)} s per step." if row.pcie_seconds else f"{text}."
+
+
+def idle_warning(row: Row) -> str:
+    """Return a warning with the remedy if the devices would wait for most of each step, and otherwise ""."""
+    if 1 - row.trains <= MOSTLY_IDLE:
+        return ""
+    if row.micro_batch_wait > row.seconds * (1 - row.trains) / 2:
+        cause = "in every micro-batch. Raise --micro-batch if memory allows"
+    else:
+        cause = "once per step. Use more tokens per step, or a faster network"
+    return f"Warning: the GPUs would idle {min(0.99, 1 - row.trains):.0%} of the time, mostly waiting {cause}."
+
+
+def weight_range(rows: Sequence[Row], job: Job) -> str:
+    """Return how the default's traffic depends on the learning rate, or "" if it sends no weights."""
+    default = default_row(rows)
+    if default is None or default.sent_between is None:
+        return ""
+    if job.precision == "fp32":
+        return "The default sends float32 weights uncompressed; gather them in bf16 (--precision)."
+    least, most = map(in_bytes, default.sent_between)
+    assumed = f"--learning-rate {message_sizes.learning_rate(job):g}"
+    if not job.lora_rank:
+        assumed += f" and --weight-rms {job.weight_rms:g}"
+    return f"The default sends {least} to {most}, depending on how much the weights change; the table has {assumed}."

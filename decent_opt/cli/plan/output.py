@@ -1,0 +1,395 @@
+"""The output of `decent-opt plan`: text and tables, JSON, or a configuration file."""
+
+from __future__ import annotations
+
+import json
+import math
+import shlex
+import textwrap
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import typer
+from rich.console import Console
+from rich.table import Table
+
+from decent_opt.cli.plan.advice import (
+    ENGINES,
+    WIDTH,
+    answer,
+    command,
+    comparison,
+    comparison_cost,
+    host_costs,
+    idle_warning,
+    micro_batch_caveat,
+    other_gain,
+    other_layout,
+    setup,
+    speedup,
+    spoken,
+    times,
+    tradeoff,
+    ways_to_fit,
+    weight_range,
+)
+from decent_opt.cli.tables import in_bytes, rounded
+from decent_opt.config.sources import VARIABLE, short_repr
+from decent_opt.errors import ConfigError
+from decent_opt.theory.evidence import FAR, OTHER, studies_at
+from decent_opt.theory.methods import MEGATRON, Method
+from decent_opt.theory.plan import is_suitable
+from decent_opt.theory.recommendation import (
+    ERROR,
+    WORTH_IT,
+    Row,
+    Verdict,
+    best_baseline,
+    default_row,
+    own_baseline,
+    verdict,
+)
+from decent_opt.theory.time import Job
+
+OPTIMIZERS = {"adamw": "AdamW", "sgd": "SGD", "muon": "Muon"}
+
+
+def show(
+    rows: Sequence[Row],
+    job: Job,
+    memory: float = math.inf,
+    show_all: bool = False,
+    notes: Sequence[str] = (),
+    host_memory: float = math.inf,
+) -> None:
+    """Print the recommendation and the estimates behind it.
+
+    Args:
+        memory: The bytes of one GPU.
+        show_all: Whether to print every row and the evidence.
+        notes: Sentences to add below the first table.
+        host_memory: The free bytes of one host.
+    """
+    best = rows[0]
+    _say(answer(rows, job))
+    if (line := _recommended_command(rows, job)) is not None:
+        typer.echo(textwrap.indent(line, "  "))
+        _say(other_gain(rows, job), comparison_cost(rows, job), micro_batch_caveat(rows, job))
+        _say(setup(best.method, job), host_costs(best, job))
+        _say(tradeoff(rows))
+        _say(idle_warning(best))
+        _say(comparison(best, job))
+    _say(ways_to_fit(rows, job, memory, host_memory))
+    typer.echo(f"\n{wrapped(_describe(job, memory))}")
+    _print(ranking(rows, show_all))
+    _say(*_legend(rows, job), *notes)
+    _show_changes(rows, job, show_all)
+    if show_all:
+        _show_details(rows)
+
+
+def show_command(row: Row, rows: Sequence[Row], job: Job) -> None:
+    """Print how to start one row."""
+    method = row.method
+    typer.echo()
+    if (line := _command_of(row, rows, job)) is None:
+        _say(f"{method.name} needs a change to your script, and has no command.")
+        return
+    typer.echo(f"{method.name}:\n{textwrap.indent(line, '  ')}")
+    _say(setup(method, job), f"It would fit only with {row.too_large}." if row.too_large else "")
+
+
+def _command_of(row: Row, rows: Sequence[Row], job: Job) -> str | None:
+    method = row.method
+    if method.local_adamw or not (method.options or method.baseline):
+        return None
+    return command(method, job, always=any(other.steps_aside for other in rows))
+
+
+def _recommended_command(rows: Sequence[Row], job: Job) -> str | None:
+    found = verdict(rows)
+    return None if found is Verdict.NOTHING_FITS else command(rows[0].method, job, compare=found is Verdict.UNDECIDED)
+
+
+def _legend(rows: Sequence[Row], job: Job) -> list[str]:
+    """Return the sentences that explain the first table."""
+    own = own_baseline(rows)
+    baseline = best_baseline(rows)
+    default = default_row(rows)
+    error = f"Step times are estimates that can be off by {ERROR:.0%}"
+    if own.method.sharded or baseline.method.sharded:
+        error += ", or more, because those of sharded models are unverified"
+    gain = f"Speedup is over {spoken(baseline.method, job)}"
+    if baseline is not own and not own.too_large:
+        gain += f", the best plain layout; the run report and --compare use {spoken(own.method, job)}"
+    legend = [f"{error}.", f"{gain}."]
+    if default is not None and default.steps_aside:
+        legend.append("The default's row is with compression, as with --config allreduce.")
+    if not job.activations:
+        legend.append("Memory excludes activations (--activations).")
+    if job.optimizer == "muon":
+        legend.append("With Muon, plain FSDP and HSDP may send far more or less.")
+    if job.uses_megatron:
+        legend.append("Megatron is assumed to overlap its collectives, and to use only data parallelism.")
+    if job.shard_group_size not in (None, job.gpus_per_host):
+        legend.append(f"Host shards span {job.shard_group_size} GPUs, between which nothing is compressed.")
+    return [*legend, weight_range(rows, job)]
+
+
+def _show_changes(rows: Sequence[Row], job: Job, show_all: bool) -> None:
+    wanted = changing_rows(rows, job, show_all)
+    if not wanted:
+        return
+    typer.echo("\nMethods that change the training (never recommended; their loss was tested only on small models):")
+    _print(changes(rows, wanted, job))
+    _say(
+        "Each row shows its largest test, and its tests' range of final cross-entropy minus DDP's.",
+        _caveat_of_local_steps(job) if show_all else "",
+    )
+
+
+def _caveat_of_local_steps(job: Job) -> str:
+    if job.single_host:
+        return "On one host, onebit, cpd and pd send through CPU memory, at a speed that is a guess."
+    if job.eight_bit:
+        return "onebit, cpd and pd cannot correct 8-bit Adam's moments, so their tests do not apply."
+    if job.optimizer == "muon":
+        return "With Muon, local steps raise the loss, so the tests of onebit, cpd and pd do not apply."
+    return ""
+
+
+def _show_details(rows: Sequence[Row]) -> None:
+    typer.echo()
+    for remedy in dict.fromkeys(row.too_large for row in rows if row.too_large):
+        places = [str(place) for place, row in enumerate(rows, 1) if row.too_large == remedy]
+        _say(f"Row{'s' * (len(places) > 1)} {', '.join(places)} would fit with {remedy}.")
+    typer.echo("The measured run that is closest to your job, and the speedup if your loss behaves like its:")
+    _print(evidence(rows))
+    _say(
+        f"Distance adds the orders of magnitude in parameters, steps, workers and period, plus {OTHER:g} each for "
+        f"another optimizer and for fine-tuning versus pretraining. Above {FAR:g}, the speedup is extrapolated, and "
+        "its range covers all runs of the method."
+    )
+
+
+def wrapped(text: str) -> str:
+    """Return the text in lines of at most `WIDTH` columns."""
+    return textwrap.fill(text, WIDTH, break_on_hyphens=False)
+
+
+def _describe(job: Job, memory: float) -> str:
+    """Return the job as the planner understood it."""
+    parts = {"active": job.active_parameters, "in LoRA adapters": job.adapters}
+    counts = ", ".join(f"{parameter_count(count)} {name}" for name, count in parts.items() if count)
+    size = f"{parameter_count(job.parameters)} parameters" + (f" ({counts})" if counts else "")
+    optimizer = "8-bit AdamW" if job.eight_bit else OPTIMIZERS[job.optimizer]
+    engine = ENGINES[job.engine] if job.must_shard else "DDP or FSDP2"
+    if job.offload:
+        engine += " with offloading"
+    hosts = f"1 host x {job.workers}" if job.single_host else f"{job.hosts} hosts x {job.gpus_per_host}"
+    devices = "CPU" if math.isinf(memory) else f"GPU ({in_bytes(memory)})"
+    batches = f" in {job.accumulation} micro-batches" if job.accumulation > 1 else ""
+    return (
+        f"{size}, {job.precision}, {optimizer}, {engine}; {hosts} {devices}; "
+        f"{rounded(job.step, 3)} s of compute per step{batches}."
+    )
+
+
+def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
+    """Return the plan for `--json`, with times in seconds and sizes in bytes."""
+    return {
+        "answer": rows[0].method.name,
+        "recommendation": answer(rows, job),
+        "verdict": verdict(rows).value,
+        "error": ERROR,
+        "command": _recommended_command(rows, job),
+        "baseline": best_baseline(rows).method.name,
+        "own_baseline": own_baseline(rows).method.name,
+        "tradeoff": tradeoff(rows) or None,
+        "caveat": micro_batch_caveat(rows, job) or None,
+        "warning": idle_warning(rows[0]) or None,
+        "job": vars(job),
+        "rows": [
+            {
+                "method": row.method.name,
+                "layout": layout(row.method, rows),
+                "default": row is default_row(rows),
+                "changes_training": row.method.changes_training,
+                "seconds_per_step": row.seconds,
+                "training_share": row.trains,
+                "time_to_loss_over_ddp": row.to_loss if row.estimate else None,
+                "time_to_loss_between": row.between,
+                "memory_bytes": round(row.method.memory),
+                "gpu_memory_bytes": round(row.needs),
+                "would_fit": row.too_large or None,
+                "bytes_per_step": round(row.sent),
+                "bytes_per_step_between": row.sent_between and [round(sent) for sent in row.sent_between],
+                "host_memory_bytes": round(row.host_bytes),
+                "pcie_seconds_per_step": row.pcie_seconds,
+                "workers": "gpus" if row.method.mixes in ("ranks", "world") else "hosts",
+                "sharded": row.method.sharded,
+                "nearest_run": vars(row.estimate.nearest) if row.estimate and row.estimate.nearest else None,
+                "distance": row.estimate.distance if row.estimate else None,
+                "config": row.method.options or None,
+                "command": _command_of(row, rows, job),
+            }
+            for row in rows
+        ],
+    }
+
+
+def _say(*sentences: str) -> None:
+    """Print the sentences that are not empty as one paragraph."""
+    if text := " ".join(filter(None, sentences)):
+        typer.echo(wrapped(text))
+
+
+def _print(table: Table) -> None:
+    Console(width=WIDTH, markup=False, emoji=False).print(table)
+
+
+# -- tables, in all of which a row keeps the number that --row takes ---------------------------------------------------
+
+LAYOUTS = {"ranks": "replicated", "hosts": "DDP in host", "shards": "host shards", "world": "fully sharded"}
+
+
+def ranking(rows: Sequence[Row], show_all: bool = True) -> Table:
+    """Return the table of the default and of plain training."""
+    baseline = best_baseline(rows)
+    default = default_row(rows)
+    shortlist = [baseline, own_baseline(rows), default, other_layout(rows)]
+    shown = _table(["#", "method", "layout"], ["s/step", "speedup", "memory/GPU", "sent/step"])
+    for place, row in enumerate(rows, 1):
+        if not row.method.changes_training and (show_all or row in shortlist):
+            name = f"{row.method.key} (default)" if row is default else row.method.name
+            gain = "out of memory" if row.too_large else speedup(row, baseline)
+            sizes = in_bytes(row.needs), in_bytes(row.sent)
+            shown.add_row(f"{place}", name, layout(row.method, rows), rounded(row.seconds, 3), gain, *sizes)
+    return shown
+
+
+def layout(method: Method, rows: Sequence[Row]) -> str:
+    """Return how one of a plan's methods distributes the model."""
+    is_megatron = any(row.method.name == MEGATRON for row in rows)
+    return "state shards" if method.shard_state or is_megatron else LAYOUTS[method.mixes]
+
+
+def changing_rows(rows: Sequence[Row], job: Job, show_all: bool) -> list[Row]:
+    """Return the rows that change the training: all, or the best of each algorithm that beats the recommendation."""
+    changing = [row for row in rows if row.method.changes_training]
+    if show_all:
+        return changing
+    best: dict[str, Row] = {}
+    for row in changing:
+        if is_suitable(row, job) and not row.too_large and WORTH_IT * row.to_loss < rows[0].to_loss:
+            best.setdefault(row.method.family, row)
+    return list(best.values())
+
+
+def changes(rows: Sequence[Row], wanted: Sequence[Row], job: Job) -> Table:
+    """Return the table of methods that change the training, each with the size of its evidence."""
+    shown = _table(["#", "method"], ["s/step", "memory/GPU", "tested on", "workers", "steps", "loss gap"])
+    for row in wanted:
+        estimates = rounded(row.seconds, 3), in_bytes(row.needs)
+        shown.add_row(f"{rows.index(row) + 1}", row.method.name, *estimates, *_tested(row, job))
+    return shown
+
+
+def _tested(row: Row, job: Job) -> list[str]:
+    """Return the parameters, workers and steps of a method's largest study, and the loss gaps of all its studies.
+
+    Studies with another optimizer than the job's count only if there are no others.
+    """
+    method = row.method
+    found = studies_at(method.key, method.period)
+    if row.estimate is None or not found:
+        return ["", "", "", "not measured"]
+    found = [study for study in found if study.optimizer == job.optimizer] or found
+    largest = max(found, key=lambda study: (study.parameters, study.steps, study.workers))
+    gaps = sorted(study.loss_gap for study in found)
+    gap = " to ".join(dict.fromkeys(f"{gap:+.3f}".replace("-0.000", "+0.000") for gap in (gaps[0], gaps[-1])))
+    if largest.period != method.period:
+        gap += f"\nat period {largest.period}"
+    return [parameter_count(largest.parameters), f"{largest.workers}", f"{largest.steps}", gap]
+
+
+def evidence(rows: Sequence[Row]) -> Table:
+    """Return the table of each method's nearest measured run, and of the speedup that follows from its loss."""
+    baseline = best_baseline(rows)
+    shown = _table(["#", "layout", "task", "optimizer"], ["parameters", "distance", "sent/step", "to equal loss"])
+    for place, row in enumerate(rows, 1):
+        nearest = ["not measured", "", "", ""]
+        if row.estimate is not None:
+            if (run := row.estimate.nearest) is None:
+                continue
+            nearest = [run.task, run.optimizer, parameter_count(run.parameters), f"{row.estimate.distance:.1f}"]
+        gain = to_loss(row, baseline, with_range=True)
+        shown.add_row(f"{place}", layout(row.method, rows), *nearest, in_bytes(row.sent), gain)
+    return shown
+
+
+def to_loss(row: Row, baseline: Row, with_range: bool = False) -> str:
+    """Return the table cell with a row's speedup over the baseline in time to equal loss."""
+    if row.too_large:
+        return "out of memory"
+    if row.estimate is None:
+        return "loss unknown"
+    if with_range and row.between is not None:
+        least, most = row.between
+        if most is not None and most > WORTH_IT * least:
+            return f"{rounded(baseline.to_loss / most)}-{rounded(baseline.to_loss / least)}x"
+    return times(baseline.to_loss / row.to_loss)
+
+
+def parameter_count(number: float) -> str:
+    """Return a number of parameters, such as 8.03B, 18.5M or 416K."""
+    if number >= 1e9:
+        return f"{rounded(number / 1e9, 3)}B"
+    return f"{rounded(number / 1e6, 3)}M" if number >= 1e6 else f"{rounded(number / 1e3, 3)}K"
+
+
+def _table(text_columns: Sequence[str], number_columns: Sequence[str]) -> Table:
+    table = Table(*text_columns, box=None, pad_edge=False)
+    for column in number_columns:
+        table.add_column(column, justify="right", no_wrap=True)
+    return table
+
+
+# -- the file of --write -----------------------------------------------------------------------------------------------
+
+# What `decentralize` needs besides the options when hosts are the workers: docs/local-steps.md.
+LAYOUT_ARGUMENTS = {"ranks": [], "hosts": ["hosts=hosts"], "shards": ["mesh=mesh"]}
+
+
+def write_row(row: Row, path: Path, trainer: bool = False) -> str:
+    """Write a row's configuration to a new file, and return a message that says how to use it.
+
+    Args:
+        trainer: Whether the script uses the Trainer, Accelerate or DeepSpeed, for which the launcher runs local steps.
+
+    Raises:
+        ConfigError: If the file exists, cannot be written, or has an unknown suffix.
+    """
+    options = row.method.options
+    if path.suffix.lower() not in (".json", ".yaml", ".yml"):
+        raise ConfigError(f"--write must end in .json, .yaml or .yml, got {short_repr(str(path))}")
+    if not options:
+        return "\n" + wrapped(f"{row.method.name} has nothing to configure, so {path} was not written.")
+    lines = [f"{name}: {json.dumps(value)}\n" for name, value in options.items()]
+    text = json.dumps(options, indent=2) + "\n" if path.suffix.lower() == ".json" else "".join(lines)
+    try:
+        with path.open("x", encoding="utf-8") as file:
+            file.write(text)
+    except (OSError, ValueError) as error:  # ValueError: a null in the path
+        reason = getattr(error, "strerror", None) or error
+        raise ConfigError(f"--write must be a new file, got {short_repr(str(path))}: {reason}") from None
+    quoted = shlex.quote(str(path))
+    if row.method.quantized or (trainer and not row.method.local_adamw):
+        return f"\nWrote {path}. Use it with:\n  decent-opt run --config {quoted} -- torchrun ... train.py"
+    arguments = ", ".join(["model", "optimizer", *LAYOUT_ARGUMENTS[row.method.mixes]])
+    call = "DecentTrainer(..., optimizers=(optimizer, None))" if trainer else f"decentralize({arguments})"
+    base = " with LocalAdamW" if row.method.local_adamw else ""
+    return (
+        f"\nWrote {path}.\nCall {call}{base}, and start the script with:\n  {VARIABLE}={quoted} torchrun ... train.py"
+    )

@@ -1,0 +1,229 @@
+"""Read the columns of a table, either from a file or from a dataset on the Hub."""
+
+import unicodedata
+import zipfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any
+
+from decent_opt.errors import ConfigError
+from decent_opt.recipes.support.files import PACKED_ENDINGS, ending, find, first_bytes, is_plain, open_plain, text_of
+from decent_opt.recipes.support.rows import (
+    Row,
+    advice_for_chats,
+    columns_of,
+    csv_lines,
+    csv_rows,
+    json_lines,
+    json_rows,
+    workbook_rows,
+)
+
+JSON = {".json", ".jsonl", ".ndjson", ".jsonlines", ".jl"}
+ENDINGS = JSON | {".csv", ".tsv", ".tab", ".xlsx", ".xlsm"}
+# Magic numbers of the files that `datasets` and pandas write, with the format's name in `datasets`.
+ARROW = {b"PAR1": "parquet", b"ARROW1": "arrow", b"\xff\xff\xff\xff": "arrow"}
+
+# The error values of spreadsheet formulas.
+_FAILED = {"#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!"}
+
+
+def read_columns(name: str, columns: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return the text of these columns for each row, as `read_rows` does but without locations."""
+    return [texts for _, texts in read_rows(name, columns)]
+
+
+def read_rows(name: str, columns: Sequence[str]) -> list[tuple[str, tuple[str, ...]]]:
+    """Return each row's location, such as "line 7 of a.csv", and the text of these columns.
+
+    Args:
+        name: A workbook (.xlsx), a Parquet or Arrow file, or JSON (.json, .jsonl, .ndjson) with one object per row, on
+            separate lines or in a list. Any other file is read as CSV with a header. Text may be compressed, as in
+            a.csv.gz. "reviews.csv:cp1252" specifies a non-Unicode encoding, and "book.xlsx:Sheet2" a sheet. If no such
+            file exists, "ag_news:train" is the split `train` of the dataset `ag_news`, on the Hub or in a folder of
+            that name. A folder written by `Dataset.save_to_disk` also works.
+        columns: The required columns. Others are ignored. Whitespace around the values of `label` is stripped.
+
+    Raises:
+        ConfigError: If the file cannot be read, lacks a column, has no rows, or has a row with a missing value.
+    """
+    return list(each_row(name, columns, whole=True))
+
+
+def each_row(name: str, columns: Sequence[str], whole: bool = False) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield the rows of `read_rows` one at a time. UTF-8 CSV, UTF-8 JSON Lines and `datasets` formats are streamed.
+
+    Set `whole` if you keep all rows. A text file is then read at once, and raises an error if it is too large.
+    """
+    files, detail = find(name)
+    if len(files) > 1:
+        raise ConfigError(f"A table must be a single file, got {len(files)} files that match {name!r}.")
+    on_hub = not files and (":" in name or Path(name).is_dir())
+    place = str(files[0]) if files else name
+    rows = 0
+    with _reading(place):
+        for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns, whole):
+            texts = tuple(cell_text(where, column, cells.get(column)) for column in columns)
+            empty = [column for column, text in zip(columns, texts, strict=True) if not text.strip()]
+            if empty and not on_hub:  # in Hub datasets, empty rows are legitimate blank lines
+                raise ValueError(f"{where} has no {empty[0]}")
+            rows += 1
+            yield f"{where} of {place}", texts
+    if not rows:
+        raise ConfigError(f"{place} has no rows")
+
+
+def each_object(name: str) -> Iterator[Row]:
+    """Yield whole rows with their nested values, each with its place ("line 7 of a.jsonl").
+
+    Args:
+        name: one file or dataset, as in `read_rows`, except that a text file is always read as JSON.
+
+    Raises:
+        ConfigError: The file cannot be read or has no rows.
+    """
+    files, encoding = find(name)
+    place = str(files[0]) if files else name
+    on_hub = not files and (":" in name or Path(name).is_dir())
+    rows = 0
+    with _reading(place):
+        if ending(Path(place)) in ENDINGS - JSON:
+            raise ValueError("the format must be JSON, JSON Lines, Parquet or Arrow, got a spreadsheet; convert it")
+        for where, cells in _hub(name, ()) if on_hub else _file(Path(place), encoding, (), whole=False):
+            rows += 1
+            yield f"{where} of {place}", cells
+    if not rows:
+        raise ConfigError(f"{place} has no rows")
+
+
+@contextmanager
+def _reading(place: str) -> Iterator[None]:
+    """Turn the errors of reading a table into a `ConfigError` that names it."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"{place} cannot be read ({error})") from None
+    except ConfigError:
+        raise
+    except ValueError as error:
+        raise ConfigError(f"{place}: {error}") from None
+
+
+def is_table(file: Path) -> bool:
+    """Return whether a file is a table, judging by its extension or its magic number."""
+    return ending(file) in ENDINGS or _arrow(file) is not None
+
+
+def load_split(name: str, place: str, split: str) -> Any:
+    """Load a split of the dataset `place`, from the Hub or a folder. `name` is the user's spelling, for errors.
+
+    Raises:
+        ConfigError: If the split does not exist, or the `datasets` package is not installed.
+    """
+    return _load(name, "not a file, a folder or a dataset on the Hub", place, split=split)
+
+
+def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
+    try:
+        from datasets import load_dataset
+    except ImportError:
+        raise ConfigError(
+            f"{name} is not a file or folder that can be read without the datasets package. For Hub datasets, "
+            "Parquet and Arrow, run `pip install datasets`."
+        ) from None
+    try:
+        return load_dataset(kind, **options)
+    except Exception as error:  # many types: no network, an unknown name or split, a dataset that needs a script
+        reason = " ".join(str(error).split())
+        raise ConfigError(f"{name} is {otherwise} ({reason:.150})") from None
+
+
+def _file(file: Path, detail: str, columns: Sequence[str], whole: bool) -> Iterator[Row]:
+    if kind := _arrow(file):
+        table = _load(str(file), f"not a readable {kind} file", kind, data_files=str(file), split="train")
+        return _dataset_rows(table, columns)
+    if zipfile.is_zipfile(file) and _is_workbook(file):
+        return workbook_rows(file, columns, detail)
+    is_json = ending(file) in JSON or not columns
+    if not whole and not detail and is_plain(file):
+        return _plain_json(file, columns) if is_json else csv_lines(lambda: _lines(file), columns)
+    text = text_of(file, detail)
+    return json_rows(text, columns) if is_json else csv_rows(text, columns)
+
+
+def _lines(file: Path) -> Iterator[str]:
+    with open_plain(file) as stream:
+        yield from (line.replace("\ufeff", "") for line in stream)  # as `text_of` does
+
+
+def _plain_json(file: Path, columns: Sequence[str]) -> Iterator[Row]:
+    with open_plain(file) as stream:
+        if stream.read(1) == "{":
+            stream.seek(0)
+            lines = (line.replace("\ufeff", "") for line in stream)
+            top = list(islice(lines, 2))
+            if len(top) == 2 and top[0].rstrip().endswith("}") and top[1].startswith("{"):
+                yield from json_lines(chain(top, lines), columns)
+                return
+    yield from json_rows(text_of(file), columns)
+
+
+def _arrow(file: Path) -> str | None:
+    begin = first_bytes(file)
+    return next((kind for mark, kind in ARROW.items() if begin.startswith(mark)), None)
+
+
+def _is_workbook(file: Path) -> bool:
+    with zipfile.ZipFile(file) as parts:
+        return "[Content_Types].xml" in parts.namelist() or file.suffix.lower() not in PACKED_ENDINGS
+
+
+def _hub(name: str, columns: Sequence[str]) -> Iterator[Row]:
+    if Path(name).is_dir():
+        return _dataset_rows(_saved(name), columns)
+    place, _, split = name.rpartition(":")
+    return _dataset_rows(load_split(name, place, split), columns)
+
+
+def _saved(folder: str) -> Any:
+    """Load a folder that `Dataset.save_to_disk` has written."""
+    if not Path(folder, "dataset_info.json").is_file():
+        raise ValueError(f"this is a folder. Specify a split, as in {folder}:train")
+    try:
+        from datasets import load_from_disk
+    except ImportError:
+        raise ValueError("reading a saved dataset requires the datasets package. Run `pip install datasets`.") from None
+
+    return load_from_disk(folder)
+
+
+def _dataset_rows(table: Any, columns: Sequence[str]) -> Iterator[Row]:
+    names = columns_of(table.column_names, columns or table.column_names)
+    if missing := [column for column in columns if column not in names]:
+        present = table.column_names
+        raise ValueError(f"there is no column {missing[0]!r}, only {', '.join(present)}{advice_for_chats(present)}")
+    classes = {column: getattr(table.features[name], "names", None) for column, name in names.items()}
+    for number, row in enumerate(zip(*(table[name] for name in names.values()), strict=True), 1):
+        cells = dict(zip(names, row, strict=True))
+        for column, known in classes.items():
+            if known:  # some datasets withhold their test labels and store -1
+                is_known = cells[column] is not None and cells[column] >= 0
+                cells[column] = known[cells[column]] if is_known else None
+        yield f"row {number}", cells
+
+
+def cell_text(where: str, column: str, cell: Any) -> str:
+    """Return the text of a cell. Labels are stripped and normalized to NFC."""
+    if cell is None or cell != cell:  # NaN, which pandas writes for a missing value
+        raise ValueError(f"{where} has no {column}")
+    if not isinstance(cell, str | int | float) or cell in _FAILED:
+        what = cell if isinstance(cell, str) else f"a {type(cell).__name__}"
+        raise ValueError(f"{where} must have a string as its {column}, got {what}")
+    text = str(cell)
+    if not text.isascii() and any("\ud800" <= letter <= "\udfff" for letter in text):
+        raise ValueError(f"{where} has an unpaired Unicode surrogate in its {column}. The text was probably truncated.")
+    if "\r" in text:  # normalize line endings, so that a table saved on Windows reads the same
+        text = text.replace("\r\n", "\n").replace("\r", "\n")
+    return unicodedata.normalize("NFC", text.strip()) if column == "label" else text
