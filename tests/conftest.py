@@ -22,11 +22,10 @@ from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.helpers import preload
 
-FRAMEWORK_FOLDERS = {"integrations", "recipes"}
+FRAMEWORK_FOLDERS = {"differential", "integrations", "recipes"}
 # Their files take long even if they have few tests, because they start interpreters or train with a framework.
 SLOW_FOLDERS = FRAMEWORK_FOLDERS | {
     "benchmarks",
-    "differential",
     "docs",
     "faults",
     "gpu",

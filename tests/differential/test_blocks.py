@@ -1,4 +1,4 @@
-"""Unchanged scripts train with `decent-opt run --config blocks` on 2 hosts x 2 ranks, and resume without options."""
+"""Unchanged scripts train with the launcher's `--config blocks` on 2 hosts x 2 ranks, and resume without options."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def trained(folder: Path) -> Launch:
-    return launch("regression.py", folder, ["train", *SCENARIOS], options=["--config", "blocks"])
+    return launch("regression.py", folder, ["train", *SCENARIOS], options=["--config", "blocks"], fork=True)
 
 
 @pytest.fixture(scope="module")
 def resumed(folder: Path, trained: Launch) -> Launch:
-    return launch("regression.py", folder, ["resume", *WITH_CHECKPOINTS], options=[])
+    return launch("regression.py", folder, ["resume", *WITH_CHECKPOINTS], options=[], fork=True)
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)

@@ -35,7 +35,7 @@ TOLERANCE = 0.06
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory: pytest.TempPathFactory) -> Launch:
-    return launch("post_training.py", tmp_path_factory.mktemp("plain"), ["train", *SAVINGS], None, HOSTS)
+    return launch("post_training.py", tmp_path_factory.mktemp("plain"), ["train", *SAVINGS], None, HOSTS, fork=True)
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +65,7 @@ def test_training_matches_the_plain_run_up_to_rounding(ours: Launch, plain: Laun
 
 def test_training_under_compare_matches_the_plain_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STEPS", "8")
-    plain = launch("post_training.py", tmp_path / "plain", ["train", *SAVINGS], None, HOSTS)
+    plain = launch("post_training.py", tmp_path / "plain", ["train", *SAVINGS], None, HOSTS, fork=True)
     ours = compared("post_training.py", tmp_path / "ours", list(SAVINGS), ["--config", "lossless"], HOSTS)
     for scenario in SAVINGS:
         assert_same_up_to_rounding(ours, plain, scenario)

@@ -68,11 +68,12 @@ def plain(deepspeed_ranks: RankPool, tmp_path_factory: pytest.TempPathFactory) -
 
 @pytest.fixture(scope="module")
 def trained(folder: Path) -> Launch:
-    return launch("resume.py", folder / "ours", ["train", *SCENARIOS], options=[])
+    return launch("resume.py", folder / "ours", ["train", *SCENARIOS], options=[], fork=True)
 
 
 @pytest.fixture(scope="module")
 def resumed(folder: Path, trained: Launch) -> Launch:
+    """Resume through the real commands, so that every scenario also runs with a user's order of imports."""
     return launch("resume.py", folder / "ours", ["resume", *SCENARIOS], options=[])
 
 
@@ -112,9 +113,12 @@ def test_checkpoints_move_both_ways_on_three_hosts(tmp_path: Path) -> None:
     scenarios = [name for name in ("fsdp2", "zero3") if name in SCENARIOS]
     hosts = (1, 1, 1)
     lossless = ["--config", "lossless"]
-    (ours,), (plain,) = with_and_without("resume.py", tmp_path, ["train", *scenarios], options=lossless, hosts=hosts)
+    (ours,), (plain,) = with_and_without(
+        "resume.py", tmp_path, ["train", *scenarios], options=lossless, hosts=hosts, fork=True
+    )
+    # This launch needs real commands, because forked ranks have imported decent_opt.
     without_us = launch("resume.py", tmp_path / "ours", ["resume", *scenarios], None, hosts)
-    with_us = launch("resume.py", tmp_path / "plain", ["resume", *scenarios], lossless, hosts)
+    with_us = launch("resume.py", tmp_path / "plain", ["resume", *scenarios], lossless, hosts, fork=True)
     for scenario in scenarios:
         for run in (ours, without_us, with_us):  # Only the order of the sums differs.
             weights, expected = (one.results[scenario][0]["weights"] for one in (run, plain))

@@ -8,23 +8,20 @@ processes takes most of the time, so one launch may run several scenarios.
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 import tempfile
-import time
 import uuid
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import pytest
 import torch
 from emulated_gpu import activation
 
-from tests.recipes.launching import ROOT, free_port, marked
+from tests.helpers.forking import ForkedPython, can_fork, torchrun_variables
+from tests.recipes.launching import ROOT, STARTUP, free_port, run_together
 
 SCRIPTS = ROOT / "tests" / "differential" / "scripts"
 LIMIT = 400  # seconds per launch
@@ -44,6 +41,8 @@ def launch(
     arguments: Sequence[str],
     options: Sequence[str] | None,
     hosts: Sequence[int] = (2, 2),
+    *,
+    fork: bool = False,
 ) -> Launch:
     """Run a script once on all hosts, and fail the test unless all succeed and leave no process behind.
 
@@ -51,18 +50,16 @@ def launch(
         script: The name of a file in `SCRIPTS`, or an absolute path.
         options: The options of `decent-opt run`, or None to run without it.
         hosts: The number of ranks on each host.
+        fork: Whether forked ranks, which enter through `python -m decent_opt.run`, may replace the real commands.
     """
     folder.mkdir(parents=True, exist_ok=True)
     records = Path(tempfile.mkdtemp(prefix="launch-", dir=folder))
-    programs = Path(sys.executable).parent
-    launcher = [] if options is None else [programs / "decent-opt", "run", *options, "--"]
-    torchrun = [programs / "torchrun", f"--nnodes={len(hosts)}", "--master-addr=127.0.0.1", "--local-addr=127.0.0.1"]
-    torchrun.append(f"--master-port={free_port()}")
-    commands = [
-        [*launcher, *torchrun, f"--node-rank={host}", f"--nproc-per-node={ranks}", SCRIPTS / script, *arguments]
-        for host, ranks in enumerate(hosts)
-    ]
-    output = _run_together(commands, folder, records)
+    token = str(uuid.uuid4())
+    environment = _environment(folder, records, token)
+    logs = [records / f"host{host}.log" for host in range(len(hosts))]
+    start = _fork_ranks if fork and can_fork() else _start_hosts
+    processes = start([str(SCRIPTS / script), *arguments], options, hosts, folder, environment, logs)
+    output = run_together(processes, token, logs, LIMIT)
     results = {}
     for scenario in filter(Path.is_dir, records.iterdir()):
         results[scenario.name] = [torch.load(scenario / f"{rank}.pt") for rank in range(sum(hosts))]
@@ -73,17 +70,25 @@ def compared(
     script: str, folder: Path, scenarios: Sequence[str], options: Sequence[str] = (), hosts: Sequence[int] = (2, 2)
 ) -> Launch:
     """Train scenarios of at least seven steps under `--compare`, and check that each pauses and resumes."""
-    run = launch("compared.py", folder, [script, "train", *scenarios], ["--compare", *options], hosts)
+    run = launch("compared.py", folder, [script, "train", *scenarios], ["--compare", *options], hosts, fork=True)
     assert run.output.count("times as fast; continuing with decent-opt") == len(scenarios), run.output
     return run
 
 
 def with_and_without(
-    script: str, folder: Path, *launches: Sequence[str], options: Sequence[str] = (), hosts: Sequence[int] = (2, 2)
+    script: str,
+    folder: Path,
+    *launches: Sequence[str],
+    options: Sequence[str] = (),
+    hosts: Sequence[int] = (2, 2),
+    fork: bool = False,
 ) -> tuple[list[Launch], list[Launch]]:
-    """Run the launches, each given by its arguments, with decent-opt and in another folder without it."""
-    plain = [launch(script, folder / "plain", arguments, None, hosts) for arguments in launches]
-    ours = [launch(script, folder / "ours", arguments, options, hosts) for arguments in launches]
+    """Run the launches, each given by its arguments, with decent-opt and in another folder without it.
+
+    The plain launches use forked ranks, and `fork` applies to the others.
+    """
+    plain = [launch(script, folder / "plain", arguments, None, hosts, fork=True) for arguments in launches]
+    ours = [launch(script, folder / "ours", arguments, options, hosts, fork=fork) for arguments in launches]
     return ours, plain
 
 
@@ -108,33 +113,43 @@ def assert_resumed_exactly(resumed: Launch, uninterrupted: Launch, scenario: str
         assert torch.equal(own["weights"], expected["weights"])
 
 
-def _run_together(commands: Sequence[Sequence[str | Path]], folder: Path, records: Path) -> str:
-    """Run the hosts' commands until all have ended or one has failed, and return their output."""
-    token = str(uuid.uuid4())
+def _environment(folder: Path, records: Path, token: str) -> dict[str, str]:
     environment = os.environ | {"DECENT_OPT_TEST": token, "RESULTS": str(records), "HF_HOME": str(folder / "hf")}
     environment |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    # STARTUP comes last, so that it does not hide the emulator's sitecustomize.
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(STARTUP)]))
     if not activation.is_active():  # Only the emulated GPU has a device for every rank.
         environment["CUDA_VISIBLE_DEVICES"] = ""
-    logs = [records / f"host{host}.log" for host in range(len(commands))]
-    processes = []
-    try:
-        for command, log in zip(commands, logs, strict=True):
-            with log.open("w") as file:
-                processes.append(subprocess.Popen(command, cwd=folder, env=environment, stdout=file, stderr=file))
-        deadline = time.monotonic() + LIMIT
-        codes: list[int | None] = [None]
-        while None in codes and not any(codes) and time.monotonic() < deadline:
-            time.sleep(0.1)
-            codes = [process.poll() for process in processes]
-    finally:
-        left = marked(f"DECENT_OPT_TEST={token}")
-        for process_id in left:
-            with suppress(ProcessLookupError):
-                os.kill(process_id, signal.SIGKILL)
-        for process in processes:
-            process.wait()
-    output = "".join(log.read_text("utf-8", "replace") for log in logs)
-    if codes != [0] * len(commands):
-        pytest.fail(f"The hosts ended with {codes}, where None means that one was still running.\n{output}", False)
-    assert left == []
-    return output
+    return environment
+
+
+def _start_hosts(
+    program: list[str],
+    options: Sequence[str] | None,
+    hosts: Sequence[int],
+    folder: Path,
+    environment: dict[str, str],
+    logs: list[Path],
+) -> Iterator[subprocess.Popen[bytes]]:
+    programs = Path(sys.executable).parent
+    launcher = [] if options is None else [programs / "decent-opt", "run", *options, "--"]
+    torchrun = [programs / "torchrun", f"--nnodes={len(hosts)}", "--master-addr=127.0.0.1", "--local-addr=127.0.0.1"]
+    torchrun.append(f"--master-port={free_port()}")
+    for host, ranks in enumerate(hosts):
+        command = [*launcher, *torchrun, f"--node-rank={host}", f"--nproc-per-node={ranks}", *program]
+        with logs[host].open("w") as file:
+            yield subprocess.Popen(command, cwd=folder, env=environment, stdout=file, stderr=file)
+
+
+def _fork_ranks(
+    program: list[str],
+    options: Sequence[str] | None,
+    hosts: Sequence[int],
+    folder: Path,
+    environment: dict[str, str],
+    logs: list[Path],
+) -> Iterator[ForkedPython]:
+    launcher = [] if options is None else ["-m", "decent_opt.run", *options]
+    for variables in torchrun_variables(hosts, free_port()):
+        log = logs[int(variables["GROUP_RANK"])]
+        yield ForkedPython([*launcher, *program], folder, environment | variables, log, log)

@@ -25,6 +25,7 @@ COMMON = [
     "torch.distributed.tensor.debug",
     "decent_opt.algorithms.sharded.collectives",
     "decent_opt.checkpoint",
+    "decent_opt.optim",
 ]
 FRAMEWORKS = [
     "transformers.models.gpt2.modeling_gpt2",

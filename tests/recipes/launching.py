@@ -10,24 +10,33 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 from decent_opt.native import build
 from decent_opt.recipes.catalogue import HERE, RECIPES, copy
+from tests.helpers.forking import ForkedPython, can_fork, torchrun_variables
 
 ROOT = Path(__file__).resolve().parents[2]
+STARTUP = ROOT / "tests" / "helpers" / "startup"
+LIMIT = 280  # seconds per command
 # These launchers take port 29500 unless they are told otherwise, which other runs on this machine may do, too.
 PORTS = {"torchrun": "--master-port", "deepspeed": "--master_port", "accelerate launch": "--main_process_port"}
 WORKERS = {"torchrun": "--nproc-per-node", "deepspeed": "--num_gpus", "accelerate launch": "--num_processes"}
 
 
-def launch(folder: Path, recipe: str, launcher: str, flags: Sequence[str] = (), workers: int = 4) -> str:
+def launch(
+    folder: Path, recipe: str, launcher: str, flags: Sequence[str] = (), workers: int = 4, *, fork: bool = False
+) -> str:
     """Copy a recipe and run its first line with this launcher, with flags behind it; return what it printed.
 
     Each worker is a new process that imports torch and transformers, which takes 7 to 9 s of CPU time.
+    With `fork`, forked ranks replace torchrun and skip these imports.
     """
     copy(recipe, folder)
     line = next(line for line in RECIPES[recipe].launches if line.startswith(f"{launcher} "))
@@ -35,23 +44,19 @@ def launch(folder: Path, recipe: str, launcher: str, flags: Sequence[str] = (), 
         line = line.replace("-np 4", f"-np {workers}").replace("localhost:4", f"localhost:{workers}")
     words = shlex.split(line.removeprefix(launcher))
     script = words.index(f"{recipe}.py")
+    if fork and can_fork():
+        assert (launcher, words[:script]) == ("torchrun", ["--nproc-per-node", "4"]), f"{line} needs a real launcher"
+        return run_forked([*words[script:], *flags], folder, workers)
     # Behind what the line says itself: of two values the last one counts. horovodrun finds a port by itself.
     ours = [f"{PORTS[launcher]}={free_port()}", f"{WORKERS[launcher]}={workers}"] if launcher in PORTS else []
     return run([*launcher.split(), *words[:script], *ours, *words[script:], *flags], folder)
 
 
-def run(command: Sequence[str], folder: Path, timeout: float = 280) -> str:
+def run(command: Sequence[str], folder: Path, timeout: float = LIMIT) -> str:
     """Run a command that starts processes on the CPU; none of them is left, however it ends."""
-    mark = f"DECENT_OPT_TEST={uuid.uuid4()}"
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = {**os.environ, "PATH": path, "PYTHONPATH": str(ROOT), "XDG_CACHE_HOME": str(folder / "cache")}
-    environment |= {
-        "OMP_NUM_THREADS": "1",
-        "HF_HUB_OFFLINE": "1",
-        "CUDA_VISIBLE_DEVICES": "",
-        **dict([mark.split("=")]),
-    }
-    share_kernels(folder / "cache")
+    token = str(uuid.uuid4())
+    mark = f"DECENT_OPT_TEST={token}"
+    environment = _environment(folder, token)
     try:
         done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=timeout)
         left = marked(mark)
@@ -61,6 +66,69 @@ def run(command: Sequence[str], folder: Path, timeout: float = 280) -> str:
     assert done.returncode == 0, done.stdout + done.stderr
     assert left == []
     return done.stdout
+
+
+def run_forked(arguments: Sequence[str], folder: Path, workers: int) -> str:
+    """Run `python ARGUMENTS` in the forked ranks of one host, and return their standard output."""
+    token = str(uuid.uuid4())
+    environment = _environment(folder, token)
+    stdout, stderr = folder / f"{token}.out", folder / f"{token}.err"
+    ranks = (
+        ForkedPython(arguments, folder, environment | variables, stdout, stderr)
+        for variables in torchrun_variables([workers], free_port())
+    )
+    run_together(ranks, token, [stdout, stderr], LIMIT)
+    return stdout.read_text("utf-8")
+
+
+def run_together(
+    starting: Iterable[subprocess.Popen[bytes] | ForkedPython], token: str, logs: Sequence[Path], timeout: float
+) -> str:
+    """Return the processes' logs, and fail the test unless all succeed in time and leave no process behind.
+
+    Args:
+        starting: A generator that starts the processes.
+        token: The value of DECENT_OPT_TEST in their environment.
+    """
+    for log in logs:
+        log.touch()
+    processes = []
+    try:
+        for process in starting:
+            processes.append(process)
+        deadline = time.monotonic() + timeout
+        codes: list[int | None] = [None]
+        while None in codes and not any(codes) and time.monotonic() < deadline:
+            time.sleep(0.1)
+            codes = [process.poll() for process in processes]
+    finally:
+        left = marked(f"DECENT_OPT_TEST={token}")
+        left += [member for process in processes if isinstance(process, ForkedPython) for member in process.group()]
+        for process_id in left:
+            with suppress(ProcessLookupError):
+                os.kill(process_id, signal.SIGKILL)
+        for process in processes:
+            process.kill()
+            process.wait()
+    output = "".join(log.read_text("utf-8", "replace") for log in logs)
+    if codes != [0] * len(processes):
+        pytest.fail(f"The processes ended with {codes}, where None means that one was still running.\n{output}", False)
+    assert left == [], "Processes were left behind."
+    return output
+
+
+def _environment(folder: Path, token: str) -> dict[str, str]:
+    """Create a private cache in a folder, and return the environment of a command that uses it."""
+    share_kernels(folder / "cache")
+    return os.environ | {
+        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
+        "PYTHONPATH": os.pathsep.join([str(ROOT), str(STARTUP)]),
+        "XDG_CACHE_HOME": str(folder / "cache"),
+        "OMP_NUM_THREADS": "1",
+        "HF_HUB_OFFLINE": "1",
+        "CUDA_VISIBLE_DEVICES": "",
+        "DECENT_OPT_TEST": token,
+    }
 
 
 def share_kernels(cache_home: Path) -> None:

@@ -100,10 +100,10 @@ def test_blocks_of_gradients_by_the_command_line(ranks: RankPool, file: str, tmp
 
 
 @pytest.mark.long
-def test_copied_recipe_runs_under_torchrun(file: str, tmp_path: Path, private_cache: Path) -> None:
+def test_copied_recipe_runs_with_its_launch_flags(file: str, tmp_path: Path, private_cache: Path) -> None:
     toy = {name: getattr(TOY, name) for name in ("layers", "width", "heads", "context", "vocabulary", "eval_tokens")}
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in toy.items()]
-    printed = launch(tmp_path, "causal_lm", "torchrun", [*flags, "--steps=60", "--lr=0.3", "--data", file])
+    printed = launch(tmp_path, "causal_lm", "torchrun", [*flags, "--steps=60", "--lr=0.3", "--data", file], fork=True)
     assert "1-bit sync" in printed
     numbers = saved(tmp_path / "runs" / "lm")
     assert numbers["workers"] == 4

@@ -164,11 +164,19 @@ def test_a_worker_takes_one_thread_where_the_launcher_says_nothing(monkeypatch: 
         torch.set_num_threads(threads)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("launcher", "workers"), [("deepspeed", 2), ("torchrun", 4)])
+@pytest.mark.parametrize(
+    ("launcher", "workers"), [("deepspeed", 2), pytest.param("torchrun", 4, marks=pytest.mark.long)]
+)
 def test_copied_recipe_runs_under_its_launchers(launcher: str, workers: int, tmp_path: Path, file: str) -> None:
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in {**TOY, "steps": 42, "eval_every": 21}.items()]
-    launch(tmp_path, "deepspeed_lm", launcher, [*flags, "--data", file, "--output", "out"], workers)
+    launch(
+        tmp_path,
+        "deepspeed_lm",
+        launcher,
+        [*flags, "--data", file, "--output", "out"],
+        workers,
+        fork=launcher == "torchrun",
+    )
     numbers = saved(tmp_path / "out")
     rounds = 0 if launcher == "torchrun" else 42  # The catalogue's torchrun line selects the all-reduce.
     assert (numbers["workers"], numbers["rounds"]) == (workers, rounds)

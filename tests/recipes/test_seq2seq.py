@@ -88,8 +88,8 @@ def test_learns_and_saves_average(
 
 
 @pytest.mark.long
-def test_copied_recipe_runs_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
-    printed = launch(tmp_path, "seq2seq", "torchrun", sizes(toy))
+def test_copied_recipe_runs_with_its_launch_flags(toy: dict[str, str], tmp_path: Path) -> None:
+    printed = launch(tmp_path, "seq2seq", "torchrun", sizes(toy), fork=True)
     assert "1-bit sync" in printed
     assert learnt(tmp_path / "runs" / "t5")["workers"] == 4
 
