@@ -366,8 +366,7 @@ def test_unnamed_collectives_and_a_rank_without_us_do_not_hang() -> None:
         pool.close(patience=0.0)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("loses_path", [False, True])
+@pytest.mark.parametrize("loses_path", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_horovodrun(tmp_path: Path, loses_path: bool) -> None:
     line = "import decent_opt; decent_opt.enable()" if loses_path else ""
     (tmp_path / "train.py").write_text(SCRIPT.format(line=line), "utf-8")
