@@ -12,9 +12,10 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo bench test test-rest test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
+.PHONY: test-short test-docs test-long-cpu test-long-docs test-long-emulated test-long-horovod venv-oldest venv-newest
 
 help:  ## show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 venv: $(STAMP)  ## create .venv with an editable install, its extras and the pinned versions in constraints.txt
 
@@ -42,11 +43,23 @@ RESULTS ?= benchmarks/results
 bench: $(STAMP)  ## print the README's benchmark; with RESULTS=FOLDER, measure it (needs root and about two hours)
 	$(BIN)/python -m benchmarks.sft --output $(RESULTS)/sft.jsonl
 
+# $(call shard,FILES) keeps every third file, beginning with the second, if SHARD is 2/3.
+SHARD := 1/1
+shard = $(or $(shell printf '%s\n' $(sort $(1)) | awk 'BEGIN { split("$(SHARD)", s, "/") } (NR - 1) % s[2] == s[1] - 1'),\
+	$(error SHARD must be INDEX/COUNT and select at least one file, got $(SHARD)))
+test_files = $(foreach path,$(1),$(or $(shell find $(path) -name 'test_*.py' -o -name '*_test.py'),$(error $(path) has no tests)))
+SEPARATE := tests/gpu tests/horovod tests/programs
+CPU_TESTS = $(filter-out $(addsuffix /%,$(SEPARATE)),$(call test_files,tests))
+# A file counts as reading the docs if it has a string that ends in .md, or imports from tests/docs.
+DOCS_TESTS = $(shell grep -lE '\.md"|tests\.docs' $(CPU_TESTS))
+
+# Each pytest invocation writes the durations of its tests to a report, which .ci/durations.py sums by file.
+report = --junitxml=.checks/reports/$@$(1)$(subst /,-of-,$(filter-out -1/1,-$(SHARD))).xml
 # Many tests spend their time waiting, so three pytest workers share two cores. Each has its own pool of ranks.
 PARALLEL := -m pytest -n 3 --dist loadfile --durations 15
-PYTEST := $(PARALLEL) --ignore tests/gpu --ignore tests/horovod --ignore tests/programs
+PYTEST = $(PARALLEL) $(call report) $(addprefix --ignore ,$(SEPARATE))
 # A process cannot remove the emulated GPU, so tests/gpu has a session of its own.
-EMULATED := PYTHONPATH="$(CURDIR)/tests/emulator"
+EMULATED = PYTHONPATH="$(CURDIR)/tests/emulator" $(BIN)/python $(PARALLEL) $(call report,-gpu) -rsfE
 
 # `make test` runs these paths, and should take at most five minutes on two cores. `make test-rest` runs all others.
 CORE := tests/test_architecture.py tests/test_layout.py tests/released \
@@ -60,30 +73,50 @@ test: $(STAMP)  ## run the core tests: the default method in every engine, the l
 
 test-rest: $(STAMP)  ## run the tests that make test leaves out, except the long ones and the Horovod tests
 	$(BIN)/python $(PYTEST) $(addprefix --ignore ,$(CORE)); status=$$?; \
-	$(EMULATED) $(BIN)/python $(PARALLEL) -rsfE tests/gpu && exit $$status
+	$(EMULATED) tests/gpu && exit $$status
 
-# Horovod's tests run even if others have failed, so that one run shows every failure.
-test-long: $(HOROVOD)  ## run the long tests, including Horovod's
-	$(BIN)/python $(PYTEST) -m long; status=$$?; \
-	$(EMULATED) $(BIN)/python $(PARALLEL) -m long tests/gpu || status=1; \
-	$(BIN)/python -m pytest -m long tests/horovod && exit $$status
+test-short: $(STAMP)  ## run make test and make test-rest together, which starts the workers only once
+	$(BIN)/python $(PYTEST); status=$$?; \
+	$(EMULATED) tests/gpu && exit $$status
 
-test-all: test test-rest test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs
+test-docs: $(STAMP)  ## run the test files that read the docs, except their long tests
+	$(BIN)/python $(PYTEST) $(DOCS_TESTS)
+
+test-long:  ## run the long tests, including Horovod's
+	$(MAKE) --keep-going test-long-cpu test-long-docs test-long-emulated test-long-horovod
+
+test-long-cpu: $(HOROVOD)  ## run the long tests that the next three targets leave out
+	$(BIN)/python $(PYTEST) -m long $(call shard,$(filter-out $(DOCS_TESTS),$(CPU_TESTS)))
+
+test-long-docs: $(HOROVOD)  ## run the long tests of the files that read the docs
+	$(BIN)/python $(PYTEST) -m long $(call shard,$(DOCS_TESTS))
+
+test-long-emulated: $(HOROVOD)  ## run the long tests on the emulated GPU
+	$(EMULATED) -m long $(call shard,$(call test_files,tests/gpu))
+
+test-long-horovod: $(HOROVOD)  ## run Horovod's long tests
+	$(BIN)/python -m pytest $(call report) -m long $(call shard,$(call test_files,tests/horovod))
+
+test-all: test-short test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs
 
 # The tests that depend on other packages. For Linux x86-64, PyPI has torch 2.9 only with CUDA, which takes 5 GB of disk.
 OLDEST := tests/integrations tests/differential tests/optim/test_contract.py tests/cli tests/config tests/monitoring \
 	tests/test_private_api.py
 
-test-oldest:  ## run the integration tests with the oldest versions that pyproject.toml allows, in .venv-oldest
+test-oldest: venv-oldest  ## run the integration tests with the oldest versions that pyproject.toml allows, in .venv-oldest
+	.venv-oldest/bin/python $(PYTEST) $(call shard,$(call test_files,$(OLDEST)))
+
+test-newest: venv-newest  ## run those tests and tests/released with the newest torch and frameworks, in .venv-newest
+	.venv-newest/bin/python $(PYTEST) $(call shard,$(call test_files,$(OLDEST) tests/released))
+
+venv-oldest:
 	$(MAKE) venv VENV=.venv-oldest CONSTRAINTS=constraints-oldest.txt
-	.venv-oldest/bin/python $(PYTEST) $(OLDEST)
 
 # The upgrade keeps an existing environment current.
-test-newest:  ## run make test and make test-rest with the newest releases of torch and the frameworks, in .venv-newest
+venv-newest:
 	$(MAKE) venv VENV=.venv-newest CONSTRAINTS=requirements-newest.txt
 	.venv-newest/bin/python -m pip --disable-pip-version-check install --quiet --upgrade -r requirements-newest.txt
 	@.venv-newest/bin/python -m pip --disable-pip-version-check list | grep -E '^(torch|accelerate|deepspeed|peft|transformers|trl) '
-	$(MAKE) --keep-going test test-rest VENV=.venv-newest CONSTRAINTS=requirements-newest.txt
 
 # The programs require conflicting versions of transformers and other packages. Each gets a folder that its test puts
 # before .venv on PYTHONPATH, so torch and DeepSpeed are installed only once. TRL is in .venv.
@@ -103,8 +136,12 @@ $(EXAMPLES): .venv-programs/llamafactory/.installed
 	tar -xzf $(@D)/llamafactory-*.tar.gz -C $(@D) --strip-components 1
 	touch $@
 
+# An expression for pytest's -k, which selects among the programs.
+KEYWORDS :=
+
 test-programs: programs  ## train with those programs and TRL on two emulated hosts, with and without decent-opt (needs root)
-	$(BIN)/python -m pytest -m long -rsP tests/programs
+	$(BIN)/python -m pytest $(call report,$(if $(KEYWORDS),-$(shell printf %s '$(KEYWORDS)' | tr -cs a-z0-9 _))) \
+		-k '$(KEYWORDS)' -m long -rsP tests/programs
 
 horovod: $(HOROVOD)  ## install Horovod for the torch in .venv; building it takes minutes unless it is cached
 
@@ -116,14 +153,14 @@ horovod-wheel: $(STAMP)  ## build the Horovod wheel without installing it; make 
 	bash recipes/horovod_install.sh --build $(BIN)/python -c $(CONSTRAINTS)
 
 test-horovod: $(HOROVOD)  ## run the Horovod tests except the long ones, on local processes
-	$(BIN)/python -m pytest tests/horovod
+	$(BIN)/python -m pytest $(call report) tests/horovod
 
 # No other target needs a GPU.
 test-gpu: $(STAMP)  ## run the CUDA tests on a real GPU (one is enough)
-	$(BIN)/python -m pytest -m "not emulated" -rs tests/gpu
+	$(BIN)/python -m pytest $(call report) -m "not emulated" -rs tests/gpu
 
 test-emulated: $(STAMP)  ## run all CUDA tests, including the long ones, on the emulated GPU
-	$(EMULATED) $(BIN)/python $(PARALLEL) -m "" -rsfE tests/gpu
+	$(EMULATED) -m "" tests/gpu
 
 lint: $(STAMP)  ## check formatting, style and types
 	$(BIN)/ruff format --check .
