@@ -93,7 +93,7 @@ def files_of(command: str) -> list[str]:
 @pytest.mark.parametrize("target", ["test-long", "test-oldest", "test-newest"])
 def test_the_stages_run_each_file_exactly_once(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(ROOT / ".ci")
-    commands = runpy.run_path(str(ROOT / ".ci" / "nightly"))["STAGES"].values()
+    commands = runpy.run_path(str(ROOT / ".ci" / "nightly.py"))["STAGES"].values()
     files = [file for command in commands if target in command for file in files_of(command)]
     assert files and sorted(files) == sorted(set(files_of(f"make {target}")))
 

@@ -17,9 +17,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from decent_opt.recipes.catalogue import HERE, RECIPES, copy
 
 from decent_opt.native import build
+from decent_opt.recipes.support.catalogue import HERE, RECIPES, copy
 from tests.helpers.forking import ForkedPython, can_fork, torchrun_variables
 
 ROOT = Path(__file__).resolve().parents[2]

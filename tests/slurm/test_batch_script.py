@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 import pytest
-from decent_opt.recipes.catalogue import HERE
 
+from decent_opt.recipes.support.catalogue import HERE
 from tests.slurm.cluster import Cluster
 
 pytestmark = pytest.mark.long

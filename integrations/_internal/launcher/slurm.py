@@ -42,7 +42,7 @@ _CONNECTING = frozenset(
 )
 # These connect if they find the variables. Otherwise each task trains alone.
 _DETECTING = frozenset(
-    {"accelerate.state", "decent_opt.recipes.workers", "transformers.distributed.configuration_utils"}
+    {"accelerate.state", "decent_opt.recipes.support.workers", "transformers.distributed.configuration_utils"}
 )
 # Their other modules test for the variables all the time, mostly for logging.
 _FRAMEWORKS = frozenset({"accelerate", "decent_opt", "deepspeed", "megatron", "torch", "transformers"})

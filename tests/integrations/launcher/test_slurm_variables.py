@@ -13,12 +13,12 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from decent_opt.recipes.workers import device_of
 
 from decent_opt import _patching
 from decent_opt.integrations._internal.launcher import slurm
 from decent_opt.integrations._internal.launcher.slurm import enter_variables, variables_of_torchrun
 from decent_opt.monitoring.activity import ENABLED
+from decent_opt.recipes.support.workers import device_of
 
 pytestmark = pytest.mark.timeout(120)
 

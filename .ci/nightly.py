@@ -1,0 +1,40 @@
+"""Run what .ci/run leaves out: the manual's build, the newest and oldest versions, the long tests and other programs.
+
+Besides the needs of .ci/run, the further environments take 15 GB of disk, and the programs need root and iproute2.
+"""
+
+import sys
+from pathlib import Path
+
+from stages import main
+
+
+def shards(name: str, target: str, count: int) -> dict[str, str]:
+    """Split a target's test files between stages. Raise the count when a stage takes over half of its time limit."""
+    return {f"{name}-{index}": f"make {target} SHARD={index}/{count}" for index in range(1, count + 1)}
+
+
+def programs(*keywords: str) -> dict[str, str]:
+    """Give the tests that match each keyword a stage, and all other tests of programs one more."""
+    selections = {keyword: keyword for keyword in keywords} | {"other": f"not ({' or '.join(keywords)})"}
+    return {f"programs-{name}": f"make test-programs KEYWORDS='{words}'" for name, words in selections.items()}
+
+
+# Every target installs what it needs. The install stages only keep that time out of the tests' limits.
+STAGES = {
+    "install": "make horovod",
+    "docs": "make --keep-going docs test-docs",
+    **shards("docs-long", "test-long-docs", 2),
+    "install-newest": "make venv-newest",
+    **shards("newest", "test-newest", 3),
+    "install-oldest": "make venv-oldest",
+    **shards("oldest", "test-oldest", 3),
+    **shards("long", "test-long-cpu", 10),
+    **shards("emulated", "test-long-emulated", 4),
+    "horovod": "make test-long-horovod",
+    "install-programs": "make programs",
+    **programs("llama_factory", "trl", "lightning", "verl"),
+}
+
+if __name__ == "__main__":
+    sys.exit(main(STAGES, Path(__file__).resolve().parents[1]))
