@@ -326,7 +326,7 @@ NAMES: dict[str, dict[str, str]] = {
         "restart": "buckets.compressed:restart",
     },
     "algorithms.cpd_sgdm.setup": {
-        "digests": "algorithms.reference_copies:digests",
+        "digests": "state.initial_sync:digests",
         "ModelBuckets": "algorithms.reference_copies:ModelBuckets",
         "check_gamma": "algorithms.onebit.algorithm:check_gamma",
         "try_out": "algorithms.reference_copies:compile_kernels",
@@ -365,6 +365,7 @@ NAMES: dict[str, dict[str, str]] = {
         "take_values_of_rank_0": "worker.handshake:take_values_of_rank_0",
         "warn_about_options": "worker.handshake:warn_about_options",
     },
+    "algorithms.reference_copies": {"digests": "state.initial_sync:digests"},
     "buckets.bucket": {"Turn": "Fragment", "blank_": "_moved:blank_"},
     "buckets.compressed_allreduce": {"BucketOwners": "CompressedAllReduce", "LEADING_GAIN": "LOOKAHEAD_GAIN"},
     "buckets.fused_ops": {"GpuPasses": "TritonOps", "SignPasses": "CpuSignOps"},
@@ -452,6 +453,7 @@ NAMES: dict[str, dict[str, str]] = {
     "integrations._internal.launcher.trainers": {"watch_trainers": "patch_trainers"},
     "integrations.ddp": {"silence": "disable_grad_sync"},
     "integrations.fsdp": {"Shard": "integrations._internal.fsdp.shards:Shard"},
+    "islands.rendezvous": {"refuse_to_meet": "config.switches:check_not_elastic"},
     "monitoring.estimate": {
         "advice": "monitoring.advice:advice",
         "plain_ddp_advice": "monitoring.advice:plain_ddp_advice",

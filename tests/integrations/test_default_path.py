@@ -1,5 +1,6 @@
 """The default method runs none of the local-step methods' code, in any entry point."""
 
+import gc
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -35,6 +36,7 @@ def without_local_steps():
     import decent_opt.integrations.deepspeed
     import decent_opt.integrations.transformers  # noqa: F401
 
+    gc.collect()  # An earlier test's wrapper would be asked for its parameters.
     calls = set()
 
     def record(frame, *_):
@@ -48,7 +50,7 @@ def without_local_steps():
     finally:
         sys.settrace(None)
     assert sizes
-    assert not calls
+    assert not calls, calls
 
 
 def with_trainer(rank, folder, engine):
