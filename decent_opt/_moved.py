@@ -105,6 +105,7 @@ MODULES: dict[str, str] = {
     "integrations._internal.autopatch.averaging": "integrations._internal.launcher.averaging",
     "integrations._internal.autopatch.ddp_scripts": "integrations._internal.launcher.ddp_scripts",
     "integrations._internal.autopatch.loops": "integrations._internal.launcher.loops",
+    "integrations._internal.ddp.quantized_option": "integrations._internal.ddp.script_hooks",
     "integrations.accelerate_fsdp": "integrations._internal.hugging_face.accelerate_fsdp",
     "integrations.block_routes": "integrations._internal.ddp.block_routes",
     "integrations.bucket_layout": "integrations._internal.ddp.bucket_layout",
@@ -419,7 +420,7 @@ NAMES: dict[str, dict[str, str]] = {
         "restart": "buckets.compressed:restart",
     },
     "integrations._internal.ddp.no_sync": {"silence": "disable_grad_sync"},
-    "integrations._internal.ddp.quantized_option": {"_SharedState": "QuantizedState"},
+    "integrations._internal.ddp.script_hooks": {"_SharedState": "QuantizedState"},
     "integrations._internal.deepspeed.checks": {
         "said_by_all": "integrations._internal.distributed:all_gather_object",
         "told_to_all": "integrations._internal.distributed:raise_on_all_ranks",
@@ -443,6 +444,7 @@ NAMES: dict[str, dict[str, str]] = {
         "watch_meetings": "patch_averaging_points",
         "will_meet": "register_for_averaging",
     },
+    "integrations._internal.launcher.comparison": {"_before_forward": "_moved:retired_hook"},
     "integrations._internal.launcher.ddp_scripts": {"_State": "QuantizedState"},
     "integrations._internal.launcher.install": {"switch_on": "apply_patches"},
     "integrations._internal.launcher.loops": {
@@ -680,3 +682,7 @@ def pull_(moments: Sequence[Any], pulls: Sequence[Tensor], x: Sequence[Tensor]) 
 def follow_(drifts: Sequence[Any], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
     """Apply SGD's momentum correction on a GPU, like `pull_`."""
     pull_(drifts, pulls, x)
+
+
+def retired_hook(*_: object) -> None:
+    """Do nothing. A model that version 0.3.0 pickled during `--compare` has this forward hook."""

@@ -28,6 +28,7 @@ class LauncherState:
         self.pending_hooks: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # their states
         self.hooked_models: WeakSet[DistributedDataParallel] = WeakSet()
         self.has_trained: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # FSDP1 roots after a forward pass
+        self.export_choices: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()
         self.verl_workers: WeakSet[Any] = WeakSet()
 
         # optimizers

@@ -8,6 +8,7 @@ from importlib import import_module
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from decent_opt import _moved
 from decent_opt.communication import Hosts, ShardedHosts
@@ -73,3 +74,10 @@ for _ in range(2):  # the second time as a hot reloader does it
 
 def test_old_paths_work_in_a_new_process_and_after_a_second_import():
     subprocess.run([sys.executable, "-c", FIRST_IMPORTS], check=True, timeout=120)
+
+
+def test_a_model_that_was_pickled_during_a_comparison_still_runs() -> None:
+    hook = pickle.loads(b"cdecent_opt.integrations._internal.launcher.comparison\n_before_forward\n.")
+    model = torch.nn.Identity()
+    model.register_forward_pre_hook(hook)
+    assert model(torch.ones(1)) == 1

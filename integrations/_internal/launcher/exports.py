@@ -10,7 +10,6 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -30,8 +29,6 @@ _VERL_WORKER = "verl.single_controller.base.worker"
 _TRL = "trl.generation.vllm_generation"
 
 Weights = Iterator[tuple[str, Tensor]]
-
-_choices: WeakKeyDictionary[nn.Module, list[str] | ExportAdvice | None] = WeakKeyDictionary()
 
 
 def patch_exports() -> None:
@@ -53,9 +50,9 @@ def _begin_export(
         obstacle: Returns a clause that says why our export would be wrong, if it would.
         gathers: How often the framework's export gathers each weight.
     """
-    if model not in _choices:  # The choice is final, because TRL tells its server the dtypes only once.
-        _choices[model] = _choose(framework, obstacle)
-    choice = _choices[model]
+    if model not in script.export_choices:  # The choice is final, because TRL tells its server the dtypes only once.
+        script.export_choices[model] = _choose(framework, obstacle)
+    choice: list[str] | ExportAdvice | None = script.export_choices[model]
     if not isinstance(choice, ExportAdvice):
         return choice
     attachment = attachment_of(model)
