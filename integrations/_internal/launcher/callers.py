@@ -41,7 +41,7 @@ def handles_absence(frame: FrameType) -> bool:
     for caller, line in traceback.walk_stack(frame):
         # Further up, `except Exception` reports the errors of a whole program, and is not about this variable.
         relevant = _SPECIFIC | _GENERAL if caller is frame else _SPECIFIC
-        if relevant & _handled_at(caller.f_code.co_filename, line):
+        if relevant & _handled_at(_source_of(caller.f_code.co_filename), line):
             return True
     return False
 
@@ -50,12 +50,15 @@ def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-@cache
-def _handled_at(file: str, line: int) -> frozenset[str]:
-    """Return the names of the exceptions from which a line of source code recovers, or none without the source."""
-    source = "".join(linecache.getlines(file))
+def _source_of(file: str) -> str:
     if file == "<string>" and sys.argv[:1] == ["-c"] and "-c" in sys.orig_argv:
-        source = sys.orig_argv[sys.orig_argv.index("-c") + 1]
+        return sys.orig_argv[sys.orig_argv.index("-c") + 1]
+    return "".join(linecache.getlines(file))
+
+
+@cache
+def _handled_at(source: str, line: int) -> frozenset[str]:
+    """Return the names of the exceptions from which a line of source code recovers."""
     try:
         tree = ast.parse(source)
     except SyntaxError:  # The file has been edited since the job started.

@@ -16,7 +16,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable
-from statistics import median
+from statistics import median, median_low
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -141,7 +141,8 @@ class Comparison:
         elif self.step == self._pausing_step:
             self._pause(attachment)
         elif self.step == self._plain_steps.stop - 1:
-            before, after = (median(self._trained_tensors[step - 1] for step in steps) for steps in self._timed_steps)
+            counts = ([self._trained_tensors[step - 1] for step in steps] for steps in self._timed_steps)
+            before, after = map(median_low, counts)  # The step in which a model is replaced counts it twice.
             self._answer("change", [before != after])
         elif self.step == self._plain_steps.stop:
             self._conclude(attachment)
