@@ -133,7 +133,8 @@ class Comparison:
 
     def _follow_schedule(self, attachment: Attachment) -> None:
         if self.step == 1:
-            self._answer("start", [attachment.has_collectives, bool(attachment.sharded.active)])
+            has_collectives = attachment.has_collectives or not attachment.modules  # Horovod's reducer owns them.
+            self._answer("start", [has_collectives, bool(attachment.sharded.active)])
         elif self.step == 2:
             self._start(attachment)
         elif self.step == self._pausing_step - 1:
