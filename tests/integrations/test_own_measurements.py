@@ -18,6 +18,7 @@ from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.launcher import comparison, decision
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.testing import RankPool
+from tests.helpers.combinations import each_once, quick
 from tests.integrations import engine_scripts as scripts
 from tests.integrations.engine_scripts import TRAINING, launched, plain, play, sent_messages
 from tests.integrations.engines import (
@@ -41,6 +42,8 @@ from tests.integrations.measured_runs import RESUMES, SCHEDULE, STEPS, comparing
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 
 ENGINES = [driver for driver in DRIVERS if not isinstance(driver, Toy)]
+# The contract checks pausing and counting in every engine. These differ in where an exchange ends.
+CASES = quick([one for one in ENGINES if repr(one) in ("Ddp", "CountingFsdp1", "Zero-stage:2", "Megatron")], ENGINES)
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +81,7 @@ def compared(rank, driver, plain_seconds):
     return is_compressed, output.getvalue()
 
 
-@pytest.mark.parametrize("driver", ENGINES, ids=repr)
+@pytest.mark.parametrize("driver", CASES, ids=repr)
 def test_compare_times_both_kinds_of_steps_and_changes_no_result(own_ranks, driver):
     (is_compressed, printed), *others = own_ranks.run(compared, 4, (driver, 3.0))
     assert is_compressed == RESUMES
@@ -141,8 +144,11 @@ def disturbed(rank, driver, disturbance):
     return is_compressed, output.getvalue()
 
 
-@pytest.mark.parametrize("disturbance", ["skipping", "another optimizer"])
-@pytest.mark.parametrize("driver", [Ddp(), Fsdp2(), Fsdp1(), CountingFsdp1()], ids=repr)
+@pytest.mark.parametrize(
+    ("driver", "disturbance"),
+    each_once([Ddp(), Fsdp2(), Fsdp1(), CountingFsdp1()], ["skipping", "another optimizer"]),
+    ids=repr,
+)
 def test_what_one_rank_does_alone_does_not_change_the_schedule(own_ranks, driver, disturbance):
     schedules, (printed, *_) = zip(*own_ranks.run(disturbed, 4, (driver, disturbance)), strict=True)
     assert schedules == (RESUMES,) * 4
@@ -281,7 +287,7 @@ def on_a_fast_network(rank, driver):
     return output.getvalue()
 
 
-@pytest.mark.parametrize("driver", ENGINES, ids=repr)
+@pytest.mark.parametrize("driver", CASES, ids=repr)
 def test_on_a_fast_network_the_default_is_the_plain_engine(own_ranks, driver):
     printed, *others = own_ranks.run(on_a_fast_network, 3 if isinstance(driver, Ddp) else 4, (one_per_host(driver),))
     (line,) = re.findall("decent-opt: (.*)", printed)
