@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import linecache
+import re
 import sys
 import traceback
 from collections.abc import Iterator
@@ -14,7 +15,6 @@ _INTEGRATIONS = ("accelerate", "decent_opt")
 
 # These implement `in`, `get`, `getenv`, `setdefault`, `pop` and `expandvars` by catching the KeyError of a subscript.
 _ACCESSORS = frozenset({"collections.abc", "os", "posixpath"})
-_SPECIFIC = frozenset({"KeyError", "LookupError"})
 _GENERAL = frozenset({"Exception", "BaseException"})
 
 
@@ -34,16 +34,31 @@ def asking_module(frame: FrameType) -> str:
     return next((module for module in modules if module not in _ACCESSORS), "")
 
 
-def handles_absence(frame: FrameType) -> bool:
-    """Return whether the program has a branch for the KeyError of the subscript that a frame is evaluating."""
-    if _module_of(frame) in _ACCESSORS:
-        return True
-    for caller, line in traceback.walk_stack(frame):
-        # Further up, `except Exception` reports the errors of a whole program, and is not about this variable.
-        relevant = _SPECIFIC | _GENERAL if caller is frame else _SPECIFIC
-        if relevant & _handled_at(_source_of(caller.f_code.co_filename), line):
+def handles_absence(frame: FrameType, may_start_ranks: bool) -> bool:
+    """Return whether the program can continue without the variable for which a frame subscripts `os.environ`.
+
+    Args:
+        may_start_ranks: Whether a general handler in a caller may be a branch that starts ranks. It usually just
+            reports the errors of a whole program.
+    """
+    callers = [(caller, line) for caller, line in traceback.walk_stack(frame) if _module_of(caller) not in _ACCESSORS]
+    for depth, (caller, line) in enumerate(callers):
+        source = _source_of(caller.f_code.co_filename)
+        if depth == 0 and caller is not frame and not _converts_at_once(source, line, frame.f_locals.get("key")):
+            return True
+        relevant = {"KeyError", "LookupError"} if callers[0][0] is frame else {"TypeError"}
+        if depth <= may_start_ranks:
+            relevant |= _GENERAL
+        if relevant & _handled_at(source, line):
             return True
     return False
+
+
+@cache
+def _converts_at_once(source: str, line: int, name: object) -> bool:
+    """Return whether a line has `int(os.getenv(name))`, which fails without the variable, and no test for it."""
+    text = "".join(source.split("\n")[line - 1 : line])
+    return text.count(f"{name}") == 1 and re.search(rf"\bint\([\w.]*get(env)?\(.{name}.\)\)", text) is not None
 
 
 def _module_of(frame: FrameType) -> str:
@@ -78,6 +93,8 @@ def _handled_by(block: ast.Try | ast.With) -> Iterator[str]:
         return
     for handler in block.handlers:
         last = handler.body[-1]
+        if re.fullmatch(r"(sys\.)?exit\((f?['\"].*|-?[1-9]\d*)\)", ast.unparse(last)):  # It ends with an error.
+            continue
         # A branch that has started the ranks itself may end with SystemExit. Any other `raise` reports the error.
         if not isinstance(last, ast.Raise) or "SystemExit" in _names_in(last):
             yield from _GENERAL if handler.type is None else _names_in(handler.type)

@@ -54,6 +54,7 @@ class _Task:
     offered: dict[str, str] = field(default_factory=dict)  # The variables that this process gets on demand.
     missed: set[str] = field(default_factory=set)  # Those that the script has tested for in vain.
     relies_on_us: bool = False
+    has_tested_address: bool = False
 
 
 _task = _Task()
@@ -124,11 +125,14 @@ def enter_variables() -> None:
 def _on_missing(name: str, frame: FrameType) -> None:
     """Supply a variable that a frame is looking up, unless it only tests for it."""
     module = asking_module(frame)
-    is_needed = module in _CONNECTING or (module in _DETECTING and _should_connect()) or not handles_absence(frame)
+    is_connecting = module in _CONNECTING or (module in _DETECTING and _should_connect())
+    is_needed = is_connecting or not handles_absence(frame, _has_spare_gpus())
     is_script = module.partition(".")[0] not in _FRAMEWORKS
     if name in _ADDRESS:
         if is_needed:  # The address also serves ranks that the task has started.
             _supply({key: _task.offered[key] for key in _ADDRESS})
+        elif is_script and name == "MASTER_ADDR":
+            _task.has_tested_address = True
     elif is_needed and _may_be_rank():
         _supply(_task.offered)
     elif is_script and _task.offered["WORLD_SIZE"] != "1" and _may_be_rank():
@@ -139,6 +143,8 @@ def _on_missing(name: str, frame: FrameType) -> None:
 def _supply(variables: Mapping[str, str]) -> None:
     """Set those of the variables that are missing, and say so."""
     missing = {name: value for name, value in variables.items() if name not in os.environ}
+    if "RANK" in missing and _task.has_tested_address and os.environ.get("MASTER_ADDR") in ("localhost", "127.0.0.1"):
+        missing["MASTER_ADDR"] = variables["MASTER_ADDR"]  # The script's default would not reach the other nodes.
     if not missing:
         return
     os.environ.update(missing)

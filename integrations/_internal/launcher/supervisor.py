@@ -138,7 +138,7 @@ def _watch(pid: int, marker: str, command: Sequence[str]) -> None:
         if not _may_be_remote(command):
             _report_if_not_loaded(marker)
         _wait_for_exit(pid, events, None)
-    _forget_in_deepspeed_env()
+    forget_in_deepspeed_env()
     report_if_inactive(marker, command)
 
 
@@ -174,7 +174,7 @@ def _is_running(pid: int) -> bool:
         return False
 
 
-def _forget_in_deepspeed_env() -> None:
+def forget_in_deepspeed_env() -> None:
     """Remove our variables from the file in which `accelerate launch` stores its environment for other hosts.
 
     DeepSpeed reads that file in every later run, which would then activate decent-opt unintentionally.

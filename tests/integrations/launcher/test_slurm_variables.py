@@ -29,6 +29,8 @@ TESTS = [
     "NAME in os.environ.keys()",
     "os.environ.get(NAME, -1)",
     "os.getenv(NAME)",
+    "int(os.getenv('RANK')) if 'RANK' in os.environ else 0",
+    "try: int(os.environ.get('RANK'))\nexcept TypeError: pass",
     "os.environ.pop(NAME, None)",
     "os.path.expandvars('$' + NAME)",
     "try: os.environ[NAME]\nexcept KeyError: pass",
@@ -39,6 +41,8 @@ TESTS = [
     "def read(): os.environ[NAME]\ntry: read()\nexcept KeyError: pass",
 ]
 READS = [
+    "int(os.getenv('LOCAL_RANK'))",
+    "import sys\ntry: os.environ[NAME]\nexcept KeyError: sys.exit('use torchrun')",
     "os.environ[NAME]",
     "try: os.environ[NAME]\nfinally: pass",
     "try: os.environ[NAME]\nexcept KeyboardInterrupt: pass",
@@ -91,6 +95,18 @@ def test_a_handler_in_a_command_line_script_is_found() -> None:
     with first_task(), mock.patch.multiple(sys, argv=["-c"], orig_argv=["python", "-c", code]):
         exec(code, {"os": os})
         assert "RANK" not in os.environ
+
+
+def test_a_task_with_spare_gpus_takes_its_callers_branch(tmp_path: Path) -> None:
+    with first_task(SLURM_GPUS_ON_NODE="4"):
+        run(tmp_path, "def rank(): os.environ[NAME]\ntry: rank()\nexcept Exception: pass", "RANK")
+        assert "RANK" not in os.environ
+
+
+def test_a_default_address_gives_way_if_the_tasks_are_the_ranks(tmp_path: Path) -> None:
+    with first_task(SLURM_STEP_NODELIST="node[1-2]"):
+        run(tmp_path, "os.environ.setdefault('MASTER_ADDR', 'localhost'); os.environ[NAME]", "RANK")
+        assert os.environ["MASTER_ADDR"] == "node1"
 
 
 def test_a_recipe_selects_the_gpu_of_its_task() -> None:

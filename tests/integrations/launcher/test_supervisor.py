@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 
 from decent_opt.integrations._internal.launcher import supervisor
+from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
+from decent_opt.monitoring.activity import MARKER
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -175,3 +177,11 @@ def test_later_deepspeed_runs_are_not_patched(tmp_path: Path) -> None:
     (tmp_path / ".deepspeed_env").write_text("NCCL_DEBUG=INFO\nPYTHON_DECENT_OPT_MARKER=x\nA=1\n", "utf-8")
     start(tmp_path, "true").communicate()
     assert (tmp_path / ".deepspeed_env").read_text("utf-8") == "NCCL_DEBUG=INFO\nA=1\n"
+
+
+def test_accelerate_cleans_deepspeeds_file_even_without_a_watcher(tmp_path: Path) -> None:
+    (tmp_path / "accelerate").touch()
+    (tmp_path / ".deepspeed_env").write_text(f"A=1\n{MARKER}=x\n", "utf-8")
+    environment = os.environ | {"PYTHONPATH": BOOTSTRAP, MARKER: os.devnull}
+    subprocess.run([sys.executable, "accelerate", "launch"], cwd=tmp_path, env=environment, check=True, timeout=60)
+    assert (tmp_path / ".deepspeed_env").read_text("utf-8") == "A=1\n"

@@ -96,8 +96,12 @@ def _is_rank() -> bool:
 
 
 def _is_launcher() -> bool:
+    return _program() in _LAUNCHERS
+
+
+def _program() -> str:
     program = getattr(sys, "orig_argv", sys.argv)[-len(sys.argv)]  # The script's path, or the module's name.
-    return os.path.basename(program) in _LAUNCHERS
+    return os.path.basename(program)
 
 
 def _is_ray(script: str) -> bool:
@@ -126,6 +130,14 @@ def _record_rank() -> None:
         pass  # The launcher runs on another host.
 
 
+def _clean_up_after_launcher() -> None:
+    """Do now what the watcher does only after the command, when the job may have been torn down."""
+    import runpy
+
+    supervisor = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "supervisor.py")
+    runpy.run_path(supervisor)["forget_in_deepspeed_env"]()
+
+
 def _run_shadowed_sitecustomize() -> None:
     """Import the sitecustomize that Python would have imported without this one."""
     here = os.path.dirname(os.path.abspath(__file__))
@@ -148,4 +160,8 @@ if __name__ == "sitecustomize":
             _record_rank()  # A node may wait long for a job, and the launcher would say that it has reached nothing.
             _stay_on_path()
         sys.meta_path.insert(0, _Finder())
+    elif _MARKER in os.environ and hasattr(sys, "orig_argv") and _program().startswith("accelerate"):
+        import atexit
+
+        atexit.register(_clean_up_after_launcher)
     _run_shadowed_sitecustomize()
