@@ -119,12 +119,17 @@ class AllReduceWorker:
         wait_as_long_as(process_group, worker)
         if worker.alone:
             return worker
-        worker._exchange = GradientExchange(worker.allreduce, worker._sync.replicas, optimizer, model)
-        worker._sync.is_plain_module = True
-        worker.allreduce.index([*(() if model is None else model.parameters()), *parameters_of(optimizer)])
+        worker.start_averaging()
         if fresh and config.sync_init:
             take_values_of_rank_0(worker._sync.replicas, parameters_of(optimizer), model, worker.bucket_bytes)
         return worker
+
+    def start_averaging(self) -> None:
+        """Average the optimizer's gradients before clipping and stepping. This call does not communicate."""
+        model = self._model
+        self._exchange = GradientExchange(self.allreduce, self._sync.replicas, self.optimizer, model)
+        self._sync.is_plain_module = True
+        self.allreduce.index([*(() if model is None else model.parameters()), *parameters_of(self.optimizer)])
 
     def leave_averaging_to_hook(self, parameters: Iterable[Tensor], join: Join | None) -> None:
         """Stop averaging the gradients of these parameters, because a hook on the model now does.

@@ -1,6 +1,5 @@
 """The default method runs none of the local-step methods' code, in any entry point."""
 
-import gc
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ import transformers
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import DistributedTransport
+from decent_opt.monitoring.process import process
 from decent_opt.testing import RankPool
 from tests.integrations.engine_scripts import TRAINING, launched, play, sent_messages
 from tests.integrations.engines import Ddp, Fsdp1, Fsdp2, Megatron, Model, Zero, launcher, with_sgd
@@ -36,7 +36,7 @@ def without_local_steps():
     import decent_opt.integrations.deepspeed
     import decent_opt.integrations.transformers  # noqa: F401
 
-    gc.collect()  # An earlier test's wrapper would be asked for its parameters.
+    process.served_optimizers.clear()  # An earlier test's wrapper would be asked for its parameters.
     calls = set()
 
     def record(frame, *_):
@@ -97,6 +97,25 @@ def with_accelerate(rank, folder):
 
 def test_accelerate_creates_the_wrapper_only_on_request(own_ranks, tmp_path):
     own_ranks.run(with_accelerate, 2, (tmp_path,))
+
+
+def with_a_parameter_outside_the_model(rank):
+    from decent_opt.integrations.accelerate import decentralized
+
+    with accelerate_environment(), launcher(host_size=1):
+        model = Model()
+        parameters = [*model.parameters(), torch.nn.Parameter(torch.ones(()))]
+        model, optimizer = accelerate.Accelerator(cpu=True).prepare(model, torch.optim.SGD(parameters))
+        (model(torch.full((2, 48), rank + 1.0)).square().sum() * parameters[-1]).backward()
+        norm = decentralized(optimizer).clip_grad_norm_(parameters, 1.0)
+        added = torch.nn.Parameter(torch.tensor(rank + 1.0))
+        decentralized(optimizer).add_param_group({"params": [added]})
+    return norm.item(), added.item()
+
+
+def test_the_wrapper_keeps_parameters_outside_the_model_equal(own_ranks):
+    first, second = own_ranks.run(with_a_parameter_outside_the_model, 2)
+    assert first == second
 
 
 def with_engine(rank, driver):

@@ -7,6 +7,7 @@ script that asks for it, to have `monitor`, `averaged()` and the other methods t
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from accelerate import Accelerator, DistributedType
@@ -16,14 +17,14 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.communication import agreement
+from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.attachment import Attachment, attach
 from decent_opt.integrations._internal.ddp.script_hooks import check_reducer, register_quantized_hook
-from decent_opt.integrations._internal.distributed import connected, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from decent_opt.integrations._internal.hugging_face.layout import (
     REPLICATE,
@@ -72,6 +73,9 @@ class AttachedModel:
         self._model = model
         self._optimizers = optimizers
         self._exchange = exchange
+        self._reduced = [
+            p for p in model.parameters() if p.requires_grad and isinstance(model, DistributedDataParallel)
+        ]
         self._steps = 0
         self._wrappers: list[Any] = list(filter(is_decentralized, optimizers))
         if not self._wrappers:  # The user's own wrapper counts its steps.
@@ -102,9 +106,10 @@ class AttachedModel:
             allreduce = self._exchange.allreduce if isinstance(self._exchange, Attachment) else self._exchange
             self._wrappers = together(self._optimizers, model=model, allreduce=allreduce, config=self.config)
             self._set_steps(self._steps)
-            if ddp is not None:
+            if ddp is not None and allreduce.size > 1:  # The optimizer may have parameters outside the model.
                 worker: Any = self._wrappers[-1].rounds
-                worker.leave_averaging_to_hook((), ddp.join)
+                worker.start_averaging()
+                worker.leave_averaging_to_hook(self._reduced, ddp.join)
         wrapper: Decentralized = self._wrappers[self._optimizers.index(optimizer)]
         return wrapper
 
@@ -175,7 +180,8 @@ def _attach_to_ddp(
     ddp: DistributedDataParallel, optimizers: Sequence[Optimizer], config: DecentConfig
 ) -> QuantizedAllReduce:
     allreduce = QuantizedAllReduce.from_config(config, ddp.process_group)
-    with connected(ddp.process_group, cpu_only=True) as ranks, agreement(ranks, PIPELINE_HINT) as fingerprint:
+    ranks = connect(ddp.process_group, config.explicit_timeout or time_limit(ddp.process_group), cpu_only=True)
+    with closing(ranks), agreement(ranks, PIPELINE_HINT) as fingerprint:
         fingerprint.update(replica_fingerprint(optimizers, config, ddp.module, fresh=True))
     if config.sync_init and allreduce.size > 1:
         replicas = list(filter(None, [allreduce.transport, allreduce.intra_node]))
