@@ -174,9 +174,12 @@ def with_sgd(model):
 class Ddp(Driver):
     name = "DDP"
     permanent = ("_comm_hooks",)  # DDP cannot unregister a hook.
+    bucket_mb = 0.02
 
     def build(self, model):
-        return with_sgd(nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.02, find_unused_parameters=True))
+        return with_sgd(
+            nn.parallel.DistributedDataParallel(model, bucket_cap_mb=self.bucket_mb, find_unused_parameters=True)
+        )
 
     def attach(self, config):
         install_hook(self.model, QuantizedState.around(QuantizedAllReduce.from_config(config, None), config), config)

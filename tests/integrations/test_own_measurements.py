@@ -239,7 +239,9 @@ def compiled(rank, driver, part):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("driver", "part"), [(Fsdp2(), "block"), (Hsdp(), "block in place"), (Fsdp1(), "model"), (Ddp(), "model")], ids=repr
+    ("driver", "part"),
+    [(Fsdp2(), "block"), (Hsdp(), "block in place"), (Fsdp1(), "model"), (Ddp(bucket_mb=25), "model")],
+    ids=repr,
 )
 def test_compare_adds_no_hook_and_no_graph_to_compiled_code(own_ranks, driver, part):
     ((without, with_compare), printed), *_ = own_ranks.run(compiled, 4, (driver, part))

@@ -28,7 +28,7 @@ COMPRESSORS = {
 Variants = dict[str, list[dict[str, Any]]]
 
 
-@pytest.fixture(scope="module", params=["80", "90"])
+@pytest.fixture(scope="module", params=[pytest.param("80", marks=pytest.mark.long), "90"])
 def compiled(request: pytest.FixtureRequest) -> Variants:
     """Compile in a new process, since this one may have imported Triton in its interpreter mode."""
     cases = [*COMPRESSORS, "lossless", *HADAMARD]
