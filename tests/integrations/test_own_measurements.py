@@ -219,6 +219,8 @@ def compiled(rank, driver, part):
         if part == "block":
             run.model.body.forward = torch.compile(run.model.body.forward, fullgraph=True, **options)
         elif part == "block in place":
+            forward = run.model.body.forward
+            run.model.body.forward = lambda x: forward(x)  # Dynamo does not start tracing in torch's own frames.
             run.model.body.compile(**options)
         else:
             run.model.compile(**options)
