@@ -35,6 +35,12 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
     "With the launcher, the quantized all-reduce or m/n blocks": [
         ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook notes optimizer steps."),
     ],
+    "With sparse": [
+        ("torch.optim.optimizer", "register_optimizer_step_pre_hook", "A global hook adds the look-ahead to a step."),
+        ("torch.optim.Optimizer", "zero_grad load_state_dict", "Drop delayed gradients that no longer apply."),
+        ("torch.nn.Module", "zero_grad load_state_dict", "Do the same for a module."),
+        ("torch.amp.GradScaler", "step", "Find the loss scale of each optimizer."),
+    ],
     "Under the launcher": [
         ("torch.distributed", "init_process_group", "Check that all ranks run under the launcher."),
         ("torch.distributed.distributed_c10d", "init_process_group", "Cover another import path."),

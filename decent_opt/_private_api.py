@@ -122,6 +122,11 @@ PROCESS_GROUPS = PrivateApi(
 
 ALLREDUCE = PrivateApi("the quantized all-reduce", {"torch": _foreach("add_ copy_ norm sub_ zero_")})
 
+SPARSE = PrivateApi(
+    "sparse",
+    {"torch.optim": ("Optimizer()._optimizer_step_post_hooks",), "torch.amp": ("GradScaler()._scale",)},
+)
+
 SCALED_ALLREDUCE = PrivateApi(
     "a GradScaler with the quantized all-reduce outside DDP", {"torch.amp": ("GradScaler._check_inf_per_device",)}
 )

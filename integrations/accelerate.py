@@ -25,7 +25,7 @@ from torch import Tensor, nn
 
 from decent_opt._patching import in_integration
 from decent_opt.checkpoint.collect import averaged_state
-from decent_opt.config import Source
+from decent_opt.config import DecentConfig, Source
 from decent_opt.config.layers import Layers, as_layers
 from decent_opt.config.merge import merge
 from decent_opt.config.switches import check_not_elastic
@@ -35,6 +35,7 @@ from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import prepa
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer, wrapper_of
 from decent_opt.integrations._internal.hugging_face.checks import check_accelerator, check_accelerator_for_local_steps
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
+from decent_opt.integrations._internal.hugging_face.layout import asks_for_sparse, choose_sharding
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
@@ -73,6 +74,8 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
             "optimizer must not be prepared yet, got one that Accelerate has already prepared. Call this prepare() "
             "instead of accelerator.prepare."
         )
+    if asks_for_sparse(config, accelerator.state.deepspeed_plugin):
+        choose_sharding(accelerator, keep=True)
     own = next((optimizer for optimizer in optimizers if isinstance(optimizer, Decentralized)), None)
     if accelerator.distributed_type == DistributedType.DEEPSPEED:
         module, _ = _only_pair(objects)
@@ -99,7 +102,13 @@ def shard_within_hosts(config: Source = None) -> None:
     Args:
         config: The source of the options, of which `shard_group_size` matters here.
     """
-    prepare_for_sharding(lambda block: merge(Layers(as_layers(config).items + as_layers(block).items)))
+
+    def options(block: Source) -> DecentConfig | None:
+        layers = as_layers(block)
+        merged = merge(Layers(as_layers(config).items + layers.items, layers.has_shards))
+        return None if asks_for_sparse(merged, None) else merged
+
+    prepare_for_sharding(options)
 
 
 def _only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimizer]:

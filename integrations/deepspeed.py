@@ -9,7 +9,8 @@ bit-identical results.
 
 In ZeRO stage 0, every rank is a worker. In stages 1 to 3, the ranks of a host, or `shard_group_size` consecutive ranks,
 hold one replica together. Each rank exchanges its shard with the ranks that hold the same shard in other groups: its
-gradients with `algorithm="allreduce"`, and its parameters with the other methods.
+gradients with `algorithm="allreduce"`, and its parameters with the other methods. Only `sparse` keeps the
+model sharded over all ranks by default.
 """
 
 from __future__ import annotations
@@ -107,6 +108,11 @@ def initialize(
             raise ConfigError(f"{BLOCKS} must be unset with meet, got {settings[BLOCKS]!r}.")
     if address:
         return island.initialize(given, settings, ready, address)
+    has_groups = mpu is not None or mesh_param is not None
+    if ready.is_sparse and keeps_own_layout(settings, model, has_groups, ready):
+        init_distributed(distributed_port=distributed_port, dist_init_required=dist_init_required)
+        engine, basic, _, scheduler = deepspeed.initialize(**given)
+        return attach(engine), basic, engine.training_dataloader, scheduler
     with raise_on_all_ranks():
         if keeps_blocks(settings):
             check_blocks(settings, settings[BLOCKS], stage_of(settings))

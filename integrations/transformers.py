@@ -27,7 +27,7 @@ from decent_opt.config import Source
 from decent_opt.config.layers import Layer, Layers, Priority, spell_source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
-from decent_opt.integrations._internal.hugging_face.layout import choose_sharding
+from decent_opt.integrations._internal.hugging_face.layout import asks_for_sparse, choose_sharding
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
 from decent_opt.integrations._internal.hugging_face.saving import raising_if_not_saved
 from decent_opt.integrations._internal.hugging_face.sharding import engines_by_host, launcher_keeps_sharding
@@ -50,8 +50,8 @@ class DecentArguments:
     decent_opt: str | None = field(
         default=None,
         metadata={
-            "help": "A decent-opt method (allreduce, onebit, pd, cpd or blocks), or options as the path of a JSON or "
-            "YAML file or as JSON text. It overrides DeepSpeed's block and DECENT_OPT_CONFIG."
+            "help": "A decent-opt method (allreduce, sparse, onebit, pd, cpd or blocks), or options as the path of a "
+            "JSON or YAML file or as JSON text. It overrides DeepSpeed's block and DECENT_OPT_CONFIG."
         },
     )
 
@@ -235,6 +235,8 @@ def _source(argument: Source, args: object) -> Layers | None:
 
 
 def _keeps_sharding(trainer: DecentTrainerMixin, args: TrainingArguments | None) -> bool:
-    """Return whether the Trainer takes its method from the launcher, and that method needs no replicas."""
-    follows_launcher = trainer.decent_default_algorithm is not None and _source(trainer.decent.config, args) is None
-    return follows_launcher and launcher_keeps_sharding(getattr(args, "deepspeed_plugin", None))
+    """Return whether the method is `sparse`, or comes from the launcher and needs no replicas."""
+    source = _source(trainer.decent.config, args)
+    plugin = getattr(args, "deepspeed_plugin", None)
+    follows_launcher = trainer.decent_default_algorithm is not None and source is None
+    return launcher_keeps_sharding(plugin) if follows_launcher else asks_for_sparse(source, plugin)

@@ -57,6 +57,7 @@ METHOD_OPTIONS = (
     "parts",
     "tau",
     "topology",
+    "weight_share",
 )
 
 

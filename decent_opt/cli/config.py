@@ -16,7 +16,7 @@ import typer
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, with_preset
 from decent_opt.config.method import MAX_SGD_WORKERS, TITLES, EntryPoint, OptimizerTraits, resolve_method, takes_preset
-from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, METHOD_OF_OPTION
+from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, METHOD_OF_OPTION, accepted_options
 from decent_opt.config.sources import LARGEST, as_written, short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
@@ -76,7 +76,7 @@ def _known_options(config: DecentConfig) -> set[str]:
     """Return the options that apply to the method, except those that depend on the entry point or the optimizer."""
     unset = {"timeout"} - config.model_fields_set  # Its default is the framework's own, if there is a framework.
     if not config.has_rounds:
-        return set(GRADIENT_METHODS[config.algorithm]) - unset
+        return set(accepted_options(config)) - unset
     if takes_preset(config) or not resolve_method(config, EntryPoint.LAUNCHER).config.has_rounds:
         return (config.model_fields_set | GENERAL_OPTIONS) - unset
     return type(config).model_fields.keys() - METHOD_OF_OPTION - unset

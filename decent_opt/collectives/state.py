@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
+from weakref import WeakMethod
 
 from decent_opt.collectives.meter import Meter
 from decent_opt.config import DecentConfig
@@ -18,6 +19,7 @@ from decent_opt.monitoring.steps import StepCounter
 
 if TYPE_CHECKING:
     from decent_opt.collectives.allreduce.blocks import BlockAllReduce
+    from decent_opt.collectives.sparse.method import Sparse
 
 
 class ExchangeState:
@@ -27,6 +29,8 @@ class ExchangeState:
         lossless: Whether gradients are sent without quantization, so that `bits` does not apply.
         blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
         make_blocks: Creates `blocks`. Only a model with an all-reduce has it.
+        sparse: The state of cyclic blocks and public weights, or None if nothing is delayed.
+        prepare_sparse: Connects a new `sparse` to the engine. Weak, because this object may outlive the model.
         on_method_change: Called once, if a checkpoint changes the method.
         step: The number of calls of `end_step`. It only labels the records.
         steps: The model's optimizer steps.
@@ -40,6 +44,8 @@ class ExchangeState:
         self.lossless = lossless
         self.blocks: BlockAllReduce | None = None
         self.make_blocks: Callable[[DecentConfig], BlockAllReduce] | None = None
+        self.sparse: Sparse | None = None
+        self.prepare_sparse: WeakMethod[Callable[[], None]] | None = None
         self.on_method_change: Callable[[], None] | None = None
         self.monitor = Monitor() if monitor is None else monitor
         self.meter = Meter()
@@ -52,17 +58,34 @@ class ExchangeState:
     @property
     def method(self) -> str:
         """The method and its rate, as in the records."""
+        if self.sparse is not None:
+            bits = "lossless=True" if self.lossless else f"bits={self.bits}"
+            return f"sparse:tau={1 / self.sparse.period:g},{bits},weight_share={self.sparse.config.weight_share:g}"
         if self.lossless:
             return "exact:lossless=True"
         return f"hadamard:bits={self.bits}" if self.blocks is None else f"blocks:tau={self.blocks.tau:g}"
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the current step sends its gradients without quantization."""
+        return self.lossless or (self.sparse is not None and self.sparse.is_warming_up)
 
     def configure(self, config: DecentConfig) -> None:
         """Take the method from these options."""
         self.bits = config.bits
         self.lossless = config.lossless
         self.blocks = None
-        if config.algorithm == "blocks" and self.make_blocks is not None:
+        if config.has_random_blocks and self.make_blocks is not None:
             self.blocks = self.make_blocks(config)
+        if self.sparse is not None:
+            self.sparse.close()
+            self.sparse = None
+        if config.is_sparse:
+            from decent_opt.collectives.sparse.method import Sparse  # The default method never loads it.
+
+            self.sparse = Sparse(config)
+        if self.prepare_sparse is not None and (prepare := self.prepare_sparse()) is not None:
+            prepare()
 
     def resume_with(self, method: ResolvedMethod) -> None:
         """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
@@ -73,7 +96,8 @@ class ExchangeState:
             )
         self.monitor.report.reason = method.reason
         before = self.method
-        if self.blocks is None or self.blocks.config != method.config:
+        running = self.blocks or self.sparse
+        if running is None or running.config != method.config:
             self.configure(method.config)
         if self.method != before:
             self.monitor.report.announce_resumed(TITLES[method.name], self.method.partition(":")[2])
@@ -112,4 +136,7 @@ class ExchangeState:
             return
         report.add_wait(costs.control_seconds)
         method = Method("allreduce", self.bits, is_lossless=self.lossless)
+        if self.sparse is not None:
+            method = replace(method, algorithm="sparse", bits=self.bits / self.sparse.period)
+            self.sparse.end_exchange(report)
         report.end_exchange(replace(method, has_gradients=costs.has_gradients, has_weights=costs.has_weights))

@@ -21,6 +21,7 @@ from decent_opt.config.method_rules import (
     GRADIENT_METHODS,
     check_method,
     check_rounds,
+    expand_sparse,
     gradient_method,
     implied_options,
     with_outer_step,
@@ -47,7 +48,7 @@ class DecentConfig(OptionSchema):
         for name in options:
             if name not in type(self).model_fields:
                 raise ConfigError(unknown(name, options[name], type(self).model_fields))
-        options = {**implied_options(options), **options}
+        options = expand_sparse({**implied_options(options), **options})
         try:
             super().__init__(**options)
         except ValidationError as error:
@@ -110,9 +111,29 @@ class DecentConfig(OptionSchema):
         return self.algorithm not in GRADIENT_METHODS
 
     @property
+    def has_random_blocks(self) -> bool:
+        """Whether these are the paper's m/n blocks, which need replicas and have state to save."""
+        return self.algorithm == "blocks" and self.estimator != "cyclic"
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether gradients travel as cyclic blocks, or only a share of the weights moves in a step."""
+        return self.estimator == "cyclic" or self.weight_share < 1
+
+    @property
+    def slices(self) -> int:
+        """The number of steps in which cyclic blocks send a whole gradient, or 1 with any other method."""
+        return round(1 / (self.tau or 0.5)) if self.estimator == "cyclic" else 1
+
+    def for_shards(self) -> DecentConfig:
+        """Return the options for an engine that cannot run random blocks, where "blocks" is cyclic by default."""
+        is_open = self.algorithm == "blocks" and self.estimator is None
+        return DecentConfig.load(self, estimator="cyclic") if is_open else self
+
+    @property
     def keeps_sharding(self) -> bool:
         """Whether a model may stay sharded across hosts, as opposed to needing one replica per shard group."""
-        return self.algorithm == "allreduce" and self.shard_group_size is None
+        return not (self.has_rounds or self.has_random_blocks) and self.shard_group_size is None
 
     @property
     def explicit_timeout(self) -> float | None:

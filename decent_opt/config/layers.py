@@ -55,9 +55,14 @@ class Layer:
 
 @dataclass(frozen=True)
 class Layers:
-    """Several sources, which integrations pass on in place of one."""
+    """Several sources, which integrations pass on in place of one.
+
+    Attributes:
+        has_shards: Whether they are for an engine that needs `DecentConfig.for_shards`.
+    """
 
     items: tuple[Layer, ...]
+    has_shards: bool = False
 
 
 def as_layers(source: object) -> Layers:

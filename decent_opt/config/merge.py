@@ -62,7 +62,8 @@ def merge(
         options = ({} if call is None else options_of(call)) | dict(keywords)
         layers = [layer for layer in layers if layer is not call]
         layers.append(Layer(Priority.SCRIPT, f"the script's arguments ({', '.join(names)})", options, is_partial=True))
-    return merge_layers([*layers, *process_layers()], defaults or {})
+    merged = merge_layers([*layers, *process_layers()], defaults or {})
+    return merged.for_shards() if as_layers(config).has_shards else merged
 
 
 def merge_layers(layers: Iterable[Layer], defaults: Mapping[str, Any]) -> DecentConfig:

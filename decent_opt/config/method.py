@@ -20,11 +20,12 @@ from typing import Any, Literal
 
 from decent_opt.config.default_exchange import has_exchange_options
 from decent_opt.config.fields import DecentConfig
-from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, JOB_OPTIONS
+from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, JOB_OPTIONS, accepted_options
 from decent_opt.errors import ConfigError
 
 TITLES = {
     "allreduce": "quantized all-reduce",
+    "sparse": "sparse exchange",
     "blocks": "m/n blocks",
     "onebit": "1-bit sync",
     "pd": "PD-SGDM",
@@ -90,7 +91,7 @@ class SavedMethod:
         if self.has_rounds:
             return False
         before = DecentConfig(**self.options)
-        names = GRADIENT_METHODS[before.algorithm] - JOB_OPTIONS
+        names = accepted_options(before) - JOB_OPTIONS
         return all(getattr(before, name) == getattr(config, name) for name in names)
 
 
@@ -160,7 +161,7 @@ def running_name(config: DecentConfig) -> str:
     if config.algorithm in ("cpd", "onebit"):
         topology = getattr(config.topology, "name", config.topology)
         return "onebit" if isinstance(topology, str) and topology.strip() == "common" else "cpd"
-    return config.algorithm
+    return "sparse" if config.is_sparse else config.algorithm
 
 
 def takes_preset(config: DecentConfig) -> bool:

@@ -48,12 +48,16 @@ SHARDING_OPTIONS = frozenset({"cache_device", "cache_gb", "cached_export", "micr
 JOB_OPTIONS = GENERAL_OPTIONS | SHARDING_OPTIONS | {"message_path", "on_nonfinite", "on_peer_loss", "shard_state"}
 # The methods that average gradients at every step, and all options that each accepts.
 GRADIENT_METHODS = {
-    "allreduce": GENERAL_OPTIONS | SHARDING_OPTIONS | {"algorithm", "bits", "lossless"},
+    "allreduce": GENERAL_OPTIONS | SHARDING_OPTIONS | {"algorithm", "bits", "lossless", "weight_share"},
     "blocks": GENERAL_OPTIONS | {"algorithm", "estimator", "seed", "tau", "warmup_steps"},
 }
+# Cyclic blocks run inside the collectives of "allreduce", and accept most of its options.
+CYCLIC_OPTIONS = GRADIENT_METHODS["allreduce"] - {"lossless"} | {"estimator", "tau", "warmup_steps"}
+SPARSE = {"estimator": "cyclic", "tau": 0.5, "bits": 2, "weight_share": 0.1}
+MAX_SLICES = 64  # Sums in bfloat16 lose accuracy with many more terms.
 # The options that belong to one of these methods alone.
 METHOD_OF_OPTION = {
-    **dict.fromkeys(["bits", "lossless", *sorted(SHARDING_OPTIONS)], "allreduce"),
+    **dict.fromkeys(["bits", "lossless", "weight_share", *sorted(SHARDING_OPTIONS)], "allreduce"),
     **dict.fromkeys(["tau", "estimator"], "blocks"),
 }
 
@@ -70,9 +74,27 @@ def replaces_default(given: Set[str], period: object) -> bool:
     return any(name != "period" or not isinstance(period, str) for name in given & EXCHANGE_OPTIONS - ADJUSTING)
 
 
+def accepted_options(config: OptionSchema) -> Set[str]:
+    """Return all options of a method that averages gradients."""
+    return CYCLIC_OPTIONS if config.estimator == "cyclic" else GRADIENT_METHODS[config.algorithm]
+
+
+def expand_sparse(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Spell out the preset `algorithm="sparse"`. Other options change only themselves."""
+    if not isinstance(options.get("algorithm"), str) or options["algorithm"] != "sparse":
+        return dict(options)
+    if options.get("estimator") not in (None, "cyclic"):
+        got = short_repr(options["estimator"])
+        raise ConfigError(f'estimator must be "cyclic" or unset with algorithm="sparse", got {got}.')
+    return {**SPARSE, **options, "algorithm": "blocks", "estimator": "cyclic"}
+
+
 def _method_options(options: Mapping[str, Any]) -> list[str]:
     """Return the keys of `METHOD_OF_OPTION` that are set and not switched off."""
-    return [name for name in METHOD_OF_OPTION if options.get(name) is not None and options[name] is not False]
+    if str(options.get("estimator")) == "cyclic":
+        return ["estimator"]
+    names = [name for name in METHOD_OF_OPTION if options.get(name) is not None and options[name] is not False]
+    return [name for name in names if (name, options[name]) != ("weight_share", 1)]
 
 
 def gradient_method(options: Mapping[str, Any]) -> dict[str, str]:
@@ -115,8 +137,10 @@ def check_method(config: OptionSchema, options: Mapping[str, Any]) -> None:
     for name in names:
         if config.algorithm != (method := METHOD_OF_OPTION[name]):
             other = "algorithm" if name == names[0] else names[0]
+            hint = ' Or set algorithm="sparse".' if config.algorithm in GRADIENT_METHODS and name in SPARSE else ""
             raise ConfigError(
                 f'algorithm must be "{method}" when {name} is set, got {config.algorithm!r}. Remove {name} or {other}.'
+                + hint
             )
     if config.algorithm in GRADIENT_METHODS:
         _check_gradient_options(config)
@@ -151,11 +175,20 @@ def check_rounds(config: OptionSchema) -> None:
 
 def _check_gradient_options(config: OptionSchema) -> None:
     """Reject the options of rounds, which would have no effect on a method that averages gradients."""
-    if config.lossless and config.bits != OptionSchema.model_fields["bits"].default:
+    is_cyclic = config.estimator == "cyclic"
+    if is_cyclic and config.tau is not None:
+        slices = 1 / config.tau
+        if slices > MAX_SLICES + 0.5 or abs(round(slices) * config.tau - 1) > 0.011:  # so that 0.33 stands for 1/3
+            raise ConfigError(
+                f"tau must be 1/p for an integer p from 1 to {MAX_SLICES} with cyclic blocks, such as 0.5 or 0.25, got "
+                f"{config.tau}."
+            )
+    method = "sparse" if is_cyclic else config.algorithm
+    if not is_cyclic and config.lossless and config.bits != OptionSchema.model_fields["bits"].default:
         raise ConfigError(f"bits must be unset with lossless, which quantizes nothing, got {config.bits}.")
-    for name in sorted(config.active_options() - GRADIENT_METHODS[config.algorithm]):
+    for name in sorted(config.active_options() - accepted_options(config)):
         raise ConfigError(
-            f'{name} must not be set with algorithm="{config.algorithm}", which averages the gradients of all '
+            f'{name} must not be set with algorithm="{method}", which averages the gradients of all '
             f"workers at every step, got {short_repr(getattr(config, name))}. Remove it, or choose another algorithm."
         )
 

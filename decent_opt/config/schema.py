@@ -39,7 +39,7 @@ ALLOWED = {
     "averaged_moment": "True or False",
     "momentum_pull": "a number from 0 to 0.6",
     "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
-    "algorithm": '"allreduce", "onebit", "pd", "cpd" or "blocks"',
+    "algorithm": '"allreduce", "sparse", "onebit", "pd", "cpd" or "blocks"',
     "bits": "2, 3 or 4",
     "lossless": "True or False",
     "micro_batches": f"None or an integer {_COUNT.format(1)}",
@@ -48,7 +48,8 @@ ALLOWED = {
     "strict_cache": "True or False",
     "cached_export": "True, False or a list of the name patterns that stay in float32",
     "tau": "None or a number > 0 and <= 1",
-    "estimator": 'None, "error_feedback", "unbiased" or "control_variate"',
+    "estimator": 'None, "error_feedback", "unbiased", "control_variate" or "cyclic"',
+    "weight_share": "a number from 0.01 to 1",
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor (for algorithm="cpd")',
     "order": '"paper" or "fresh"',
     "gamma": 'None, a number > 0 and <= 1, "theory" or "auto"',
@@ -142,18 +143,19 @@ class OptionSchema(BaseModel):
     to 256. The default preset for SGD with momentum sets it to 0.
     """
 
-    algorithm: Literal["pd", "cpd", "allreduce", "onebit", "blocks"] = "pd"
+    algorithm: Literal["pd", "cpd", "allreduce", "onebit", "blocks", "sparse"] = "pd"
     """The algorithm that keeps the workers in sync.
 
     "pd" sends parameters (PD-SGDM). "cpd" sends compressed differences from public copies (CPD-SGDM). "allreduce"
     averages quantized gradients at every step, so replicas stay bit-identical and the optimizer is untouched.
     "blocks" does the same with a random fraction of each gradient (m/n blocks).
+    "sparse" is short for "blocks" with `estimator="cyclic"`, and by default `tau=0.5`, `bits=2` and `weight_share=0.1`.
     "onebit" is the default 1-bit method for the given optimizer; with it, other options change only themselves,
     except for `owner_momentum` and `outer_rate`.
     """
 
     bits: int = Field(default=4, ge=2, le=4)
-    """For "allreduce", the number of bits per gradient element. Setting it without `algorithm` selects "allreduce"."""
+    """For "allreduce" and "sparse", the bits per gradient element. Without `algorithm`, it selects "allreduce"."""
 
     lossless: bool = False
     """For "allreduce", whether gradients are sent unquantized. A sharded model still gains from its weight cache."""
@@ -185,10 +187,23 @@ class OptionSchema(BaseModel):
     """
 
     tau: float | None = Field(default=None, gt=0, le=1)
-    """For "blocks", the fraction of each gradient that a worker sends. None means 1 / workers."""
+    """For "blocks", the fraction of each gradient that a worker sends. None means 1 / workers.
 
-    estimator: Literal["error_feedback", "unbiased", "control_variate"] | None = None
-    """For "blocks", how the mean gradient is estimated from the blocks. None means "error_feedback"."""
+    With "sparse" or `estimator="cyclic"`, it must be 1/p for an integer p up to 64, and None means 1/2.
+    """
+
+    estimator: Literal["error_feedback", "unbiased", "control_variate", "cyclic"] | None = None
+    """For "blocks", how the mean gradient is estimated from the blocks.
+
+    "cyclic" quantizes the blocks, sends them in turn, and keeps the script's sharding. None means "cyclic" with ZeRO
+    stages 1 to 3, FSDP1, Megatron and `replicate`, and otherwise "error_feedback".
+    """
+
+    weight_share: float = Field(default=1.0, ge=0.01, le=1)
+    """For a model that is sharded across hosts, the fraction of each parameter's weights that move in a step.
+
+    The other updates accumulate until they are among the largest. It works with "allreduce" and "sparse".
+    """
 
     compressor: Any = Field(default="sign", json_schema_extra=lambda schema: replace_schema(schema, COMPRESSOR_SCHEMA))
     """For "cpd" and "onebit", the compressor that is applied to the differences.

@@ -24,7 +24,8 @@ logger = logging.getLogger(__name__)
 
 VARIABLE = "DECENT_OPT_CONFIG"
 OFF = "off"  # In place of the launcher's options, it turns decent-opt off. See `switches.why_off`.
-ALGORITHMS = ("allreduce", "onebit", "pd", "cpd", "blocks")  # Each of these names is a configuration by itself.
+# Each of these names is a configuration by itself.
+ALGORITHMS = ("allreduce", "sparse", "onebit", "pd", "cpd", "blocks")
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
 _STRING = r'"[^"]*"?'  # Unclosed strings and comments match too, which keeps the search linear.
 _STRING_OR_COMMENT = re.compile(rf"{_STRING}|//[^\r\n]*|#[^\r\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)

@@ -32,10 +32,12 @@ class StepCounter:
 
     Attributes:
         is_exchanging: Whether an exchange has begun and not ended.
+        ignores_optimizers: Whether the method calls `end_step` for the optimizers that it serves.
     """
 
     def __init__(self, on_step_end: Callable[[], None]) -> None:
         self.is_exchanging = False
+        self.ignores_optimizers = False
         self._on_step_end = on_step_end
         self._number = 0
         self._has_ended = True
@@ -99,6 +101,8 @@ class StepCounter:
 
     def note_step_of(self, optimizer: Optimizer) -> None:
         """End the step, unless the optimizer trains something else."""
+        if self.ignores_optimizers:
+            return
         if optimizer not in self._is_own:
             self._is_own[optimizer] = self._trains_model(optimizer)
         # If no optimizer has the model's parameters, any may have its master weights.

@@ -111,6 +111,8 @@ class Decentralized(ConnectedOptimizer):
             config = merged  # No source may override the method that is already attached.
         if allreduce is not None and allreduce.blocks is not None:
             options |= allreduce.blocks.config.given()
+        elif allreduce is not None and allreduce.state.sparse is not None:
+            options |= allreduce.state.sparse.config.given()
         elif allreduce is not None:
             # Default values are left out, because they would override those of a checkpoint.
             in_force = DecentConfig(bits=allreduce.bits, lossless=allreduce.lossless)

@@ -16,8 +16,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
-from weakref import ref
+from typing import TYPE_CHECKING, Protocol
+from weakref import WeakMethod, ref
 
 import torch
 import torch.distributed as dist
@@ -40,6 +40,10 @@ from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
+
+if TYPE_CHECKING:
+    from decent_opt.collectives.sparse.method import Sparse
+
 
 _ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the attachment lives as long as the model
 
@@ -107,6 +111,10 @@ class EngineAdapter(ABC):
     def flush(self) -> None:
         """Send all that is held before a pause, including the parts of sums that the engine hides from the script."""
         self.complete_gradients()
+
+    def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
+        """Tell `sparse` which tensors the optimizer updates, unless they are the keys of the exchanged gradients."""
+        return
 
     # The launcher's measurements need the remaining methods. Their defaults suit most engines.
 
@@ -335,6 +343,8 @@ class Attachment:
         """Forget what is held for these gradients, or for all, because the engine drops its own."""
         for collectives in self.sharded.active:
             collectives.gradients.drop(keys)
+        if keys is None and self.state.sparse is not None:
+            self.state.sparse.discard()
 
     def end_step(self) -> None:
         """Complete the gradients, which the last backward pass may have skipped, and record the traffic. Collective."""
@@ -346,6 +356,11 @@ class Attachment:
             self._allreduce.end_step()
 
     # -- the lifecycle, between forward and backward passes ------------------------------------------------------
+
+    def drain(self, is_draining: bool = True) -> None:
+        """Make `sparse` catch up in the next exchange and step, so that a pause loses nothing. Collective."""
+        if self.state.sparse is not None:
+            self.state.sparse.is_draining = is_draining
 
     def pause(self, check: bool = True) -> None:
         """Complete the gradients, and run the framework's own collectives from now on. Collective.
@@ -380,6 +395,7 @@ class Attachment:
                 self._check_all_ranks("resume")
             self.is_retired = False
             self._resumed_step = self.steps.number
+            self.drain(False)
             self.replacements.resume()
             self.monitor.report.resume()
             self._install()
@@ -416,6 +432,24 @@ class Attachment:
             self.steps.follow_engine()
         else:
             self.steps.agree_by(partial(votes.start_vote, self._control), partial(_trains_any, self._modules))
+        if self.has_collectives:
+            self.state.prepare_sparse = WeakMethod(self._prepare_sparse)
+            self._prepare_sparse()
+
+    def _prepare_sparse(self) -> None:
+        """Connect `sparse` to the engine, now and whenever a checkpoint changes the method."""
+        sparse = self.state.sparse
+        self.steps.ignores_optimizers = sparse is not None  # It recognizes the model's optimizers itself.
+        if sparse is None:
+            return
+        sparse.steps = self.steps
+        sparse.has_attachment = True
+        sparse.ends_steps = not self.adapter.exchanges_once_per_step
+        sparse.has_replicas = self.state.has_replicas
+        sparse.share = sparse.config.weight_share if self.sharded.active else 1.0
+        sparse.is_draining = not self.is_active
+        sparse.carry.memory.ranks_on_host = self.sharded.memory.ranks_on_host
+        self.adapter.prepare_sparse(sparse, self.step_hooks)
 
     def _connect_control(self) -> list[DistributedTransport]:
         """Return the transports for votes. Only a shard group inside one host has none yet."""
@@ -433,8 +467,11 @@ class Attachment:
         return [one for one in transports if isinstance(one, DistributedTransport) and one.size > 1]
 
     def _suspend(self) -> None:
+        self.drain()
         if self.sharded.is_holding:
             self.adapter.flush()
+        if self.state.sparse is not None:
+            self.state.sparse.carry.drop()
         self.abort_pass()
         self.sharded.forget_checks()
         self.replacements.suspend()
@@ -448,7 +485,8 @@ class Attachment:
 
 def _state_without_replicas(config: DecentConfig, monitor: Monitor | None) -> ExchangeState:
     ALLREDUCE.check()
-    state = ExchangeState(config.bits, config.lossless, monitor)
+    state = ExchangeState(monitor=monitor)
+    state.configure(config)
     state.monitor.report.configure(config)
     return state
 

@@ -45,6 +45,11 @@ class ToyAdapter(EngineAdapter):
         attachment.step_hooks.before(self._engine, "reduce_scatter", attachment.begin_exchange)
         attachment.step_hooks.after(self._engine, "backward", attachment.end_exchange)
 
+    def prepare_sparse(self, sparse, hooks):
+        rank = dist.get_rank()
+        spans = {b.shard: [slice(*span) for span in layout.spans(rank)] for b, layout in self._layouts.items()}
+        sparse.weights.locate = lambda tensors: spans
+
     def complete_gradients(self):
         for parameter, values in self._attachment.sharded.send_held():
             shard, span = self._shards[parameter]

@@ -18,7 +18,7 @@ def flat_buckets(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[tuple
     Large tensors are used in place. Small ones are concatenated, up to `bucket_bytes`, to save round trips.
     """
     for bucket in buckets_of(tensors, bucket_bytes):
-        views = [_in_memory_order(tensor) for tensor in bucket]
+        views = [in_memory_order(tensor) for tensor in bucket]
         matrices: list[Matrix] = []
         offset = 0
         for tensor in bucket:
@@ -52,6 +52,7 @@ def buckets_of(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[list[Te
     yield from small.values()
 
 
-def _in_memory_order(tensor: Tensor) -> Tensor:
+def in_memory_order(tensor: Tensor) -> Tensor:
+    """Return a real view of a tensor that is contiguous if the tensor is dense."""
     view = tensor.detach().permute(memory_order(tensor))
     return torch.view_as_real(view) if view.is_complex() else view

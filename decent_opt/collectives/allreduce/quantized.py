@@ -11,7 +11,8 @@ runs the steps above on its span with its counterparts on the other hosts, and a
 The codec (`compression/hadamard_reference.py`) is unbiased, so there is no error feedback and no state to save.
 
 With `algorithm="blocks"`, the same entry points pass their buffers to `blocks.py` instead. Every integration thus has
-both methods, and a run can change to the method of its checkpoint while it is attached to a model.
+both methods, and a run can change to the method of its checkpoint while it is attached to a model. With `sparse`,
+the steps above cover one slice of each matrix (`slices.py`).
 """
 
 from __future__ import annotations
@@ -34,8 +35,10 @@ from decent_opt._private_api import ALLREDUCE
 from decent_opt.collectives.allreduce.flatten import buckets_of, flat_buckets
 from decent_opt.collectives.allreduce.intra_node import all_gather_, reduce_scatter_
 from decent_opt.collectives.allreduce.partition import Partition, chunks, partition
+from decent_opt.collectives.allreduce.slices import keep_due_slices_, shared_turn
 from decent_opt.collectives.scratch import Scratch
 from decent_opt.collectives.state import ExchangeState
+from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.communication import Traffic, Transport, agreement
 from decent_opt.communication.background import Background
 from decent_opt.communication.survey import survey
@@ -51,6 +54,7 @@ from decent_opt.monitoring.estimate import baseline
 
 if TYPE_CHECKING:
     from decent_opt.collectives.allreduce.blocks import BlockAllReduce
+    from decent_opt.collectives.sparse.method import Sparse
 
 
 logger = logging.getLogger(__name__)
@@ -198,17 +202,26 @@ class QuantizedAllReduce:
 
     # -- the algorithm -------------------------------------------------------------------------------------------
 
-    def _average(self, buffer: Tensor, matrices: tuple[Matrix, ...], parameters: Sequence[Hashable]) -> None:
+    def _average(
+        self, buffer: Tensor, matrices: tuple[Matrix, ...], parameters: Sequence[Hashable], turn: Turn
+    ) -> None:
         self._check_layout(matrices, buffer.dtype, buffer.device)
         self.meter.costs.has_gradients = True
         if self.blocks is not None:
             self._average_blocks(self.blocks, buffer, matrices, parameters)
             return
-        for part in self._partitions(matrices, self.bits, buffer.dtype, buffer.device):
+        parts = self._partitions(matrices, self.bits, buffer.dtype, buffer.device)
+        self.meter.costs.gradient_bytes += sum(part.numel for part in parts) * buffer.itemsize
+        if (sparse := self._sparse) is not None:
+            with self.meter.encoding():
+                due = keep_due_slices_(sparse, buffer, matrices, parameters, turn, self._levels)
+            parts = self._partitions(due, self.bits, buffer.dtype, buffer.device)
+        is_exact = self.state.is_exact
+        for part in parts:
             if self.intra_node is not None:
                 with self.meter.inside_host():
                     reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
-            if self.lossless:
+            if is_exact:
                 self._average_exactly(buffer[part.spans[0 if self.intra_node is None else self.intra_node.rank]])
             elif self.transport.size == 2:
                 self._swap(buffer, part)
@@ -217,8 +230,7 @@ class QuantizedAllReduce:
             if self.intra_node is not None:
                 with self.meter.inside_host():
                     all_gather_(self.intra_node, buffer, part.spans)
-            self.meter.costs.gradient_bytes += part.numel * buffer.itemsize
-            self.meter.costs.message_bytes += 0 if self.lossless else part.layout.nbytes
+            self.meter.costs.message_bytes += 0 if is_exact else part.layout.nbytes
 
     def _reduce_and_gather(self, buffer: Tensor, part: Partition) -> None:
         rank = self.transport.rank
@@ -277,7 +289,7 @@ class QuantizedAllReduce:
         """Replace each tensor with its mean over the workers. Sparse tensors are averaged exactly.
 
         Args:
-            parameters: The parameter of each gradient. Here and below, only m/n blocks need them.
+            parameters: The parameter of each gradient. Here and below, only m/n blocks and `sparse` need them.
         """
         if self.size == 1:
             return
@@ -285,7 +297,8 @@ class QuantizedAllReduce:
         with self._blocking():
             for bucket in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
                 for buffer, matrices in flat_buckets(bucket, self.bucket_bytes):
-                    self._average(buffer, matrices, [parameter_of[tensor] for tensor in bucket])
+                    keys = [parameter_of[tensor] for tensor in bucket]
+                    self._average(buffer, matrices, keys, self._turn(keys))
             for tensor in tensors:
                 if tensor.is_sparse:
                     self._average_sparse(tensor)
@@ -298,14 +311,15 @@ class QuantizedAllReduce:
         """
         if self.size > 1:
             with self._blocking():
-                self._average(buffer.detach(), tuple(matrices), parameters)
+                self._average(buffer.detach(), tuple(matrices), parameters, self._turn(parameters))
 
     @untraced
     def start(
         self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = ()
     ) -> torch.futures.Future[Tensor]:
         """Run `average_flat_` in the background, after those started earlier. The future's value is the buffer."""
-        return self._background.run(partial(self._average, buffer.detach(), tuple(matrices), parameters), buffer)
+        average = partial(self._average, buffer.detach(), tuple(matrices), parameters, self._turn(parameters))
+        return self._background.run(average, buffer)
 
     def wait(self) -> None:
         """Wait for everything that was started. With NCCL, only the current stream waits.
@@ -342,6 +356,8 @@ class QuantizedAllReduce:
         self._background.close()
         self._scratch.clear()
         self._indices.clear()
+        if self.state.sparse is not None:
+            self.state.sparse.close()
         for level in self._levels:
             level.close()
         while self.on_close:
@@ -352,6 +368,13 @@ class QuantizedAllReduce:
     @property
     def _levels(self) -> list[Transport]:
         return [self.transport] if self.intra_node is None else [self.intra_node, self.transport]
+
+    @property
+    def _sparse(self) -> Sparse | None:
+        return self.state.sparse if self.transport.size > 1 else None
+
+    def _turn(self, parameters: Sequence[Hashable]) -> Turn:
+        return WHOLE if self._sparse is None else shared_turn(self._sparse, parameters, self._levels)
 
     def _compare_layout(self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device) -> None:
         """Check that all ranks have this layout and the same method. Called once per layout."""
@@ -404,7 +427,7 @@ class QuantizedAllReduce:
 
 def method_fingerprint(config: DecentConfig) -> dict[str, str]:
     """Return the options of a method that averages gradients, to compare between ranks."""
-    names = ("algorithm", "bits", "lossless", "tau", "estimator", "seed", "warmup_steps", "bucket_mb")
+    names = ("algorithm", "bits", "lossless", "tau", "estimator", "seed", "warmup_steps", "weight_share", "bucket_mb")
     return {name: str(getattr(config, name)) for name in names}
 
 

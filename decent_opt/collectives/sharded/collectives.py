@@ -182,6 +182,8 @@ class ShardedCollectives:
             collectives.weights.clear()
             collectives.gradients.clear()
         self.memory.clear()
+        if self.state.sparse is not None:
+            self.state.sparse.clear()
 
     def _fast_paths(self) -> list[FastPath]:
         return [] if self.config.strict_cache else [collectives.weights.fast_path for collectives in self.active]

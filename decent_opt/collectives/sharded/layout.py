@@ -50,12 +50,13 @@ class FlatPart(NamedTuple):
         return min(max(element - self.offset, 0), math.prod(self.shape))
 
 
-def matrices_of_parts(parts: Iterable[FlatPart], first: int, numel: int) -> list[Matrix]:
-    """Locate the parameters in the shard of a flat buffer that begins at element `first`."""
-    matrices = []
+def matrices_of_parts(parts: Iterable[FlatPart], first: int, numel: int) -> dict[Matrix, Hashable]:
+    """Locate the parameters, with their keys, in the shard of a flat buffer that begins at element `first`."""
+    matrices: dict[Matrix, Hashable] = {}
     for part in parts:
         start = part.clamp(first)
-        matrices += matrices_of_slice(part.shape, start, part.clamp(first + numel), part.offset + start - first)
+        found = matrices_of_slice(part.shape, start, part.clamp(first + numel), part.offset + start - first)
+        matrices |= dict.fromkeys(found, part.key)
     return matrices
 
 

@@ -34,6 +34,7 @@ class MemoryPool:
 
     Args:
         reserved_bytes: Host memory that this rank's framework will allocate later, such as offloaded optimizer state.
+        warns: Whether to warn if a buffer does not fit. Otherwise the caller raises.
 
     Attributes:
         ranks_on_host: The number of ranks that share the host's budget.
@@ -42,7 +43,8 @@ class MemoryPool:
         is_exhausted: Whether a buffer did not fit the budget.
     """
 
-    def __init__(self, config: DecentConfig, reserved_bytes: int = 0) -> None:
+    def __init__(self, config: DecentConfig, reserved_bytes: int = 0, warns: bool = True) -> None:
+        self._warns = warns
         self.config = config
         self.reserved_bytes = reserved_bytes
         self.ranks_on_host = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
@@ -86,8 +88,8 @@ class MemoryPool:
         self._publish(0)
 
     def _charge(self, nbytes: int) -> bool:
-        if sum(pool.nbytes for pool in pools if pool.device == self.device) + nbytes > self._budget():
-            self._exhaust(self._budget(), "per rank")
+        if sum(pool.nbytes for pool in pools if pool.device == self.device) + nbytes > self.budget():
+            self._exhaust(self.budget(), "per rank")
             return False
         if not self._fits_host(nbytes):
             self._exhaust(self._host_budget(), "for all processes")
@@ -96,7 +98,7 @@ class MemoryPool:
         return True
 
     def _exhaust(self, budget: float, scope: str) -> None:
-        if not self.is_exhausted and os.environ.get("LOCAL_RANK", "0") == "0":
+        if self._warns and not self.is_exhausted and os.environ.get("LOCAL_RANK", "0") == "0":
             logger.warning(
                 "decent-opt's weight cache and held gradients exceed their budget of %.3g GB %s on %s, so "
                 "the rest crosses the network at every use. Raise cache_gb if there is more memory.",
@@ -132,7 +134,8 @@ class MemoryPool:
         if self._claim is not None:
             self._claim.publish(Claimed(used, self.reserved_bytes))
 
-    def _budget(self) -> float:
+    def budget(self) -> float:
+        """Return the bytes that all pools of this rank may take together."""
         if self.config.cache_gb is not None:
             return self.config.cache_gb * 1e9
         if self.device.type != "cpu":

@@ -6,13 +6,14 @@ the matrices that are too small to gain from quantization. A lossless message ha
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
+from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.compression import hadamard
 from decent_opt.compression.base import wide
 from decent_opt.compression.hadamard_reference import encoded_bytes
@@ -42,25 +43,34 @@ class Batch:
     Args:
         bits: The bits per element of a matrix, or None for a lossless message.
         dtype: That of the gradients.
+        turn: The slice of each piece that the message has. The others count as gaps.
     """
 
-    def __init__(self, owner: int, pieces: Sequence[GradientPiece], bits: int | None, dtype: torch.dtype) -> None:
+    def __init__(
+        self, owner: int, pieces: Sequence[GradientPiece], bits: int | None, dtype: torch.dtype, turn: Turn = WHOLE
+    ) -> None:
         self.owner = owner
+        self.turn = turn
         self.pieces = pieces
         self.keys = frozenset(piece.gradient.key for piece in pieces)
         start = pieces[0].start
         self.span = slice(start, pieces[-1].stop)
         self.numel = pieces[-1].stop - start
-        self._has_gaps = self.numel > sum(piece.matrix.numel for piece in pieces)
         self._sum_dtype = wide(dtype)
 
-        matrices = [piece.matrix._replace(offset=piece.start - start) for piece in pieces]
+        matrices = [turn.slice_of(matrix) for _, matrix in self.places()]
+        self._has_gaps = self.numel > sum(matrix.numel for matrix in matrices)
         tiles = [tile for matrix in matrices if _is_quantized(matrix, bits) for tile in tiles_of(matrix)]
         self._layout = hadamard.MessageLayout(tiles, bits or max(hadamard.BITS), self._sum_dtype)
         self._rest = _joined([matrix for matrix in matrices if not _is_quantized(matrix, bits)])
         self._rest_sizes = [span.stop - span.start for span in self._rest]
         self._rest_dtype = dtype if bits is None else torch.bfloat16
         self.nbytes = self._layout.nbytes + sum(self._rest_sizes) * self._rest_dtype.itemsize
+
+    def places(self) -> Iterator[tuple[Hashable, Matrix]]:
+        """Yield each piece's key, which is the same in every layout, and its matrix in the values."""
+        for gradient, matrix, start in self.pieces:
+            yield (gradient.key, self.owner, matrix), matrix._replace(offset=start - self.span.start)
 
     def encode(self, values: Tensor, message: Tensor, sender: int) -> None:
         """Write the message of the values."""
@@ -82,7 +92,7 @@ class Batch:
         return list(message[self._layout.nbytes :].view(self._rest_dtype).split_with_sizes(self._rest_sizes))
 
 
-def batches_of(layout: BufferLayout, owner: int, bits: int | None) -> list[Batch]:
+def batches_of(layout: BufferLayout, owner: int, bits: int | None, turn: Turn = WHOLE) -> list[Batch]:
     """Cut an owner's row into batches. A gradient has the same pieces in every layout."""
     limit = PIECE_ELEMENTS * (1 if bits is None else QUANTIZED_PIECES)
     groups: list[list[GradientPiece]] = []
@@ -94,7 +104,7 @@ def batches_of(layout: BufferLayout, owner: int, bits: int | None) -> list[Batch
                 if not groups or piece.stop - groups[-1][0].start > limit:
                     groups.append([])
                 groups[-1].append(piece)
-    return [Batch(owner, pieces, bits, layout.dtype) for pieces in groups]
+    return [Batch(owner, pieces, bits, layout.dtype, turn) for pieces in groups]
 
 
 def _bounded(matrix: Matrix) -> Iterator[Matrix]:

@@ -8,6 +8,8 @@
 The owner's own part is returned in every micro-batch, and the framework accumulates it as usual. While anything is
 held, the framework's gradient is incomplete, so its adapter must send the rest before anyone reads it.
 
+With `sparse`, step 3 sends one slice of each matrix, and the others wait in the carry (`collectives/sparse/`).
+
 On a GPU, step 1, the copies of step 2 and the network each have a side stream, and the current one runs the codec. The
 first message leaves once its host's rows are summed, and the next one is encoded while it travels.
 """
@@ -18,7 +20,6 @@ from collections import deque
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from functools import partial, reduce
 from itertools import groupby
-from operator import itemgetter
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -32,6 +33,7 @@ from decent_opt.collectives.sharded.memory import MemoryPool
 from decent_opt.collectives.sharded.messages import Batch
 from decent_opt.collectives.sharded.schedule import Schedule
 from decent_opt.collectives.state import ExchangeState
+from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.communication.side_stream import SideWork
 
 Messages = Iterable[tuple[Batch, Tensor]]
@@ -51,7 +53,7 @@ class QuantizedReduceScatter:
         self._device = torch.device("cpu")
         self._held = HeldSums(group, memory)
         self._posted: list[Messages] = []  # on their way into host memory
-        self._schedules: WeakKeyDictionary[BufferLayout, dict[int | None, Schedule]] = WeakKeyDictionary()  # by bits
+        self._schedules: WeakKeyDictionary[BufferLayout, dict[Hashable, Schedule]] = WeakKeyDictionary()
         self._packed_layouts = LayoutCache(BufferLayout.packed)
 
     @property
@@ -78,7 +80,10 @@ class QuantizedReduceScatter:
         group = self._group
         device = self._device = buffer.device
         group.use_device(device)
-        schedule = self._schedule(layout)
+        schedule = self._schedule(layout, self._state.lossless)
+        if (sparse := self._state.sparse) is not None:
+            places = (place for batch in schedule.outgoing for place in batch.places())
+            sparse.carry.reserve(layout.by_key.keys(), places, device, [group.control])
         hold = hold and self._held.can_hold(layout, schedule.outgoing, device, self._state.lossless)
         if buffer.dtype == torch.float16 and scale != 1:  # The sum could overflow where the mean does not.
             buffer.mul_(scale)
@@ -104,6 +109,7 @@ class QuantizedReduceScatter:
         if hold:  # 2.
             self._held.add(layout, schedule.outgoing, terms, device)
         else:
+            schedule = self._due_schedule(layout)
             for batch, message in self._exchange(schedule, self._held.totals(schedule.outgoing, terms, device)):  # 3.
                 sums[group.host].wait()
                 output[batch.span].add_(self._decode(batch, message))  # 4.
@@ -120,7 +126,7 @@ class QuantizedReduceScatter:
         """Start sending what is held for these gradients. `send_held` completes them. Collective."""
         for layout in self._layouts_of_held(keys):
             outbox = self._group.outbox  # Its first use needs all ranks, also those without a message.
-            schedule = self._schedule(layout)
+            schedule = self._due_schedule(layout)
             totals = self._held.totals(schedule.outgoing, None, self._device)
             received = []
             for outgoing, sender, incoming, _ in schedule.exchanges:
@@ -144,7 +150,7 @@ class QuantizedReduceScatter:
             uploaded = ((batch, message.to(self._device, non_blocking=True)) for batch, message in self._posted.pop(0))
             yield from self._whole_shards(uploaded)
         for layout in self._layouts_of_held(self._held.gradients):
-            schedule = self._schedule(layout)
+            schedule = self._due_schedule(layout)
             totals = self._held.totals(schedule.outgoing, None, self._device)
             yield from self._whole_shards(self._exchange(schedule, totals))
         self.drop()
@@ -160,12 +166,17 @@ class QuantizedReduceScatter:
         self._schedules.clear()
         self._packed_layouts.clear()
 
-    def _schedule(self, layout: BufferLayout) -> Schedule:
-        bits = None if self._state.lossless else self._state.bits
+    def _schedule(self, layout: BufferLayout, is_exact: bool, turn: Turn = WHOLE) -> Schedule:
+        bits = None if is_exact else self._state.bits
         schedules = self._schedules.setdefault(layout, {})
-        if bits not in schedules:
-            schedules[bits] = Schedule(self._group, layout, bits)
-        return schedules[bits]
+        if (bits, turn) not in schedules:
+            schedules[bits, turn] = Schedule(self._group, layout, bits, turn)
+        return schedules[bits, turn]
+
+    def _due_schedule(self, layout: BufferLayout) -> Schedule:
+        """Return the schedule of what is sent now."""
+        sparse = self._state.sparse
+        return self._schedule(layout, self._state.is_exact, WHOLE if sparse is None else sparse.turn(layout.by_key))
 
     def _layouts_of_held(self, keys: Iterable[Hashable]) -> list[BufferLayout]:
         """Return one layout for each dtype."""
@@ -196,6 +207,8 @@ class QuantizedReduceScatter:
 
     def _encode(self, batch: Batch, values: Tensor, message: Tensor) -> Tensor:
         with self._meter.encoding():
+            if self._state.sparse is not None:
+                self._state.sparse.delay_(values, batch.places(), batch.turn)
             batch.encode(values, message, sender=self._group.host)
         return message
 
@@ -206,10 +219,10 @@ class QuantizedReduceScatter:
     def _whole_shards(self, messages: Messages) -> Iterator[tuple[Hashable, Tensor]]:
         """Sum the messages of each batch, and yield each gradient's shard as soon as it is complete."""
         parts: list[Tensor] = []
-        for batch, received in groupby(messages, itemgetter(0)):
+        for pieces, received in groupby(messages, lambda pair: pair[0].pieces):  # The senders' turns may differ.
             total = reduce(Tensor.add_, (self._decode(*pair) for pair in received))
-            for gradient, matrix, start in batch.pieces:
-                parts.append(total.narrow(0, start - batch.span.start, matrix.numel))
+            for gradient, matrix, start in pieces:
+                parts.append(total.narrow(0, start - pieces[0].start, matrix.numel))
                 if matrix.offset + matrix.numel == gradient.sizes[self._group.rank]:
                     yield gradient.key, _concatenated(parts)
                     parts = []

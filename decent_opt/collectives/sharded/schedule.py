@@ -6,11 +6,13 @@ on. Every link is thus busy in both directions, and the staging memory does not 
 
 from __future__ import annotations
 
+from functools import cache, partial
 from typing import NamedTuple
 
 from decent_opt.collectives.sharded.group import ShardGroup, aligned
 from decent_opt.collectives.sharded.layout import BufferLayout
 from decent_opt.collectives.sharded.messages import Batch, batches_of
+from decent_opt.collectives.turns import WHOLE, Turn
 
 
 class Exchange(NamedTuple):
@@ -27,21 +29,26 @@ class Exchange(NamedTuple):
 
 
 class Schedule:
-    """Everything about a reduce-scatter that depends only on its layout, its group and its bits.
+    """Everything about a reduce-scatter that depends only on its layout, its group, its bits and its turn.
 
     Attributes:
         outgoing: The batches that this rank sends or holds, in order.
         message_bytes: The staging memory of the largest exchange.
     """
 
-    def __init__(self, group: ShardGroup, layout: BufferLayout, bits: int | None) -> None:
-        batches = {owner: batches_of(layout, owner, bits) for owner in group.owners}
+    def __init__(self, group: ShardGroup, layout: BufferLayout, bits: int | None, turn: Turn = WHOLE) -> None:
+        batches = cache(partial(batches_of, layout, bits=bits))
+        links = []
+        for index, (target, source) in enumerate(zip(group.other_hosts, reversed(group.other_hosts), strict=True)):
+            # An owner's senders take different turns, so that its gradient is equally late in all rows.
+            shifted = turn.later(index * max(1, turn.period // len(group.other_hosts)))
+            rows = [batches(owner, turn=shifted) for owner in (group.rank, *group.represented_on[target])]
+            links.append((source, rows))
         self.exchanges: list[Exchange] = []
-        for round in range(max(map(len, batches.values()))):
-            now = {owner: own[round] for owner, own in batches.items() if round < len(own)}
-            for target, source in zip(group.other_hosts, reversed(group.other_hosts), strict=True):
-                outgoing = [now[owner] for owner in group.represented_on[target] if owner in now]
-                incoming = now.get(group.rank)
+        for round in range(max(len(row) for _, rows in links for row in rows)):
+            for source, (own, *others) in links:
+                outgoing = [row[round] for row in others if round < len(row)]
+                incoming = own[round] if round < len(own) else None
                 spans = aligned([incoming.nbytes if incoming else 0, *(batch.nbytes for batch in outgoing)])
                 if outgoing or incoming:
                     self.exchanges.append(Exchange(outgoing, group.counterpart_on(source), incoming, spans))

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
+from weakref import WeakMethod
 
 import torch
 import torch.distributed as dist
@@ -70,6 +71,8 @@ class AllReduceEngine(IdenticalReplicas):
             self.allreduce.index(engine.module.parameters())
         if self.allreduce.size > 1 and masters.shares:
             self._shards = gradient_shards(engine)
+            self.allreduce.state.prepare_sparse = WeakMethod(self._prepare_sparse)
+            self._prepare_sparse()
             check = DivergenceCheck(self.allreduce, self._shared_shards, [engine.mpu.intra_node])
             # Scripts may bypass the engine's step. After ZeRO's, the model's parameters reflect the master weights.
             self.replacements.before(engine.optimizer, "step", self._average_shards)
@@ -105,6 +108,12 @@ class AllReduceEngine(IdenticalReplicas):
         """Return the tensors that this rank's optimizer updates, by name."""
         return {name: master for group in self.masters.groups for name, master in group.items()}
 
+    def _prepare_sparse(self) -> None:
+        if (sparse := self.allreduce.state.sparse) is not None:
+            from decent_opt.integrations._internal.deepspeed.sparse import prepare_engine
+
+            prepare_engine(self.engine, sparse, self.replacements)
+
     def _equalize_replicas(self) -> None:
         """Copy from the first replica whatever differs between replicas."""
         module = self.engine.module
@@ -128,13 +137,13 @@ class AllReduceEngine(IdenticalReplicas):
         """Average this rank's gradient shard over the shard groups (stages 1 to 3)."""
         slices = self._shards.slices()
         self.allreduce.step = self.engine.global_steps
-        for batch in _batches(_pieces(slices), _STAGED_BUCKETS * self._bucket_bytes):
-            self._average_slices(batch)
+        for index, batch in enumerate(_batches(_pieces(slices), _STAGED_BUCKETS * self._bucket_bytes)):
+            self._average_slices(index, batch)
         self._shards.refresh_norms(slices)
         self._shards.order_before_step()
         self.allreduce.end_step()
 
-    def _average_slices(self, slices: list[GradientSlice]) -> None:
+    def _average_slices(self, index: int, slices: list[GradientSlice]) -> None:
         gradients = [part.values for part in slices]
         sizes = [gradient.numel() for gradient in gradients]
         flat = torch.empty(sum(sizes), dtype=gradients[0].dtype, device=self.engine.device)
@@ -143,7 +152,7 @@ class AllReduceEngine(IdenticalReplicas):
         for part, view in zip(slices, staged, strict=True):
             matrices += matrices_of_slice(part.shape, part.start, part.start + view.numel(), int(view.storage_offset()))
         torch._foreach_copy_(staged, gradients)
-        self.allreduce.average_flat_(flat, matrices)
+        self.allreduce.average_flat_(flat, matrices, [(index, matrix.offset) for matrix in matrices])
         _sum_if_asked(self.engine, self.allreduce, [flat])
         torch._foreach_copy_(gradients, staged)
 

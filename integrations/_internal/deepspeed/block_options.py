@@ -15,16 +15,17 @@ _SHARED_WITH_BLOCKS = frozenset({"estimator", "seed", "tau", "warmup_steps"})  #
 
 
 def with_block(source: Source, settings: Mapping[str, Any]) -> Source:
-    """Return a call's source together with the block in DeepSpeed's settings, if they have one."""
+    """Return a call's source together with what DeepSpeed's settings add: their block, and whether they shard."""
+    zero = settings.get("zero_optimization")
+    has_shards = isinstance(zero, Mapping) and bool(zero.get("stage"))
     if isinstance(source, DecentConfig) and source.is_merged:
-        return source
+        return source.for_shards() if has_shards else source
+    layers = as_layers(source).items
     if settings.get(BLOCK) is not None:
-        layer = _layer(BLOCK, settings[BLOCK])
-    elif BLOCKS in settings and not keeps_blocks(settings):
-        layer = _blocks_layer(settings)
-    else:
-        return source
-    return Layers((*as_layers(source).items, layer))
+        return Layers((*layers, _layer(BLOCK, settings[BLOCK])), has_shards)
+    if BLOCKS in settings and not keeps_blocks(settings):
+        return Layers((*layers, _blocks_layer(settings)), has_shards)
+    return Layers(layers, has_shards) if has_shards else source
 
 
 def keeps_blocks(settings: Mapping[str, Any]) -> bool:
@@ -32,7 +33,7 @@ def keeps_blocks(settings: Mapping[str, Any]) -> bool:
     if BLOCKS not in settings:
         return False
     merged = _blocks_under_launcher(settings)
-    return merged is None or merged.algorithm == "blocks"
+    return merged is None or merged.has_random_blocks
 
 
 def blocks_options(settings: Mapping[str, Any]) -> dict[str, Any]:

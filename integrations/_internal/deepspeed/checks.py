@@ -155,8 +155,8 @@ def _allreduce_problems(settings: dict[str, Any], optimizer: Any, config: Decent
     """Yield an error message for each setting that only the methods that average gradients do not support."""
     if not stage_of(settings):
         return
-    if config.algorithm == "blocks":
-        yield f'The ZeRO stage must be 0 with algorithm="blocks", got stage {stage_of(settings)}. Use "allreduce".'
+    if config.has_random_blocks:
+        yield f'estimator must be "cyclic" or unset with ZeRO stage {stage_of(settings)}, got {config.estimator!r}.'
     name = str(_lookup(settings, "optimizer.type")) if optimizer is None else type(optimizer).__name__
     if "muon" in name.lower():
         yield (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
@@ -16,6 +16,9 @@ from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.estimate import Usage
+
+if TYPE_CHECKING:
+    from decent_opt.collectives.sparse.method import Sparse
 
 
 class EngineExtension:
@@ -115,3 +118,8 @@ class DeepSpeedAdapter(EngineAdapter):
 
     def peer_groups(self) -> list[dist.ProcessGroup]:
         return distinct_groups(filter(None, [dist.group.WORLD]))
+
+    def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
+        from decent_opt.integrations._internal.deepspeed.sparse import prepare_engine
+
+        prepare_engine(self._engine, sparse, hooks)

@@ -70,7 +70,7 @@ def check_method(engine: Any, folder: Path, shards: int | None) -> None:
             _reject(folder, "m/n blocks", "its decent_opt_blocks in the DeepSpeed config")
         file = folder / OPTIONS_FILE
         options = json.loads(file.read_text("utf-8")) if file.is_file() else {}
-        if options.get("algorithm") == "blocks":
+        if options.get("algorithm") == "blocks" and options.get("estimator") != "cyclic":
             _reject(folder, "m/n blocks", _formatted(options, stage=0))
     for file in parts_in(folder.parent, folder.name)[:1]:
         part = load_part(file)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial, wraps
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -43,7 +43,12 @@ from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_para
 from decent_opt.integrations._internal.fsdp.muon import adapt_muon
 from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParam, FSDPParamGroup
 from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring.engine_info import HSDP, EngineInfo
+
+if TYPE_CHECKING:
+    from decent_opt.collectives.sparse.method import Sparse
+
 
 _OFFLOADED_COPIES = 3  # of a parameter: its gradient and two moments
 
@@ -142,6 +147,10 @@ class FSDP2Adapter(EngineAdapter):
             attachment.step_hooks.wrap(state, "_root_post_backward_final_callback", end_exchange)
             if hasattr(state, "wait_for_gradient_reduction"):
                 attachment.step_hooks.wrap(state, "wait_for_gradient_reduction", partial(self._end_exchange, None))
+
+    def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
+        parameters = fsdp_parameters(self._groups)
+        sparse.weights.locate = lambda _: {parameter.sharded_param: [slice(None)] for parameter in parameters}
 
     def _install_for_shards(self) -> None:
         replacements = self._attachment.replacements

@@ -14,7 +14,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from functools import cache, partial, wraps
-from typing import Any
+from itertools import chain
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -37,10 +38,16 @@ from decent_opt.integrations._internal.fsdp1.flat_parameters import (
     gradient_layout,
     matrices_in,
     next_shard,
+    stepped_tensors,
     trained_parameters,
 )
 from decent_opt.integrations._internal.fsdp1.incomplete import IncompleteGradients, why_cannot_hold
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring.engine_info import EngineInfo
+
+if TYPE_CHECKING:
+    from decent_opt.collectives.sparse.method import Sparse
+
 
 logger = logging.getLogger(__name__)
 
@@ -115,6 +122,9 @@ class FSDP1Adapter(EngineAdapter):
         if attachment.has_collectives:
             for owner in (*self._wrappers, *self._handles):
                 attachment.step_hooks.set(owner, decent_adapter=self)
+
+    def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
+        sparse.weights.locate = lambda _: dict(chain.from_iterable(map(stepped_tensors, self._handles)))
 
     def _install_for_holding(self) -> None:
         replacements = self._attachment.replacements
@@ -227,7 +237,8 @@ class FSDP1Adapter(EngineAdapter):
     def _all_reduce(self, handle: Any, gradient: Tensor, group: dist.ProcessGroup) -> None:
         self._is_bypassed = False
         if group in self._replicas:
-            self._attachment.allreduce.average_flat_(gradient, matrices_in(handle, gradient))
+            matrices = matrices_in(handle, gradient)
+            self._attachment.allreduce.average_flat_(gradient, list(matrices), list(matrices.values()))
             gradient.mul_(self._attachment.allreduce.size)  # FSDP1 divides by itself.
             return
         if group.size() > 1:

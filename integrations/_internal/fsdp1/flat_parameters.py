@@ -23,10 +23,19 @@ def gradient_layout(handle: Any, trained: Parameters, ranks: int, width: int, dt
     return BufferLayout.flat(_parts(handle, trained), ranks, width, dtype, accumulation_dtype)
 
 
-def matrices_in(handle: Any, shard: Tensor) -> list[Matrix]:
+def matrices_in(handle: Any, shard: Tensor) -> dict[Matrix, Hashable]:
     """Locate the trained parameters' gradients in this rank's shard, which is the whole gradient with `NO_SHARD`."""
     first = handle.rank * len(shard) if handle.uses_sharded_strategy else 0
     return matrices_of_parts(_parts(handle, trained_parameters(handle)), first, len(shard))
+
+
+def stepped_tensors(handle: Any) -> Iterator[tuple[Tensor, list[slice]]]:
+    """Yield the tensors of a unit that an optimizer may have, each with the spans of its original parameters."""
+    flat = handle.flat_param
+    places = [place for place in flat._shard_param_infos if place.in_shard]
+    yield flat, [slice(place.offset_in_shard, place.offset_in_shard + place.numel_in_shard) for place in places]
+    for parameter in flat._params or ():
+        yield parameter, [slice(None)]
 
 
 def next_shard(handle: Any) -> list[Tensor]:

@@ -8,11 +8,11 @@ from decent_opt.errors import ConfigError
 
 def check_options(config: DecentConfig | None) -> None:
     """Raise `ConfigError` unless FSDP1 can follow all these options. None stands for a method with local steps."""
-    if config is None or config.algorithm != "allreduce":
-        method = "a method with local steps" if config is None or config.has_rounds else f'"{config.algorithm}"'
+    if config is None or config.has_rounds or config.has_random_blocks:
+        method = "a method with local steps" if config is None or config.has_rounds else "random blocks"
         raise ConfigError(
-            f'algorithm must be "allreduce" with FSDP1, got {method}, whose state decent-opt cannot keep or save for '
-            'flat parameters. Use algorithm="allreduce", or FSDP2 (fully_shard, or fsdp_version=2 in Accelerate).'
+            f'algorithm must be "allreduce" or "sparse" with FSDP1, got {method}, whose state decent-opt cannot keep '
+            'or save for flat parameters. Use "sparse", or FSDP2 (fully_shard, or fsdp_version=2 in Accelerate).'
         )
     if config.shard_group_size is not None:
         raise ConfigError(

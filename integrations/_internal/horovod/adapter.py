@@ -38,9 +38,10 @@ class HorovodAdapter(EngineAdapter):
         return Layout(modules=[], ranks=self._optimizer.process_set.size(), device=device)
 
     def install(self, attachment: Attachment) -> None:
-        replace_exchange(
+        compression = replace_exchange(
             self._optimizer, attachment.config, attachment.monitor, attachment.replacements, counts_steps=False
         )
+        attachment.state.sparse = compression.sparse
 
     def max_over_peers(self, values: list[float]) -> list[float]:
         own = torch.tensor([values], dtype=torch.float64, device="cpu")

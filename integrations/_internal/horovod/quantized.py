@@ -120,6 +120,7 @@ class QuantizedCompression:
 
     def __init__(self, optimizer: Any, reducer: Reducer) -> None:
         self.monitor = reducer.monitor
+        self.sparse = reducer.sparse
         self._optimizer = optimizer
         self._reducer = reducer
         self._replaces_fp16 = optimizer._compression is hvd.Compression.fp16

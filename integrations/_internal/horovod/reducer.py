@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
+from decent_opt.collectives.sparse.method import Sparse
 from decent_opt.communication import agreement
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.config import DecentConfig
@@ -47,6 +48,7 @@ class Reducer:
         monitor: Receives one record per step.
 
     Attributes:
+        sparse: The state of `sparse`, if that is the method. It outlasts the connections.
         counts_steps: False if an attachment counts them.
     """
 
@@ -59,10 +61,11 @@ class Reducer:
         self.process_set = process_set
         self.config = config
         # With m/n blocks, the ranks of a host may make different calls, which `Subgroup` cannot carry.
-        self.host_size: int | str = 1 if config.algorithm == "blocks" else config.host_size or "auto"
+        self.host_size: int | str = 1 if config.has_random_blocks else config.host_size or "auto"
         self.timeout = config.explicit_timeout or TIMEOUT
         self.monitor = monitor
         self.bucket_bytes = bytes_of_buckets(config)
+        self.sparse = Sparse(config) if config.is_sparse else None
         self._thread = MessageThread()
         self._futures: list[Future[None]] = []
         self._steps = 0
@@ -151,7 +154,7 @@ class Reducer:
             self._allreduce = self._connect()
         while self._remaining and all(member in self._ready for member in self._remaining[0]):
             if names := [member for member in self._remaining.popleft() if self._ready[member] is not None]:
-                self._allreduce.average_(self._gradients(names), names)
+                self._allreduce.average_(self._gradients(names), [self.parameters[member] for member in names])
 
     def _begin_step(self) -> None:
         transport = self._transport()
@@ -166,7 +169,8 @@ class Reducer:
         share_present, share_connecting = flags.tolist()
         # A GPU divides by multiplying with the reciprocal, so n / n may be less than 1.
         self._has_joined_rank = round(share_present * transport.size) < transport.size
-        if share_connecting > 0:
+        # A joined rank's residuals fall behind, so all ranks restart theirs in the next step that they share.
+        if share_connecting > 0 or (self._has_joined_rank and self.sparse is not None):
             self._allreduce = None
         self._remaining = deque(self._buckets)
 
@@ -183,6 +187,9 @@ class Reducer:
         self._remaining = deque(self._buckets)
         self._connection = transport
         allreduce = QuantizedAllReduce.from_config(self.config, split_by_host(transport, self.host_size), self.monitor)
+        if self.sparse is not None:
+            self.sparse.reconnect(max(cast(list[int], transport.gather(self._steps))))
+            allreduce.state.sparse = self.sparse
         if not self.counts_steps:
             allreduce.state.steps.follow_engine()
         return allreduce

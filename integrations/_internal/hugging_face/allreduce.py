@@ -94,6 +94,8 @@ class AttachedModel:
     def resume_at(self, steps: int) -> None:
         """Continue counting steps, also in the records, from this number."""
         self.state.step = steps
+        if self.state.sparse is not None:
+            self.state.sparse.resume_at(steps)
         self._set_steps(steps)
 
     def wrapper_of(self, optimizer: Optimizer) -> Decentralized:

@@ -1,7 +1,7 @@
 """Ask `config/method.py` for the method of the Trainer or Accelerate, and verify that all ranks get the same.
 
 A new run with a single shard group has no replicas that could take local steps. It gets the all-reduce, which then does
-nothing. With FSDP1, the all-reduce is the default and the only method.
+nothing. With FSDP1, the all-reduce is the default, and `sparse` the only other method.
 """
 
 from __future__ import annotations
@@ -53,6 +53,8 @@ def allreduce_config(
             "the ranks' shards as replicas. Pass one such as torch.optim.AdamW."
         )
     config = _chosen_config(accelerator, source, optimizer, ALLREDUCE if is_fsdp1(accelerator) else default, saved)
+    if config is not None and is_fsdp1(accelerator):
+        config = config.for_shards()
     check_sharded(accelerator, config)
     return config
 

@@ -110,7 +110,7 @@ class AllReduceHooks(TrainerHooks):
         earlier = self.make_folder(folder)
         if args.should_save:
             write_run_file(folder, [self.options], self.metrics)
-        has_blocks = self.options.algorithm == "blocks" and not getattr(args, "enable_jit_checkpoint", False)
+        has_blocks = self.options.has_random_blocks and not getattr(args, "enable_jit_checkpoint", False)
         if not (self.is_sharded or trainer.is_deepspeed_enabled or has_blocks):
             yield  # Nothing here may be collective, because single ranks save just-in-time checkpoints.
             return

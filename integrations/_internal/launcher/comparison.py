@@ -90,6 +90,11 @@ class Comparison:
             self._began[self.step] = time.perf_counter()
             self._follow_schedule(attachment)
 
+    @property
+    def is_about_to_pause(self) -> bool:
+        """Whether the compressed steps have been timed, and the next step will pause."""
+        return not self.is_done and self.step == self._pausing_step - 1
+
     def adopt_earlier_verdict(self, attachment: Attachment) -> None:
         """Stay plain if other ranks have decided so before these began to train. Collective."""
         if self._polls is not None and attachment.max_over_ranks([self._polls.is_answered(_STAYS_PLAIN)])[0]:
@@ -156,6 +161,7 @@ class Comparison:
             return
         if is_sharded:
             self._warm_up_steps = STRICT_STEPS + _SETTLING_STEPS
+        self._warm_up_steps += attachment.config.warmup_steps
         self._say(
             f"--compare: steps {self._pausing_step + 1} to {self._plain_steps.stop} will use {_baseline(attachment)}, "
             "and may be slow"

@@ -289,6 +289,7 @@ class Team:
             return
         elif not comparison.is_plain:
             attachment.resume(check=False)
+            attachment.drain(comparison.is_about_to_pause)
         elif comparison.is_done:
             attachment.retire()
         else:
@@ -298,7 +299,9 @@ class Team:
 def _may_stay_plain(attachment: Attachment) -> bool:
     """Return False if the user or a checkpoint has named a method, or if the layout is not the script's own."""
     config = attachment.config
-    has_default_bits = not config.lossless and config.bits == DecentConfig.model_fields["bits"].default
+    has_default_bits = (
+        not (config.lossless or config.is_sparse) and config.bits == DecentConfig.model_fields["bits"].default
+    )
     return _is_default.get() and config.keeps_sharding and has_default_bits
 
 

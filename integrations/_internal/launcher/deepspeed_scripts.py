@@ -53,7 +53,7 @@ from decent_opt.monitoring.activity import record_active
 
 def patch_deepspeed(deepspeed: Any) -> None:
     """Patch `deepspeed.initialize` and `zero.Init`."""
-    shard_by_host(lambda: options_for_shard_groups(launcher_options()))
+    shard_by_host(lambda: options_for_shard_groups(launcher_options().for_shards()))
     original = deepspeed.initialize
 
     @wraps(original)

@@ -154,7 +154,7 @@ def export_flags(flags: Flags, config: DecentConfig) -> None:
     compares = Switch.COMPARE.is_on or flags.compare
     if compares and not config.keeps_sharding:
         raise ConfigError(
-            f"{'--compare' if flags.compare else Switch.COMPARE.value} needs the quantized all-reduce without "
+            f"{'--compare' if flags.compare else Switch.COMPARE.value} needs the default method or sparse without "
             f"shard_group_size, which can pause without changing the training, got {short_repr(config.given())}. "
             "Time two separate runs instead."
         )

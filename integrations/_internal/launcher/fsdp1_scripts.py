@@ -72,9 +72,10 @@ def _connect(root: Any, trains: bool) -> None:
     earlier = attachment_of(root)
     config = launcher_options() if earlier is None else earlier.config
     if trains:
+        config = config.for_shards()
         check_options(config)
-    elif config.algorithm != "allreduce":  # It may be the teacher of a model that another framework trains.
-        print_rank0(f'left alone: {name}, because FSDP1 needs algorithm="allreduce"')
+    elif config.has_rounds or config.has_random_blocks:  # It may be the teacher of another framework's model.
+        print_rank0(f'left alone: {name}, because FSDP1 needs algorithm="allreduce" or "sparse"')
         return
     handles = list(filter(None, (getattr(module, "_handle", None) for module in root.modules())))
     FSDP1_SHARDS.check(*handles, *(getattr(handle, "flat_param", None) for handle in handles))

@@ -170,7 +170,7 @@ def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded"
     from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 
     if attachment_of(model) is None:
-        attachment = compress_as_sharded(model, launcher_options())
+        attachment = compress_as_sharded(model, launcher_options().for_shards())
         if announces and not process.served_optimizers:
             announce(attachment, type(model).__name__, f", {verb} by FSDP2")
 
@@ -183,12 +183,12 @@ def _connect_replicated(model: nn.Module, **_: object) -> None:
     """
     from decent_opt.integrations._internal.fsdp.allreduce import uses_own_all_reduce
 
-    config = launcher_options()
+    config = launcher_options().for_shards()
     if config.keeps_sharding:
         _connect_as_sharded(model, announces=True, verb="replicated")
     elif any(parameter.requires_grad for parameter in model.parameters()) and uses_own_all_reduce(model):
         raise ConfigError(
-            'algorithm must be "allreduce" without shard_group_size for a model under replicate(), got '
+            'algorithm must be "allreduce" or "sparse" without shard_group_size for a model under replicate(), got '
             f"{config.given()}. Use DistributedDataParallel or fully_shard for these options."
         )
 

@@ -104,7 +104,7 @@ def _start_first_gradient(
         tell_replaced(_describe(optimizer), ranks, [], config, monitor=monitor)
         if is_fp16:
             print_rank0("ignoring hvd.Compression.fp16, because decent-opt exchanges the gradients")
-        if config.algorithm == "blocks":
+        if config.has_random_blocks:
             tell_state_is_unsaved()
     monitor.report.usage = launcher_usage()
     interception.undo()
@@ -122,7 +122,7 @@ def _options() -> DecentConfig:
             "\n    from decent_opt.integrations.horovod import decentralize"
             "\n    optimizer = decentralize(model, optimizer)"
         )
-    if config.algorithm == "blocks" and config.host_size not in (None, 1):
+    if config.has_random_blocks and config.host_size not in (None, 1):
         raise ConfigError(f"host_size must be 1 or unset for m/n blocks with Horovod, got {config.host_size!r}.")
     return config
 

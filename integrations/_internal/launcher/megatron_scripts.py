@@ -39,10 +39,10 @@ def _connect(model: Any) -> None:
     """
     from decent_opt.integrations._internal.megatron.adapter import MegatronAdapter
 
-    config = launcher_options()
+    config = launcher_options().for_shards()
     if not config.keeps_sharding:
         raise ConfigError(
-            'algorithm must be "allreduce" without shard_group_size for Megatron, which keeps its own layout, got '
+            'algorithm must be "allreduce" or "sparse" without shard_group_size for Megatron, got '
             f"{config.given()}. For one replica per host, set Megatron's num_distributed_optimizer_instances."
         )
     inner = model.module

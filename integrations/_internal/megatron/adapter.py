@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -38,7 +38,11 @@ from decent_opt.integrations._internal.attachment import (
 )
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.megatron.buckets import Bucket
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring.engine_info import EngineInfo
+
+if TYPE_CHECKING:
+    from decent_opt.collectives.sparse.method import Sparse
 
 
 class _Handle:
@@ -131,6 +135,13 @@ class MegatronAdapter(EngineAdapter):
             replacements.wrap(bucket_group, "start_param_sync", partial(self._start, buckets))
         replacements.wrap(self._model, "finish_grad_sync", self._finish)
 
+    def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
+        from decent_opt.integrations._internal.megatron.sparse import prepare_model
+
+        prepare_model(self._model, self._buckets.values(), sparse, hooks)
+        for allreduce in self._allreduces.values():
+            allreduce.state.sparse = sparse
+
     # -- Megatron's methods --------------------------------------------------------------------------------------
 
     def _start(self, buckets: list[Bucket], start: Callable[..., None], *args: Any, **kwargs: Any) -> None:
@@ -204,7 +215,8 @@ class MegatronAdapter(EngineAdapter):
             return plain()
 
         def reduce() -> None:
-            allreduce.average_flat_(gradients, bucket.matrices_in(gradients))
+            matrices = bucket.matrices_in(gradients)
+            allreduce.average_flat_(gradients, list(matrices), list(matrices.values()))
             if op == dist.ReduceOp.SUM:
                 gradients.mul_(allreduce.size)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Any, cast
 
 from torch import Tensor
@@ -22,6 +23,7 @@ class Bucket:
         offsets = {parameter: buffer.param_index_map[parameter][0] - bucket.offset for parameter in bucket.params_list}
         ordered = sorted(offsets.items(), key=lambda item: item[1])
         self._parts = [FlatPart((self, offset), offset, tuple(parameter.shape)) for parameter, offset in ordered]
+        self.keys = {parameter: (self, offset) for parameter, offset in ordered}
         self._layouts: dict[int, BufferLayout] = {}
 
     @property
@@ -46,7 +48,7 @@ class Bucket:
         buffers = [buffer for buffer in (self.gradients, self.weights) if buffer is not None]
         return any(0 <= values.data_ptr() - buffer.data_ptr() < buffer.nbytes for buffer in buffers)
 
-    def matrices_in(self, gradients: Tensor) -> list[Matrix]:
+    def matrices_in(self, gradients: Tensor) -> dict[Matrix, Hashable]:
         """Locate the parameters in all of its gradients, or in one shard of them."""
         first = int(gradients.storage_offset()) - int(self.gradients.storage_offset())
         return matrices_of_parts(self._parts, first, len(gradients))

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -18,6 +18,7 @@ import torch.distributed as dist
 from decent_opt.collectives.sharded.group import shard_group
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
+from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import Attachment, Layout
 from decent_opt.integrations._internal.deepspeed.extension import DeepSpeedAdapter, engine_info
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
@@ -26,6 +27,11 @@ from decent_opt.integrations._internal.deepspeed.sharded.stage3_gradients import
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_muon import runs_muon_in_step, send_to_owners
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import cache_weights
 from decent_opt.integrations._internal.deepspeed.sharded.whole_gradients import average_gradients
+from decent_opt.integrations._internal.replacements import Replacements
+
+if TYPE_CHECKING:
+    from decent_opt.collectives.sparse.method import Sparse
+
 
 logger = logging.getLogger(__name__)
 
@@ -89,6 +95,17 @@ class ZeROAdapter(DeepSpeedAdapter):
         attachment.step_hooks.before(engine, "backward", attachment.begin_exchange)
         attachment.step_hooks.before(*last, attachment.begin_exchange)  # The script may call `loss.backward()`.
         attachment.step_hooks.after(*last, attachment.end_exchange)
+
+    def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
+        engine = self._engine
+        obstacles = ["DeepCompile"] if engine.is_deepcompile_enabled() else []
+        if engine.basic_optimizer is not None and not self._reduces_whole:
+            obstacles += _obstacles_for_gradients(engine)
+        if obstacles:
+            raise ConfigError(
+                f"DeepSpeed must use its standard reduction of gradients with sparse, got {' and '.join(obstacles)}."
+            )
+        super().prepare_sparse(sparse, hooks)
 
     def complete_gradients(self) -> None:
         assert self._gradients is not None

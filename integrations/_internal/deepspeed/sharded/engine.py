@@ -8,6 +8,7 @@ from decent_opt._private_api import ZERO_ACROSS_HOSTS
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import ResolvedMethod
+from decent_opt.config.method_rules import JOB_OPTIONS
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import attach
 from decent_opt.integrations._internal.deepspeed.checks import check_buffers
@@ -44,12 +45,12 @@ class ShardedEngine(IdenticalReplicas):
         return self._attachment.allreduce
 
     def can_adopt(self, config: DecentConfig) -> bool:
-        """Return whether other options differ only in the quantization, which can change between steps."""
-        fixed = type(config).model_fields.keys() - {"bits", "lossless"}
-        return all(getattr(config, name) == getattr(self.config, name) for name in fixed)
+        """Return whether other options differ only in the compression, which can change between steps."""
+        fixed = type(config).model_fields.keys() & JOB_OPTIONS
+        return config.keeps_sharding and all(getattr(config, name) == getattr(self.config, name) for name in fixed)
 
     def configure(self, method: ResolvedMethod) -> None:
-        """Continue with the number of bits of a checkpoint or a Trainer."""
+        """Continue with the method of a checkpoint or a Trainer."""
         self._attachment.state.resume_with(method)
         self.config = method.config
 

@@ -33,7 +33,8 @@ def average_gradients(
         else:
             exact.append(gradient)
     plain(exact, elements_per_buffer)
-    allreduce.average_(quantized)
+    # Positions identify the gradients only among equally many, because a script may freeze parameters.
+    allreduce.average_(quantized, [(index, len(quantized)) for index in range(len(quantized))])
     factor = engine.sequence_parallel_size if engine.gradient_average else allreduce.size
     if factor != 1:
         for gradient in quantized:
