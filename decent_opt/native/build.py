@@ -24,7 +24,7 @@ import torch
 logger = logging.getLogger(__name__)
 
 SOURCE, SIGNS, MIX, HADAMARD = map(Path(__file__).with_name, ("kernels.c", "signs.c", "mix.c", "hadamard.c"))
-LOSSLESS = Path(__file__).with_name("lossless.c")
+LOSSLESS, PUBLIC_COPY = map(Path(__file__).with_name, ("lossless.c", "public_copy.c"))
 HEADER, SIGNS_HEADER = map(Path(__file__).with_name, ("lanes.h", "signs.h"))
 SWITCH = "DECENT_OPT_NATIVE"  # set to 0 to disable the kernels
 # Sums must be bit-identical to torch's, so multiply-adds are fused and additions are not reordered.
@@ -57,7 +57,7 @@ def load() -> ctypes.CDLL:
         raise Unavailable(f"{SWITCH}=0")
     options = [*OPTIONS, *_instructions()]
     try:
-        made_from = [file.read_bytes() for file in (SOURCE, SIGNS, MIX, HADAMARD, LOSSLESS, HEADER, SIGNS_HEADER)]
+        made_from = [file.read_bytes() for file in (*_sources(), HEADER, SIGNS_HEADER)]
         made_from += [text.encode() for text in (*options, platform.platform())]
         name = f"kernels-{hashlib.sha256(b'|'.join(made_from)).hexdigest()[:16]}"
         with suppress(OSError, RuntimeError):  # RuntimeError: there is no home folder
@@ -74,6 +74,10 @@ def load() -> ctypes.CDLL:
 def cache_folder() -> Path:
     """Return the folder in which this user's compiled kernels are cached."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "decent_opt"
+
+
+def _sources() -> tuple[Path, ...]:
+    return SOURCE, SIGNS, MIX, HADAMARD, LOSSLESS, PUBLIC_COPY
 
 
 def _intact_library(folder: Path, name: str) -> Path | None:
@@ -106,7 +110,7 @@ def _make(options: list[str], folder: Path, name: str | None = None) -> ctypes.C
         raise Unavailable(f"no C compiler ({command[0]}) was found")
     with tempfile.TemporaryDirectory(dir=folder) as own:
         made = Path(own) / "kernels.so"
-        command += [*options, "-o", str(made), str(SOURCE), str(SIGNS), str(MIX), str(HADAMARD), str(LOSSLESS), "-lm"]
+        command += [*options, "-o", str(made), *map(str, _sources()), "-lm"]
         try:
             # All ranks of a host may compile at once, on few cores.
             done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=180, check=False)

@@ -123,6 +123,11 @@ def cached_per_stream(function: Callable[P, T]) -> Callable[P, T]:
 @cached_per_stream
 def table(numbers: tuple[float, ...], dtype: torch.dtype, device: torch.device, /) -> Tensor:
     """Return a cached device tensor of numbers for kernels to read. The copy does not block the host."""
+    return upload(numbers, dtype, device)
+
+
+def upload(numbers: Sequence[float], dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return a new device tensor of numbers, without blocking the host."""
     host = torch.empty(len(numbers), dtype=dtype, device="cpu", pin_memory=device.type == "cuda")
     return host.copy_(torch.tensor(numbers, dtype=dtype, device="cpu")).to(device, non_blocking=True)
 

@@ -36,11 +36,6 @@ static Fields fields_of(const Tile *tile, int bits, uint8_t *message) {
 
 /* -- scalars ------------------------------------------------------------------------------------------------------ */
 
-INLINE uint16_t to_bfloat16(float x) {
-    uint32_t u = bits_of(x);
-    return x != x ? 0x7FC0 : (u + 0x7FFF + (u >> 16 & 1)) >> 16;
-}
-INLINE float from_bfloat16(uint16_t h) { return float_of((uint32_t)h << 16); }
 INLINE void write_scale(uint8_t *scales, int64_t i, float x) { ((uint16_t *)scales)[i] = to_bfloat16(x); }
 INLINE float read_scale(const uint8_t *scales, int64_t i) { return from_bfloat16(((const uint16_t *)scales)[i]); }
 INLINE float rounded(float scale) { return scale < TINY ? 0 : from_bfloat16(to_bfloat16(scale)); }

@@ -27,6 +27,12 @@ static inline Lanes load(const float *x) { Lanes v; memcpy(&v, x, sizeof v); ret
 static inline void store(float *x, Lanes v) { memcpy(x, &v, sizeof v); }
 static inline float float_of(uint32_t u) { float x; memcpy(&x, &u, 4); return x; }
 
+INLINE uint16_t to_bfloat16(float x) {
+    uint32_t u = bits_of(x);
+    return x != x ? 0x7FC0 : (u + 0x7FFF + (u >> 16 & 1)) >> 16;
+}
+INLINE float from_bfloat16(uint16_t h) { return float_of((uint32_t)h << 16); }
+
 #ifdef __AVX2__
 INLINE Lanes multiply_add(Lanes a, Lanes b, Lanes c) { return _mm256_fmadd_ps(a, b, c); }
 INLINE Lanes root_of(Lanes x) { return _mm256_sqrt_ps(x); }

@@ -31,7 +31,7 @@ Variants = dict[str, list[dict[str, Any]]]
 @pytest.fixture(scope="module", params=[pytest.param("80", marks=pytest.mark.long), "90"])
 def compiled(request: pytest.FixtureRequest) -> Variants:
     """Compile in a new process, since this one may have imported Triton in its interpreter mode."""
-    cases = [*COMPRESSORS, "lossless", *HADAMARD]
+    cases = [*COMPRESSORS, "lossless", "public_copy", *HADAMARD]
     command = [sys.executable, "-m", "tests.native.compile_triton", request.param, *cases]
     env = os.environ | {"TRITON_INTERPRET": "0"}
     done = subprocess.run(command, env=env, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=1700)
@@ -49,6 +49,13 @@ def test_compressor_kernels_compile(compiled: Variants, case: str) -> None:
 def test_lossless_kernels_compile(compiled: Variants) -> None:
     variants = compiled["lossless"]
     assert len(variants) == len({variant["kernel"] for variant in variants}) == 8
+    assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
+
+
+def test_public_copy_kernels_compile_without_fused_arithmetic(compiled: Variants) -> None:
+    variants = compiled["public_copy"]
+    assert [variant["kernel"] for variant in variants] == ["decide", "publish"]
+    assert not any(variant["inexact_instructions"] for variant in variants)
     assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
 
 

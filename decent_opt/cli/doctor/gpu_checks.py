@@ -39,7 +39,7 @@ from decent_opt.collectives.allreduce import intra_node
 from decent_opt.collectives.sharded.group import ShardGroup, shard_group
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.hosts import find_hosts
-from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox
+from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox, public_copy
 from decent_opt.compression.fused import Fused
 from decent_opt.compression.tiles import matrix_of, tiles_of
 from decent_opt.config import DecentConfig
@@ -94,6 +94,7 @@ def _self_tests() -> Iterator[tuple[str, Callable[[torch.device], bool]]]:
             yield f"allreduce, {bits} bits, {name}", partial(hadamard.has_kernels, bits=bits, dtype=dtype)
         yield f"intra-node mean, {name}", partial(intra_node.has_kernels, dtype=dtype)
     yield "weight differences", lossless.has_kernels
+    yield "sparse weight updates", public_copy.has_kernels
     # Each module of the 1-bit sync that has kernels defines `has_kernels(device)` or `has_<kind>_kernels(device)`.
     for package in (onebit, buckets):
         for _, name, _ in pkgutil.iter_modules(package.__path__):

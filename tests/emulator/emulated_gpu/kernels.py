@@ -2,7 +2,8 @@
 
 The stand-ins of the default method are its C kernels, each reported as one launch with the synchronizations of the real
 launcher. They give the same bytes, except that the Hadamard encoders round a few elements to different levels
-(`tests/gpu/test_emulated_kernels.py`). The other methods use their torch equivalents, as where Triton is missing.
+(`tests/gpu/test_emulated_kernels.py`). `sparse` has a stand-in too. The other methods use their torch equivalents, as
+where Triton is missing.
 """
 
 from __future__ import annotations
@@ -22,7 +23,12 @@ from emulated_gpu.activation import after_import
 from emulated_gpu.build import native
 
 _MODES = ("stand-ins", "interpreter")
-_HAVE_STAND_INS = ("compression.hadamard", "compression.lossless", "collectives.allreduce.intra_node")
+_HAVE_STAND_INS = (
+    "compression.hadamard",
+    "compression.lossless",
+    "compression.public_copy",
+    "collectives.allreduce.intra_node",
+)
 _setting = SimpleNamespace(is_real=False, runs_self_tests=False)
 
 
@@ -50,6 +56,7 @@ def install() -> None:
     after_import("decent_opt.native.hadamard_gpu", partial(_add_stand_ins, hadamard))
     lossless = {"checksum": _checksum, "encode": _encode, "encode_padded": _encode_padded, "decode_": _decode_}
     after_import("decent_opt.native.lossless_gpu", partial(_add_stand_ins, lossless | {"body_bytes": _body_bytes}))
+    after_import("decent_opt.compression.public_copy", partial(_add_stand_ins, {"_publish_in_triton_": _publish_}))
 
 
 def _patch_interpreter(module: ModuleType) -> None:
@@ -184,3 +191,14 @@ def _decode_(body: Tensor, base: Tensor, is_half: bool) -> None:
 
     _on_cpu(lossless_cpu.decode_, body, base, is_half)
     _launch("decode", [body], [base])
+
+
+def _publish_(segments: Sequence[Any], before: Tensor, look_ahead: float, share: float) -> None:
+    from decent_opt.compression.public_copy import Segment, publish_
+
+    def publish(before: Tensor, *tensors: Tensor) -> None:
+        publish_(list(map(Segment, tensors[::3], tensors[1::3], tensors[2::3])), before, look_ahead, share)
+
+    tensors = [tensor for segment in segments for tensor in segment]
+    _on_cpu(publish, before, *tensors)
+    _launch("publish", [before], tensors)
