@@ -22,6 +22,7 @@ UNCERTAIN = 1.3  # an estimated speedup up to this may be none at all
 VERY_SLOW = 0.5  # from this share of the time lost to the bandwidth, fewer bits are not enough
 ONEBIT_RATIO = 10  # a method that saves more than this factor gains little from the 1-bit sync
 _STEADY_STEPS = 40  # overlapped steps that advice on sending less needs
+_QUANTIZED = ("allreduce", "sparse")
 
 
 def advice_for_run(
@@ -103,8 +104,24 @@ def foreign_traffic_notice(replicas_option: str | None) -> str:
     return f"{notice} If the model fits one host, {replicas_option} keeps the optimizer's collectives inside it."
 
 
+def remedies_for_waiting(method: Method, usage: Usage) -> str:
+    """Return the remedies for steps of the all-reduce or of `sparse` that mostly wait for the network."""
+    accumulate = "use more gradient accumulation"
+    if method.is_lossless or method.bits is None:
+        return accumulate
+    if usage in (Usage.HOOK, Usage.HOROVOD):
+        options = f"{Usage.LAUNCHER.spell(algorithm='sparse')} without {usage.value.partition('(')[0]}"
+    elif method.bits > 1:  # more than the preset sends
+        options = usage.spell(algorithm="sparse")
+    elif method.has_weights and method.slices < 4:  # Replicas tolerate less delay.
+        options = usage.spell(algorithm="sparse", tau=0.25, weight_share=min(method.weight_share, 0.05))
+    else:
+        return accumulate
+    return f"{accumulate}, or try {options}, which sends less but may raise the loss (docs/sparse.md)"
+
+
 def _can_compare(method: Method, usage: Usage) -> bool:
-    return method.algorithm == "allreduce" and method.can_pause and usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY)
+    return method.algorithm in _QUANTIZED and method.can_pause and usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY)
 
 
 def _how_to_measure(method: Method, usage: Usage) -> str:
@@ -116,7 +133,7 @@ def _how_to_measure(method: Method, usage: Usage) -> str:
 
 def _bandwidth_advice(method: Method, usage: Usage, costs: Costs, seconds_per_byte: float) -> str | None:
     lost = lost_to_bandwidth(costs, seconds_per_byte) / costs.seconds
-    if lost < SLOW or method.is_lossless:
+    if lost < (VERY_SLOW if method.is_lossless else SLOW):
         return None
     remedy = _remedy(method, usage, costs, lost)
     return None if remedy is None else f"bandwidth limits this run; {remedy}"
@@ -128,12 +145,11 @@ def _remedy(method: Method, usage: Usage, costs: Costs, lost: float) -> str | No
     onebit += " per parameter while the next step computes"
     if method.algorithm == "blocks":
         return f"try {usage.spell(algorithm='allreduce')} instead, which sends 4 bits per parameter"
-    if method.algorithm == "allreduce":
-        if has_rounds and (lost >= VERY_SLOW or method.bits == 2):
-            return onebit
-        if method.bits == 2:
-            return None
+    if method.algorithm == "allreduce" and lost < VERY_SLOW and method.bits != 2:
         return f"try {usage.spell(bits=2)}, which sends less at a slightly higher loss"
+    if method.algorithm in _QUANTIZED:
+        remedies = remedies_for_waiting(method, usage)
+        return f"{remedies}; or, {onebit}" if has_rounds and not method.is_lossless else remedies
     if not has_rounds or method.bits is None:
         return None
     if method.algorithm != "onebit" and costs.plain_bytes < ONEBIT_RATIO * costs.sent_bytes:

@@ -62,6 +62,8 @@ class Method:
         has_gradients: Whether the exchange had any dense gradient. If not, nothing was quantized.
         has_weights: Whether it had all-gathers of weights.
         can_pause: Whether the framework's own collectives can take over in mid-run, as `--compare` needs.
+        slices: The number of steps in which a whole gradient is sent, by which `bits` is already divided.
+        weight_share: The share of the weights that move in a step.
     """
 
     algorithm: str
@@ -72,6 +74,8 @@ class Method:
     has_gradients: bool = True
     has_weights: bool = False
     can_pause: bool = True
+    slices: int = 1
+    weight_share: float = 1.0
 
 
 @dataclass

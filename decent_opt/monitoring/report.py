@@ -22,7 +22,7 @@ from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES
 from decent_opt.config.method_rules import SHARDING_OPTIONS
 from decent_opt.monitoring import announcements, job_sinks
-from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice
+from decent_opt.monitoring.advice import VERY_SLOW, advice_for_run, foreign_traffic_notice, remedies_for_waiting
 from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.engine_info import HOROVOD, UNKNOWN, EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage, assumptions_for, baseline
@@ -87,6 +87,8 @@ class RunReport:
         self._measurement = Measurement(clock, Network(workers=1, hosts=1))
         self._method: Method | None = None
         self._keeps_layout = True
+        self._slices = 1
+        self._weight_share = 1.0
         self._earlier: RunReport | None = None  # the leader of a run that was under way when this one was connected
         self._leader: RunReport | None = None  # the report that includes this one's costs and prints instead of it
         self._steps_alone = 0  # since the leader's last step
@@ -117,7 +119,12 @@ class RunReport:
     def configure(self, config: DecentConfig) -> None:
         """Take `enabled`, `sharding_options` and what else the report needs from the run's options."""
         self.enabled = config.report
-        self.sharding_options = sorted(config.active_options() & SHARDING_OPTIONS - {"cached_export"})
+        names = SHARDING_OPTIONS - {"cached_export"}
+        # A replica keeps its carry where the cache would be. With slices, `weight_share` usually comes from the preset.
+        names = names - {"cache_device", "cache_gb"} if config.slices > 1 else names | {"weight_share"}
+        self.sharding_options = sorted(config.active_options() & names)
+        self._slices = config.slices
+        self._weight_share = config.weight_share
         self._keeps_layout = config.shard_group_size is None
 
     def connect(self, network: Network) -> None:
@@ -149,11 +156,16 @@ class RunReport:
     def replicas_setting(self, setting: str | None) -> None:
         self.info = replace(self.info, replicas_setting=setting)
 
+    def spell(self, **options: object) -> str:
+        """Return how this user adds options. Without its name, they would replace `sparse` with the default."""
+        method = {"algorithm": "sparse"} if self._slices > 1 else {}
+        return self.usage.spell(**method, **options)
+
     @property
     def replicas_option(self) -> str:
         """How this user asks for one replica per host."""
         has_option = self.usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY)
-        option = self.usage.spell(shard_group_size="host") if has_option else "a replica per host"
+        option = self.spell(shard_group_size="host") if has_option else "a replica per host"
         return self.replicas_setting or option
 
     @property
@@ -259,6 +271,14 @@ class RunReport:
         if self._steps > self._summarized_at and self._total.sent_bytes:
             self._summarize("so far")
             self._export_summary(is_final=False)
+
+    def advise_if_mostly_waiting(self) -> None:
+        """Name the remedies if the steps so far have mostly waited, on a network that the caller knows to be slow."""
+        report = self._leader or self
+        timed = report._measurement.timed
+        if report._method is not None and report._network.is_timed and timed.seconds and timed.wait_share >= VERY_SLOW:
+            remedies = remedies_for_waiting(report._method, report.usage)
+            report.note(f"advice: steps still wait for the network {timed.wait_share:.0%} of the time; {remedies}")
 
     def metrics(self) -> dict[str, float]:
         """Return the numbers of the summary that depend on time, from the first summary on."""
@@ -370,6 +390,8 @@ class RunReport:
             reason = "it is the default of `decent_opt.enable()`"
         is_tunable = self.is_tunable and self.info.supports_local_steps and not self.is_sharded
         can_pause = self._keeps_layout and self.info != HOROVOD
+        if method.algorithm == "sparse":
+            method = replace(method, slices=self._slices, weight_share=self._weight_share if self.is_sharded else 1.0)
         self._method = replace(method, reason=reason, is_tunable=method.is_tunable and is_tunable, can_pause=can_pause)
         if method.has_gradients:
             self._announce(self._method)
@@ -390,7 +412,8 @@ class RunReport:
         if self._prints and lines:
             lines[-1] += f"; this method was {details}"
         elif self._prints:
-            lines = [f"{'lossless all-reduce' if method.is_lossless else TITLES[method.algorithm]}, {details}"]
+            is_exact = method.is_lossless and method.weight_share == 1
+            lines = [f"{'lossless all-reduce' if is_exact else TITLES[method.algorithm]}, {details}"]
         for line in lines:
             announcements.say(line)
         values = {"algorithm": method.algorithm, "bits": None if method.is_lossless else method.bits}

@@ -30,7 +30,7 @@ def advise_gpu_memory(report: RunReport, device: torch.device, cache_bytes: int)
     if 2 * cache_bytes < free:
         report.note(
             f"advice: {format_bytes(free)} of GPU memory have stayed free; "
-            f"{report.usage.spell(cache_device='gpu')} moves the cache there and saves its copies over PCIe"
+            f"{report.spell(cache_device='gpu')} moves the cache there and saves its copies over PCIe"
         )
 
 
@@ -100,7 +100,7 @@ class AccumulationAdvice:
             self._is_done = True
             self._report.note(
                 f"advice: gradients cross the network {exchanges} times per optimizer step; "
-                f"{self._report.usage.spell(micro_batches=self._passes)} sends them once"
+                f"{self._report.spell(micro_batches=self._passes)} sends them once"
             )
         self._passes = 0
         self._exchanges.clear()

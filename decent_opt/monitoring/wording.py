@@ -21,9 +21,13 @@ def describe_run(method: Method, network: Network, is_sharded: bool) -> str:
         size = f"about {bits} bit{'' if bits == '1' else 's'} per parameter and step"
     if method.is_lossless:
         size = "gradients are not quantized"
+    elif method.slices > 1 and method.bits is not None:
+        size = f"a step sends 1/{method.slices} of each gradient at {method.bits * method.slices:g} bits"
     elif is_sharded:
-        size = f"gradients take {method.bits} bits"
-    if method.has_weights:
+        size = f"gradients take {method.bits:g} bits"
+    if method.weight_share < 1:
+        size += f", and {100 * method.weight_share:g}% of the weights move per step"
+    elif method.has_weights:
         size += ", and weights are sent losslessly when they change"
     return f"{'shards' if is_sharded else workers} on {format_count(network.hosts, 'host')}; {size}"
 

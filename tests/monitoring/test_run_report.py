@@ -206,16 +206,16 @@ def test_the_engine_and_its_setting_are_those_of_the_info() -> None:
     ("attribute", "value", "remedy"),
     [
         ("info", DDP, 'algorithm="onebit"'),
-        ("info", replace(DDP, supports_local_steps=False), "bits=2"),
-        ("is_sharded", True, "bits=2"),
-        ("is_tunable", False, "bits=2"),
+        ("info", replace(DDP, supports_local_steps=False), 'algorithm="sparse"'),
+        ("is_sharded", True, 'algorithm="sparse"'),
+        ("is_tunable", False, 'algorithm="sparse"'),
     ],
 )
 def test_local_steps_are_advised_only_where_they_work(attribute: str, value: object, remedy: str, capsys) -> None:
     run = Simulated()
     setattr(run.report, attribute, value)
     run.train(50, compute=0.1, wait=0.3)
-    assert f"try {remedy}" in lines(capsys)[-1]
+    assert lines(capsys)[-1].rpartition("try ")[2].startswith(remedy)
 
 
 @pytest.mark.parametrize("is_old", [False, True])
@@ -285,10 +285,13 @@ def test_models_that_train_one_after_the_other_each_report(capsys: pytest.Captur
         (ALLREDUCE, Usage.LAUNCHER, 0.001, "run the command without `decent-opt run`"),
         (ALLREDUCE, Usage.TRAINER, 0.3, 'try decent_opt={"bits": 2},'),
         (ALLREDUCE, Usage.DEEPSPEED, 0.3, """try "decent_opt": {"bits": 2} in DeepSpeed's config,"""),
-        (ALLREDUCE, Usage.HOOK, 0.7, "try QuantizedState(bits=2),"),
-        (Method("allreduce", 2), Usage.HOOK, 0.7, None),
+        (ALLREDUCE, Usage.HOOK, 0.3, "try QuantizedState(bits=2),"),
+        (Method("allreduce", 2), Usage.HOOK, 0.7, "run --config sparse without QuantizedState,"),
+        (ALLREDUCE, Usage.HOROVOD, 0.7, "run --config sparse without quantize_gradients,"),
+        (ALLREDUCE, Usage.LAUNCHER, 0.7, "more gradient accumulation, or try decent-opt run --config sparse,"),
+        (Method("sparse", 1, slices=2), Usage.LAUNCHER, 0.1, "`decent-opt run --compare` measures"),
         (Method("allreduce", 2), Usage.CONFIG, 0.3, 'try config={"algorithm": "onebit"} instead'),
-        (Method("allreduce", 4, is_tunable=False), Usage.KEYWORDS, 0.7, "try bits=2,"),
+        (Method("allreduce", 4, is_tunable=False), Usage.KEYWORDS, 0.7, 'try algorithm="sparse",'),
         (Method("pd", 4), Usage.KEYWORDS, 0.3, 'try algorithm="onebit" instead'),
         (Method("onebit", None), Usage.KEYWORDS, 0.7, None),
     ],

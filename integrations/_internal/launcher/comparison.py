@@ -28,6 +28,7 @@ from decent_opt.communication.votes import Polls
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank
+from decent_opt.monitoring.advice import UNCERTAIN
 from decent_opt.monitoring.job_sinks import write_event
 from decent_opt.monitoring.measurement import UNTIMED_STEPS
 
@@ -193,7 +194,7 @@ class Comparison:
         self.is_plain = median(plain) <= median(compressed)
         if self.is_plain and self._polls is not None:
             self._polls.answer(_STAYS_PLAIN, True)
-        self._report(compressed, plain, _baseline(attachment))
+        self._report(compressed, plain, attachment)
 
     # -- the other ranks -----------------------------------------------------------------------------------------
 
@@ -208,7 +209,8 @@ class Comparison:
         rows = [row for own in answers.values() for row in own] or [self._answers[topic]]
         return attachment.max_over_ranks(list(map(max, zip(*rows, strict=True)))), set(answers)
 
-    def _report(self, compressed: list[float], plain: list[float], baseline: str) -> None:
+    def _report(self, compressed: list[float], plain: list[float], attachment: Attachment) -> None:
+        baseline = _baseline(attachment)
         speedup = median(plain) / median(compressed)
         times = {"compressed_seconds": compressed, "plain_seconds": plain}
         write_event("compare", {**times, "speedup": speedup, "stays_plain": self.is_plain})
@@ -218,6 +220,10 @@ class Comparison:
         self._say(f"--compare: with decent-opt, {_describe(compressed)}")
         self._say(f"--compare: with {baseline}, {_describe(plain)}")
         self._say(f"--compare: decent-opt is {speedup:.2f} times as fast{caveat}; continuing with {winner}")
+        if (
+            speedup > UNCERTAIN
+        ):  # Otherwise the waits are for latency or a slower rank, and sending less would not help.
+            attachment.monitor.report.advise_if_mostly_waiting()
 
     @property
     def _prints(self) -> bool:

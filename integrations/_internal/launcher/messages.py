@@ -11,6 +11,7 @@ from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_method, running_name
+from decent_opt.config.method_rules import SPARSE
 from decent_opt.config.switches import Switch
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.fallback import is_default_method
@@ -110,7 +111,8 @@ def describe_method(method: str, config: DecentConfig) -> str:
     action = _ACTIONS[method].format(bits=config.bits)
     if config.lossless:
         action = "average their gradients without quantization"
-    names = sorted(config.model_fields_set - {"algorithm", "bits", "lossless", "report"})
+    described = set(SPARSE) if config.estimator == "cyclic" else set()  # by the report, in the same line
+    names = sorted(config.model_fields_set - {"algorithm", "bits", "lossless", "report", *described})
     options = ", ".join(f"{name}={getattr(config, name)}" for name in names)
     return f"{action}, with {options}" if options else action
 

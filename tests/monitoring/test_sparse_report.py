@@ -1,0 +1,77 @@
+"""What the run report says under `sparse`, and when it advises it."""
+
+from __future__ import annotations
+
+import pytest
+
+from decent_opt import DecentConfig
+from decent_opt.monitoring.estimate import Method
+from decent_opt.monitoring.sharding_advice import AccumulationAdvice
+from tests.helpers.reports import fresh_reports
+from tests.monitoring.simulated import Simulated, lines
+
+SPARSE = {"algorithm": "sparse"}
+
+
+@pytest.fixture(autouse=True)
+def new_process():
+    with fresh_reports():
+        yield
+
+
+def waiting_run(options, is_sharded: bool, steps: int) -> Simulated:
+    config = DecentConfig(**options)
+    run = Simulated(Method("sparse", config.bits / config.slices, is_lossless=config.lossless, has_weights=is_sharded))
+    run.report.configure(config)
+    run.report.is_sharded = is_sharded
+    run.report.is_tunable = False
+    run.train(steps, compute=0.1, wait=0.3)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("options", "is_sharded", "ending"),
+    [
+        (SPARSE, True, "a step sends 1/2 of each gradient at 2 bits, and 10% of the weights move per step"),
+        (SPARSE | {"tau": 0.33, "cache_gb": 1}, False, "a step sends 1/3 of each gradient at 2 bits"),
+        ({"weight_share": 0.2}, True, "gradients take 4 bits, and 20% of the weights move per step"),
+        ({"weight_share": 0.2, "lossless": True}, True, "not quantized, and 20% of the weights move per step"),
+        ({"weight_share": 0.2}, False, "ignoring weight_share, because the model is not sharded across hosts"),
+    ],
+)
+def test_the_announcement_describes_what_runs(options, is_sharded: bool, ending: str, capsys) -> None:
+    waiting_run(options, is_sharded, steps=1)
+    printed = lines(capsys)
+    assert printed[0].startswith("sparse exchange, ") and printed[-1].endswith(ending)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_sharded", "stronger"),
+    [
+        (SPARSE, True, ', or try algorithm="sparse", tau=0.25, weight_share=0.05'),
+        ({"weight_share": 0.2}, True, ', or try algorithm="sparse"'),
+        (SPARSE, False, ""),
+        (SPARSE | {"tau": 0.25}, True, ""),
+        ({"weight_share": 0.2, "lossless": True}, True, ""),
+    ],
+)
+def test_stronger_options_are_advised_within_limits(options, is_sharded: bool, stronger: str, capsys) -> None:
+    waiting_run(options, is_sharded, steps=50)
+    assert lines(capsys)[-1].partition(", which")[0].endswith(f"use more gradient accumulation{stronger}")
+
+
+@pytest.mark.parametrize(("steps", "wait", "is_advised"), [(10, 0.3, True), (10, 0.05, False), (1, 0.3, False)])
+def test_the_few_steps_of_compare_suffice_for_both_remedies(steps: int, wait: float, is_advised: bool, capsys) -> None:
+    run = Simulated()
+    run.train(steps, compute=0.1, wait=wait)
+    run.report.pause()
+    run.report.advise_if_mostly_waiting()
+    assert ('more gradient accumulation, or try algorithm="sparse"' in lines(capsys)[-1]) == is_advised
+
+
+def test_advised_options_keep_the_method(capsys) -> None:
+    advice = AccumulationAdvice(waiting_run(SPARSE, True, steps=1).report, None)
+    for number in range(8):
+        advice.begin_backward(number // 2)
+        advice.count_exchange("weight")
+    assert 'algorithm="sparse", micro_batches=2 sends them once' in lines(capsys)[-1]
