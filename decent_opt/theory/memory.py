@@ -6,7 +6,7 @@ If the model is sharded inside a host, each GPU holds only its share of all per-
 from __future__ import annotations
 
 from decent_opt.communication.groups import HOST_CHANNELS, NCCL_CHANNELS
-from decent_opt.theory.time import BUCKET, Job
+from decent_opt.theory.time import BFLOAT16, BUCKET, Job
 
 MOMENTS = {"adamw": 2, "sgd": 1, "muon": 1}  # optimizer state tensors per parameter; SGD is assumed to use momentum
 LAYERS = 32  # assumed for every model; FSDP2 holds two unsharded layers at a time
@@ -152,6 +152,11 @@ def quantized(held: float, share: float) -> float:
         share: The size of a message relative to its float32 gradients.
     """
     return 2 * share * min(held, BUCKET)
+
+
+def public_weights(job: Job, shards: int) -> float:
+    """Return the bytes of the residuals of `sparse`, and of its copy of the weights during the optimizer's step."""
+    return (BFLOAT16 * job.trained + job.gradient_bytes) / shards
 
 
 def gathered(job: Job, share: float) -> float:

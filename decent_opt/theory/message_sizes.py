@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from bisect import bisect
 
-from decent_opt.compression.tiles import TILE
+from decent_opt.compression.tiles import TILE, Matrix
 from decent_opt.theory.time import BFLOAT16, Job
 
 SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
@@ -34,22 +34,26 @@ PRETRAINING_RATE = 3e-4  # also assumed for LoRA
 PLAIN_MUON_BITS = 73
 
 
-def gradient_bits(job: Job, bits: int, shards: int) -> float:
+def gradient_bits(job: Job, bits: int, shards: int, slices: int = 1) -> float:
     """Return the bits per element of quantized gradients with their scales, of which thin shards have many.
 
     Args:
         shards: The number of ranks that shard a replica.
+        slices: The number of steps in which a matrix is sent. The result is per step.
     """
     parts = 1 if job.replicates_weights else shards  # Those cut the flattened model, and the others each matrix's rows.
     if not job.lora_rank:
-        is_cut = job.width > 0 and parts > 1
-        return _matrix_bits(MEAN_ROWS * job.width / parts, job.width, bits) if is_cut else bits + SCALE_BITS
-    down = _matrix_bits(job.lora_rank / parts, job.width, bits)
-    up = _matrix_bits(job.width / parts, job.lora_rank, bits)
+        if job.width > 0 and parts > 1:
+            return _matrix_bits(MEAN_ROWS * job.width / parts, job.width, bits, slices)
+        return (bits + SCALE_BITS) / slices
+    down = _matrix_bits(job.lora_rank / parts, job.width, bits, slices)
+    up = _matrix_bits(job.width / parts, job.lora_rank, bits, slices)
     return (down + up) / 2
 
 
-def _matrix_bits(rows: float, columns: float, bits: int) -> float:
+def _matrix_bits(rows: float, columns: float, bits: int, slices: int) -> float:
+    if slices > 1 and Matrix(0, int(rows / slices), int(columns)).quantized:  # Thinner matrices are sent whole.
+        return _matrix_bits(rows / slices, columns, bits, 1) / slices
     rows /= math.ceil(rows / TILE)
     columns /= math.ceil(columns / TILE)
     return min(16.0, bits + (16 * (rows + columns) + 128) / (rows * columns))
@@ -62,7 +66,7 @@ def learning_rate(job: Job) -> float:
     return FINE_TUNING_RATE if job.pretrained and not job.adapters else PRETRAINING_RATE
 
 
-def weight_bits(job: Job, scale: float = 1.0) -> float:
+def weight_bits(job: Job, scale: float = 1.0, is_sparse: bool = False) -> float:
     """Return the bits per trained weight of one step's differences, if updates are `scale` times their usual size."""
     if job.precision == "fp32":
         return 32.0
@@ -71,22 +75,24 @@ def weight_bits(job: Job, scale: float = 1.0) -> float:
     early = math.sqrt((1 + BETA1**step) / (1 - BETA1**step))
     update = scale * early * UPDATE_RMS * learning_rate(job)
     if not job.lora_rank:
-        return difference_bits(update / job.weight_rms, has_masters=not job.trains_in_bf16)
+        return difference_bits(update / job.weight_rms, has_masters=not job.trains_in_bf16, is_sparse=is_sparse)
     # PEFT draws A uniformly within 1 / sqrt(width). B starts at zero, and a random walk takes it to about
     # sqrt(t) times the learning rate after t steps.
     spread = learning_rate(job) * math.sqrt(step)
     sizes = math.hypot(1 / math.sqrt(3 * job.width), spread), spread
-    return sum(difference_bits(update / size, has_masters=True) for size in sizes) / 2
+    return sum(difference_bits(update / size, has_masters=True, is_sparse=is_sparse) for size in sizes) / 2
 
 
-def weight_bits_between(job: Job) -> tuple[float, float]:
+def weight_bits_between(job: Job, is_sparse: bool = False) -> tuple[float, float]:
     """Return `weight_bits` for updates 3 times smaller and larger, or 10 times if the learning rate is unknown."""
     factor = 10 if job.learning_rate is None else 3
-    return weight_bits(job, 1 / factor), weight_bits(job, factor)
+    return weight_bits(job, 1 / factor, is_sparse), weight_bits(job, factor, is_sparse)
 
 
-def difference_bits(relative_update: float, has_masters: bool) -> float:
+def difference_bits(relative_update: float, has_masters: bool, is_sparse: bool = False) -> float:
     """Interpolate the measured bits per weight for this ratio of the update's RMS to the weights'."""
+    if is_sparse:  # A fit to the preset with AdamW, which is about 50% too high for updates near 1e-4.
+        return min(difference_bits(relative_update, has_masters), 2.65 + 0.52 * math.log10(max(relative_update, 1e-4)))
     updates = RELATIVE_UPDATES
     bits = BITS_WITH_MASTERS if has_masters else BITS_WITHOUT_MASTERS
     above = bisect(updates, relative_update)

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, SPARSE_EXCHANGE, slow_exchange
 from decent_opt.theory import host_memory, memory
 from decent_opt.theory.collectives import Group
@@ -36,6 +37,7 @@ DENSE_CODEC = COPIES["pd"]
 QUANTIZED_BITS = (4, 3, 2)
 DEFAULT_BITS = 4
 LOSSLESS = "allreduce, lossless"
+CYCLIC = "cyclic"  # the key of the preset `sparse`, because the studies' "sparse" is a variant of the 1-bit sync
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
@@ -120,8 +122,13 @@ class Method:
 
     @property
     def quantized(self) -> bool:
-        """Whether it is the quantized all-reduce."""
-        return self.options.get("algorithm") == "allreduce"
+        """Whether it is the quantized all-reduce, or `sparse`, which runs inside it."""
+        return self.options.get("algorithm") == "allreduce" or self.is_sparse
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether it is the preset `sparse`."""
+        return self.key == CYCLIC
 
     @property
     def cached(self) -> bool:
@@ -141,7 +148,7 @@ class Method:
     @property
     def kind(self) -> str:
         """The method that this is a variant of. The plan shows the best variant of each."""
-        return "allreduce" if self.quantized else self.key
+        return "allreduce" if self.quantized and not self.is_sparse else self.key
 
     @property
     def shard_state(self) -> bool:
@@ -323,8 +330,9 @@ def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
         "hosts": {"host_size": "auto"},
         "shards": {"shard_group_size": job.shard_group_size or "host"},
     }
+    shards = job.gpus_per_host if mixes == "shards" else 1
     for bits in QUANTIZED_BITS:
-        share = gradient_bits(job, bits, job.gpus_per_host if mixes == "shards" else 1) / 32
+        share = gradient_bits(job, bits, shards) / 32
         exchange = Exchange(
             sent=2 * (workers - 1) / workers * share * job.nbytes,
             messages=1 if workers == 2 else 2,
@@ -333,7 +341,7 @@ def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
             bucket=job.gradient_bytes / memory.LAYERS if mixes == "shards" else BUCKET,
             same_backend=True,
         )
-        yield Method(
+        method = Method(
             f"allreduce, {bits} bits",
             exchange,
             buckets + memory.quantized(held, share),
@@ -341,6 +349,7 @@ def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
             {"algorithm": "allreduce", "bits": bits} | layouts.get(mixes, {}),
             mixes=mixes,
         )
+        yield from _with_sparse(job, method, shards)
 
 
 def across_hosts(job: Job) -> Iterator[Method]:
@@ -360,9 +369,23 @@ def across_hosts(job: Job) -> Iterator[Method]:
             bucket=job.gradient_bytes / memory.LAYERS,
             same_backend=True,
         )
-        yield Method(f"{key}, host cache", exchange, memory.staging(job), key, options, mixes="world")
+        method = Method(f"{key}, host cache", exchange, memory.staging(job), key, options, mixes="world")
+        yield from _with_sparse(job, method, job.workers)
         on_gpu = memory.staging(job) + host_memory.cache(job, key == LOSSLESS).nbytes
         yield Method(f"{key}, GPU cache", exchange, on_gpu, key, options | {"cache_device": "gpu"}, mixes="world")
+
+
+def _with_sparse(job: Job, method: Method, shards: int) -> Iterator[Method]:
+    """Yield a variant of the all-reduce and, if it has the preset's bits, `sparse` in the same layout."""
+    yield method
+    preset = DecentConfig(algorithm="sparse")
+    options = method.options | {"algorithm": "sparse"}
+    if options.pop("bits", None) != preset.bits or job.eight_bit:  # The look-ahead does not support 8-bit Adam.
+        return
+    share = gradient_bits(job, preset.bits, shards, preset.slices) / gradient_bits(job, preset.bits, shards)
+    exchange = replace(method.exchange, sent=share * method.exchange.sent)
+    on_gpu = method.memory + (0.0 if job.offload else memory.public_weights(job, shards))
+    yield Method(method.name.replace(method.key, "sparse"), exchange, on_gpu, CYCLIC, options, mixes=method.mixes)
 
 
 def quantized_key(bits: int) -> str:

@@ -40,6 +40,7 @@ COPIES = {
 }
 """The time to encode, decode and apply one exchange, in float32 copies of the trained parameters."""
 
+SPARSE_COPIES = 5  # assumed, of the owned parameters: 1 to copy them, 2 to move them, and 2 for the carry
 OUTER_MOMENTUM_COPIES = 3  # added to "pd" by `LocalAdamW`: half of the tensors that it reads and writes
 
 

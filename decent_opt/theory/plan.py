@@ -128,11 +128,17 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     if job.offload:  # The step is assumed to take as long as one core per GPU needs to copy what it updates.
         seconds += (2 * run.gradient_bytes + memory.moments(run)) / _shards(run, method) / CPU_COPIES
 
+    if method.is_sparse:  # Its own work is assumed to overlap with nothing.
+        copied = overhead.SPARSE_COPIES * run.nbytes / _owners(run, method)
+        seconds += copied / (CPU_COPIES if job.offload else processor.copies)
+        seconds += _carry_bytes(run, method) / processor.pcie if processor.is_gpu else 0.0
+
     sent_between = None
     if method.cached:
-        least, most = (message_sizes.to_other_hosts(run, bits) for bits in message_sizes.weight_bits_between(run))
+        bounds = message_sizes.weight_bits_between(run, method.is_sparse)
+        least, most = (message_sizes.to_other_hosts(run, bits) for bits in bounds)
         sent_between = sent + least, sent + most
-        weights = message_sizes.to_other_hosts(run, message_sizes.weight_bits(run))
+        weights = message_sizes.to_other_hosts(run, message_sizes.weight_bits(run, is_sparse=method.is_sparse))
         sent += weights
         seconds += _wait_for_weights(passes, weights / rate, link.latency)
 
@@ -272,9 +278,25 @@ def memory_per_host(job: Job, method: Method) -> float:
 
 
 def _host_uses(job: Job, method: Method) -> tuple[host_memory.HostUse, host_memory.HostUse]:
-    """Return one rank's use of host memory for the cache, and for offloading."""
+    """Return one rank's use of host memory for the cache and the carry, and for offloading."""
     cache = host_memory.cache(job, method.key == LOSSLESS) if method.caches_on_host else host_memory.HostUse()
-    return cache, host_memory.offloaded(job, _shards(job, method))
+    offloaded = host_memory.offloaded(job, _shards(job, method))
+    if method.is_sparse:  # A step loads one of the carry's two slices, and stores the other.
+        carry = _carry_bytes(job, method)
+        cache = host_memory.HostUse(cache.nbytes + carry, cache.upload + carry / 2, cache.download + carry / 2)
+        if job.offload:
+            offloaded = offloaded._replace(nbytes=offloaded.nbytes + memory.public_weights(job, _owners(job, method)))
+    return cache, offloaded
+
+
+def _carry_bytes(job: Job, method: Method) -> float:
+    """Return the bytes of one rank's carry under `sparse`: the other hosts' shards, or all of its own gradient."""
+    return (job.hosts - 1 if method.cached else 1) * BFLOAT16 * job.trained / _owners(job, method)
+
+
+def _owners(job: Job, method: Method) -> int:
+    """Return the number of GPUs that divide the optimizer's step."""
+    return _shards(job, method) if method.sharded else 1
 
 
 def _temporary_memory(job: Job, method: Method) -> float:

@@ -125,7 +125,7 @@ def test_as_many_messages_leave_a_host_as_is_planned_with(topology: str, hosts: 
 
 def test_every_method_names_its_nearest_run_and_how_far_it_is() -> None:
     for row in plan(LARGE, cluster(10), GPU):
-        if row.method.key in ("ddp", "gradient signs", LOSSLESS):
+        if row.method.key in ("ddp", "gradient signs", LOSSLESS) or row.method.is_sparse:
             continue
         assert row.estimate is not None and row.estimate.nearest is not None
         assert row.estimate.distance > math.log10(LARGE.parameters / row.estimate.nearest.parameters) > FAR
@@ -181,7 +181,8 @@ def test_the_slower_of_gpu_and_host_is_added_to_its_own_method(
     costly = {"bytes_per_parameter": traffic, "cpu_seconds": [cpu_seconds, 9], "launches": [100, 9]}
     before = seconds_with(monkeypatch, GPU, **free)
     after = seconds_with(monkeypatch, GPU, **costly)
-    assert after.pop("allreduce") - before.pop("allreduce") == pytest.approx(added)
+    for kind in ("allreduce", "cyclic"):
+        assert after.pop(kind) - before.pop(kind) == pytest.approx(added)
     assert after == before
     assert seconds_with(monkeypatch, Processor(), **free) == seconds_with(monkeypatch, Processor(), **costly)
 

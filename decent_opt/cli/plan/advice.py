@@ -324,14 +324,32 @@ def host_costs(row: Row, job: Job) -> str:
     return f"{text}. PCIe copies take {rounded(row.pcie_seconds)} s per step." if row.pcie_seconds else f"{text}."
 
 
-def idle_warning(row: Row) -> str:
-    """Return a warning with the remedy if the devices would wait for most of each step, and otherwise ""."""
+def faster_sparse(rows: Sequence[Row]) -> Row | None:
+    """Return a row of `sparse` that fits and beats the recommendation, in the script's own layout if possible."""
+    fitting = [row for row in rows if row.method.is_sparse and not row.too_large]
+    faster = [row for row in fitting if WORTH_IT * row.seconds < rows[0].seconds]
+    return max(faster, key=lambda row: row.method.cached, default=None)
+
+
+def sparse_costs(row: Row) -> str:
+    """Return what the tables omit about a row of `sparse`."""
+    sent = " to ".join(dict.fromkeys(map(in_bytes, row.sent_between or [row.sent])))
+    return f"sparse sends {sent} and needs {in_bytes(row.host_bytes)} of host memory; for its loss, see docs/sparse.md."
+
+
+def idle_warning(rows: Sequence[Row]) -> str:
+    """Return a warning with the remedies if the recommendation would wait for most of each step, and otherwise ""."""
+    row = rows[0]
     if 1 - row.trains <= MOSTLY_IDLE:
         return ""
     if row.micro_batch_wait > row.seconds * (1 - row.trains) / 2:
         cause = "in every micro-batch. Raise --micro-batch if memory allows"
     else:
-        cause = "once per step. Use more tokens per step, or a faster network"
+        sparse = faster_sparse(rows)
+        other = (
+            "a faster network" if sparse is None else f"`sparse` (--row {rows.index(sparse) + 1} prints its command)"
+        )
+        cause = f"once per step. Use more tokens per step through gradient accumulation, or {other}"
     return f"Warning: the GPUs would idle {min(0.99, 1 - row.trains):.0%} of the time, mostly waiting {cause}."
 
 

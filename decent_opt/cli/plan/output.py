@@ -21,12 +21,14 @@ from decent_opt.cli.plan.advice import (
     command,
     comparison,
     comparison_cost,
+    faster_sparse,
     host_costs,
     idle_warning,
     micro_batch_caveat,
     other_gain,
     other_layout,
     setup,
+    sparse_costs,
     speedup,
     spoken,
     times,
@@ -78,7 +80,7 @@ def show(
         _say(other_gain(rows, job), comparison_cost(rows, job), micro_batch_caveat(rows, job))
         _say(setup(best.method, job), host_costs(best, job))
         _say(tradeoff(rows))
-        _say(idle_warning(best))
+        _say(idle_warning(rows))
         _say(comparison(best, job))
     _say(ways_to_fit(rows, job, memory, host_memory))
     typer.echo(f"\n{wrapped(_describe(job, memory))}")
@@ -98,6 +100,7 @@ def show_command(row: Row, rows: Sequence[Row], job: Job) -> None:
         return
     typer.echo(f"{method.name}:\n{textwrap.indent(line, '  ')}")
     _say(setup(method, job), f"It would fit only with {row.too_large}." if row.too_large else "")
+    _say(sparse_costs(row) if method.is_sparse else "")
 
 
 def _command_of(row: Row, rows: Sequence[Row], job: Job) -> str | None:
@@ -208,7 +211,7 @@ def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
         "own_baseline": own_baseline(rows).method.name,
         "tradeoff": tradeoff(rows) or None,
         "caveat": micro_batch_caveat(rows, job) or None,
-        "warning": idle_warning(rows[0]) or None,
+        "warning": idle_warning(rows) or None,
         "job": vars(job),
         "rows": [
             {
@@ -284,7 +287,7 @@ def changing_rows(rows: Sequence[Row], job: Job, show_all: bool) -> list[Row]:
     for row in changing:
         if is_suitable(row, job) and not row.too_large and WORTH_IT * row.to_loss < rows[0].to_loss:
             best.setdefault(row.method.family, row)
-    return list(best.values())
+    return [row for row in (*best.values(), faster_sparse(rows)) if row is not None]
 
 
 def changes(rows: Sequence[Row], wanted: Sequence[Row], job: Job) -> Table:
@@ -304,7 +307,7 @@ def _tested(row: Row, job: Job) -> list[str]:
     method = row.method
     found = studies_at(method.key, method.period)
     if row.estimate is None or not found:
-        return ["", "", "", "not measured"]
+        return ["", "", "", "docs/sparse.md" if method.is_sparse else "not measured"]
     found = [study for study in found if study.optimizer == job.optimizer] or found
     largest = max(found, key=lambda study: (study.parameters, study.steps, study.workers))
     gaps = sorted(study.loss_gap for study in found)
@@ -319,7 +322,7 @@ def evidence(rows: Sequence[Row]) -> Table:
     baseline = best_baseline(rows)
     shown = _table(["#", "layout", "task", "optimizer"], ["parameters", "distance", "sent/step", "to equal loss"])
     for place, row in enumerate(rows, 1):
-        nearest = ["not measured", "", "", ""]
+        nearest = ["docs/sparse.md" if row.method.is_sparse else "not measured", "", "", ""]
         if row.estimate is not None:
             if (run := row.estimate.nearest) is None:
                 continue

@@ -1,0 +1,71 @@
+"""The planner's rows of `sparse`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from decent_opt.cli.plan.advice import command, faster_sparse, idle_warning
+from decent_opt.collectives.sparse.public_weights import look_ahead
+from decent_opt.compression import lossless
+from decent_opt.compression.public_copy import PROBE, Segment, publish_in_torch_
+from decent_opt.config import DecentConfig
+from decent_opt.theory.message_sizes import UPDATE_RMS, difference_bits
+from decent_opt.theory.plan import Row, fastest, plan
+from decent_opt.theory.time import Job, Link, Processor
+
+JOB = Job(32, 1e9, 1.0, 8, precision="bf16-mixed")
+
+
+def planned(bandwidth: float = 1e9, **changed: object) -> list[Row]:
+    link = Link.nominal(bandwidth, 1e-5, inside=235e9, rdma=True)
+    return plan(replace(JOB, **changed), link, Processor(1e12, memory=80e9))
+
+
+@pytest.mark.parametrize("engine", [None, "fsdp2", "zero2", "zero3", "megatron"])
+def test_sparse_is_offered_on_a_slow_link_and_never_recommended(engine: str | None) -> None:
+    rows = planned(engine=engine)
+    sparse = faster_sparse(rows)
+    assert rows[0].method.is_default and sparse.method.mixes == rows[0].method.mixes
+    assert sparse.estimate is None and fastest(rows, JOB) is not sparse
+    assert f"gradient accumulation, or `sparse` (--row {rows.index(sparse) + 1} " in idle_warning(rows)
+    assert command(sparse.method, JOB).startswith("decent-opt run --config sparse --")
+
+    fast = planned(3.2e12, engine=engine)
+    assert fast[0].plain and all(row.seconds > fast[0].seconds for row in fast if row.method.is_sparse)
+    assert faster_sparse(fast) is None
+
+
+@pytest.mark.parametrize(("engine", "owned", "carried"), [(None, 1, 8), ("fsdp2", 1 / 32, 3 / 4)])
+def test_sparse_trades_memory_for_bytes(engine: str | None, owned: float, carried: float) -> None:
+    rows = planned(engine=engine)
+    default = rows[0]
+    sparse = faster_sparse(rows)
+    assert sparse.method.exchange.sent / default.method.exchange.sent == pytest.approx(2.127 / 2 / 4.127)
+    assert sparse.host_bytes - default.host_bytes == pytest.approx(2e9 * carried)
+    assert sparse.needs - default.needs == pytest.approx(6e9 * owned, rel=0.01)  # Its messages are smaller.
+    assert engine is None or sparse.sent_between[0] < sparse.sent < sparse.sent_between[1]
+
+
+def test_an_unsupported_optimizer_gets_no_row() -> None:
+    assert not any(row.method.is_sparse for row in planned(eight_bit=True))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("update", [2e-5, 5e-4, 5e-3, 0.05])
+def test_the_bits_of_weight_differences_are_the_presets(dtype: torch.dtype, update: float) -> None:
+    torch.manual_seed(0)
+    preset = DecentConfig(algorithm="sparse")
+    weights = torch.randn(2**14).to(dtype)
+    optimizer = torch.optim.AdamW([weights], update / UPDATE_RMS)
+    segment = Segment(weights, torch.zeros_like(weights).bfloat16(), weights[:PROBE].clone())
+    for _ in range(60):
+        before = weights.clone()
+        weights.grad = torch.randn_like(weights)
+        optimizer.step()
+        publish_in_torch_([segment], before, look_ahead(0.9, preset.slices, preset.weight_share), preset.weight_share)
+    bits = 8 * len(lossless.encode(weights.bfloat16(), before.bfloat16())) / len(weights)
+    # The threshold comes from a sample, so the share varies by about a tenth. The fit is high for small updates.
+    assert 0.8 < difference_bits(update, dtype == torch.float32, is_sparse=True) / bits < 1.5
