@@ -33,7 +33,7 @@ def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument(
         "--config",
-        help="a method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON text; "
+        help="a method (allreduce, lossless, sparse, onebit, pd, cpd, blocks), a JSON or YAML file, or JSON text; "
         "overrides all other sources option by option; off runs the job unchanged; default: 4-bit gradients, "
         "and cached weights if the model is sharded",
     )

@@ -61,7 +61,7 @@ class Settings:
     compressor: str | None = compressor_flag()
     order: str | None = order_flag()
     gamma: float = flag(0.0, "cpd: consensus step size; 0: the compressor's default")
-    tau: float = flag(0.0, "blocks: fraction of the gradient that a worker sends; 0: 1 / workers")
+    tau: float = flag(0.0, "blocks, sparse: fraction of the gradient that is sent; 0: 1 / workers, 0.5 for sparse")
     estimator: str = flag(
         "error_feedback", "blocks: the estimator", choices=["unbiased", "error_feedback", "control_variate"]
     )
@@ -213,6 +213,8 @@ def make_optimizer(settings: Settings, replica: nn.Module, sinks: Sequence[Any] 
     parameters = [p for p in replica.parameters() if p.requires_grad]
     base = dict[str, Any](lr=settings.lr, weight_decay=settings.weight_decay)
     options = {"sinks": sinks, **options_of(settings)}
+    if settings.method == "sparse" and settings.tau:
+        options["tau"] = settings.tau
     if settings.warmup_steps or method_of(settings) in GOSSIP:
         options["warmup_steps"] = settings.warmup_steps
     if method_of(settings) in GOSSIP and settings.optimizer == "adamw":

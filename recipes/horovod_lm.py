@@ -98,7 +98,7 @@ def train(settings: Settings, corpus: Corpus) -> Run:
 def make_optimizer(settings: Settings, model: nn.Module) -> tuple[torch.optim.Optimizer, Callable[[int], int]]:
     """Return the optimizer to step, and a function from the steps taken so far to the bytes this worker has sent."""
     optimizer = torch.optim.SGD(model.parameters(), lr=settings.lr, momentum=0.9)
-    if settings.method in ("auto", "onebit", "pd", "cpd"):
+    if settings.method in ("auto", "sparse", "onebit", "pd", "cpd"):
         wrapped = decentralize(model, optimizer, **methods.options_of(settings))
         return wrapped, lambda _: wrapped.monitor.bytes_sent
 

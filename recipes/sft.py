@@ -51,7 +51,7 @@ class Arguments(SFTConfig):
     decent_opt: str | None = field(  # (*)
         default=None,
         metadata={
-            "help": "a method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON "
+            "help": "a method (allreduce, lossless, sparse, onebit, pd, cpd, blocks), a JSON or YAML file, or JSON "
             "text; overrides the block in DeepSpeed's JSON and DECENT_OPT_CONFIG; default: the 4-bit all-reduce"
         },
     )

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from decent_opt.config.fields import DecentConfig, Source
 from decent_opt.config.layers import Layer, Priority, as_layers, process_layers
 from decent_opt.config.method import takes_preset
-from decent_opt.config.method_rules import JOB_OPTIONS
+from decent_opt.config.method_rules import JOB_OPTIONS, SPARSE
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
 
@@ -78,7 +78,7 @@ def merge_layers(layers: Iterable[Layer], defaults: Mapping[str, Any]) -> Decent
     sources: Sources = []
     for layer in ordered:
         try:
-            sources.append((layer, options_of(layer)))
+            sources.append((layer, _with_preset_name(options_of(layer))))
         except ConfigError as error:
             if layer.priority is not Priority.VARIABLE or not has_own_config:
                 raise
@@ -108,6 +108,12 @@ def options_of(layer: Layer) -> Options:
         ConfigError: If the source cannot be read or is invalid.
     """
     return dict(layer.source) if layer.is_partial else DecentConfig.options_in(layer.source, layer.field)
+
+
+def _with_preset_name(options: Options) -> Options:
+    """Name `sparse` where a `DecentConfig` has spelled it out, so that it agrees with the sources that name it."""
+    is_cyclic = _sets(options, "algorithm", "blocks") and _sets(options, "estimator", "cyclic")
+    return options | {"algorithm": "sparse"} if is_cyclic and SPARSE.keys() <= options.keys() else options
 
 
 def _settle(sources: Sources, build: Build) -> tuple[Options, list[str]]:
@@ -186,7 +192,7 @@ def _contradicts(higher: Options, name: str, value: object) -> bool:
     """Return whether an option is valid together with `higher`, but would undo what that asks for."""
     if name == "lossless":
         return bool(value) and "bits" in higher
-    if name == "bits":
+    if name in ("bits", "weight_share"):
         return bool(higher.get("lossless"))
     if higher.get("algorithm") == "onebit" and name in ("topology", "compressor"):
         return str(value).partition(":")[0].strip() not in ("common", "sign")

@@ -184,7 +184,9 @@ def _check_gradient_options(config: OptionSchema) -> None:
                 f"{config.tau}."
             )
     method = "sparse" if is_cyclic else config.algorithm
-    if not is_cyclic and config.lossless and config.bits != OptionSchema.model_fields["bits"].default:
+    if is_cyclic and config.lossless:
+        raise ConfigError('lossless must be unset with algorithm="sparse", which quantizes gradients, got True.')
+    if config.lossless and config.bits != OptionSchema.model_fields["bits"].default:
         raise ConfigError(f"bits must be unset with lossless, which quantizes nothing, got {config.bits}.")
     for name in sorted(config.active_options() - accepted_options(config)):
         raise ConfigError(

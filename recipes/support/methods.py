@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 
 ALGORITHMS = {
     "allreduce": "quantized all-reduce",
+    "sparse": "half of each gradient per step, at 2 bits",
     "onebit": "1-bit sync",
     "pd": "PD-SGDM, periodic gossip of parameters",
     "cpd": "CPD-SGDM, compressed gossip",
@@ -104,6 +105,8 @@ def name_of(settings: Any, optimizer: Any = None) -> str:
 
 def describe(config: DecentConfig) -> str:
     """Name the method of a running optimizer's configuration."""
+    if config.is_sparse:
+        return f"sparse, tau={1 / config.slices:.2g}, {config.bits} bits"
     if config.algorithm == "allreduce":
         return f"{config.bits}-bit all-reduce"
     if config.algorithm == "blocks":

@@ -111,6 +111,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("bits", 8, "8"),
     ("bits", 4.0, "4.0"),
     ("tau", 1.5, "1.5"),
+    ("weight_share", 1.5, "1.5"),
     ("estimator", "mean", "'mean'"),
     ("compressor", 4, "4"),
     ("compressor", " ", "' '"),
@@ -654,7 +655,7 @@ def test_the_command_checks_a_file(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout) == DecentConfig(period=4, topology="hypercube").model_dump(
         exclude={"bits", "tau", "estimator", "lossless", "micro_batches", "cache_device", "cache_gb", "strict_cache"}
-        | {"cached_export", "timeout"}
+        | {"cached_export", "timeout", "weight_share"}
     )
     result = runner.invoke(app, ["check", str(path), "--size", "6"])
     assert result.exit_code == 2 and result.stderr.startswith("decent-opt: topology hypercube must ")

@@ -1,0 +1,88 @@
+"""The preset `sparse` and its options: validation, merging, and checkpoints."""
+
+from __future__ import annotations
+
+import json
+import pickle
+
+import pytest
+from typer.testing import CliRunner
+
+from decent_opt import ConfigError, DecentConfig
+from decent_opt.cli import app
+from decent_opt.config import merge
+from decent_opt.config.layers import Layer, Priority
+from decent_opt.config.method import EntryPoint, SavedMethod, options_to_save, resolve_method
+
+SPARSE = {"algorithm": "sparse"}
+PRESET = {"algorithm": "blocks", "estimator": "cyclic", "tau": 0.5, "bits": 2, "weight_share": 0.1}
+
+
+@pytest.mark.parametrize("options", [{}, {"tau": 0.33}, {"bits": 4}, {"weight_share": 1}, {"cache_gb": 2}])
+def test_an_option_changes_only_itself(options) -> None:
+    config = DecentConfig.load("sparse", **options)
+    assert config.to_dict() == PRESET | options
+    assert DecentConfig(**config.to_dict()) == config
+    assert {resolve_method(config, entry_point).name for entry_point in EntryPoint} == {"sparse"}
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *(("tau", value) for value in (0, 0.4, 0.01, 5e-324, 2, "half")),
+        *(("weight_share", value) for value in (0, 10, None, True, float("nan"), "10%")),
+        ("bits", 1),
+        ("estimator", "unbiased"),
+        ("lossless", True),
+        ("period", 2),
+    ],
+)
+def test_a_bad_value_gets_one_sentence(name: str, value: object) -> None:
+    with pytest.raises(ConfigError, match=f"^{name} must .*, got .*$"):
+        DecentConfig(**SPARSE, **{name: value})
+
+
+@pytest.mark.parametrize(
+    ("higher", "lower", "expected", "warns"),
+    [
+        (SPARSE, {"bits": 3}, PRESET | {"bits": 3}, False),
+        ({"tau": 0.25}, SPARSE, PRESET | {"tau": 0.25}, False),
+        ({"weight_share": 0.05}, SPARSE, PRESET | {"weight_share": 0.05}, False),
+        (SPARSE, DecentConfig(**SPARSE, tau=0.25), PRESET | {"tau": 0.25}, False),
+        (PRESET, SPARSE | {"warmup_steps": 5}, PRESET | {"warmup_steps": 5}, False),
+        (SPARSE, {"lossless": True, "host_size": 4}, PRESET | {"host_size": 4}, True),
+        (SPARSE, {"algorithm": "blocks", "tau": 0.125}, PRESET, True),
+        ("allreduce", PRESET, {"algorithm": "allreduce"}, True),
+        ("lossless", SPARSE, {"algorithm": "allreduce", "lossless": True}, True),
+        ("lossless", {"weight_share": 0.1}, {"algorithm": "allreduce", "lossless": True}, True),
+    ],
+)
+def test_the_preset_merges_with_other_sources(higher, lower, expected, warns: bool, monkeypatch) -> None:
+    warnings = []
+    monkeypatch.setattr(merge, "_warn_on_first_rank", warnings.extend)
+    layers = [Layer(Priority.COMMAND, "higher", higher), Layer(Priority.SCRIPT, "lower", lower)]
+    assert merge.merge_layers(layers, {}).given() == expected
+    assert bool(warnings) == warns
+
+
+@pytest.mark.parametrize("options", [SPARSE | {"tau": 0.25, "bits": 4}, {"weight_share": 0.2}])
+def test_a_checkpoint_restores_the_options_unless_the_run_names_the_preset(options) -> None:
+    config = DecentConfig(**options)
+    saved = SavedMethod(options_to_save(config.given()))
+    resumed = resolve_method(DecentConfig(), EntryPoint.LAUNCHER, saved=saved)
+    assert (resumed.name, resumed.config) == ("sparse", config)
+    assert saved.matches(config) and not saved.matches(DecentConfig.load(config, weight_share=0.5))
+    assert resolve_method(DecentConfig(**SPARSE), saved=saved).config.given() == PRESET
+
+
+def test_an_older_pickle_is_not_sparse() -> None:
+    config = DecentConfig(algorithm="blocks")
+    del vars(config)["weight_share"]
+    assert not pickle.loads(pickle.dumps(config)).is_sparse
+
+
+def test_config_check_spells_out_the_preset() -> None:
+    result = CliRunner().invoke(app, ["config", "check", "sparse"])
+    assert json.JSONDecoder().raw_decode(result.stdout)[0].items() >= PRESET.items()
+    assert "sparse exchange" in result.output
+    assert "sparse" in DecentConfig.json_schema()["properties"]["algorithm"]["enum"]
