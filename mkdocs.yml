@@ -70,6 +70,7 @@ nav:
       - docs/benchmarks.md
   - Other methods:
       - docs/choose.md
+      - docs/sparse.md
       - docs/papers.md
       - docs/onebit.md
       - docs/local-steps.md

@@ -412,3 +412,35 @@ def test_horovodrun(tmp_path: Path, loses_path: bool) -> None:
     assert "2 workers on 1 host" in told
     assert "4 steps in total: sent" in told
     assert "where plain Horovod sends 1.05 MB" in told
+
+
+def sparse_steps(rank: int, repeats: bool) -> Tensor:
+    with under_launcher(algorithm="sparse"):
+        torch.manual_seed(0)
+        model = nn.Linear(64, 64, bias=False)
+        base = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+        optimizer = hvd.DistributedOptimizer(base, model.named_parameters())
+        torch.manual_seed(rank)
+        for epoch in range(2):
+            halves = []
+            for step in range(4 + (rank > epoch)):
+                before = flat(model)
+                optimizer.zero_grad()
+                model(torch.randn(8, 64)).square().mean().backward()
+                if repeats:
+                    optimizer.synchronize()
+                optimizer.step()
+                halves.append(model.weight.grad.view(2, -1).any(1).tolist())
+                if epoch == step == 0:  # The look-ahead is 1/2 + 1/4 + 1/8.
+                    torch.testing.assert_close(flat(model) - before, -0.1875 * model.weight.grad.flatten())
+            assert halves[:4] == [[True, True], [True, False], [False, True], [True, False]]
+            if epoch == 0:
+                hvd.join()
+                hvd.broadcast_parameters(model.state_dict(), root_rank=1)
+                hvd.broadcast_optimizer_state(optimizer, root_rank=1)
+    return flat(model)
+
+
+@pytest.mark.parametrize("repeats", [False, True], ids=["one exchange", "step synchronizes again"])
+def test_sparse_takes_turns_looks_ahead_and_restarts_on_all_ranks_after_a_join(worlds: Worlds, repeats: bool) -> None:
+    assert torch.equal(*worlds[2].run(sparse_steps, repeats))

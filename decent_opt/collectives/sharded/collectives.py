@@ -149,7 +149,8 @@ class ShardedCollectives:
         if self._records == 1:
             self.state.meter.time_on(device, self.active[0].group.gradients)
             self._first_step_bytes = self._sent_bytes()
-            sharding_advice.note_memory(report, self.memory.device, self.memory.nbytes, _used_bytes())
+            carry = 0 if self.state.sparse is None else self.state.sparse.carry.memory.nbytes
+            sharding_advice.note_memory(report, self.memory.device, self.memory.nbytes + carry, _used_bytes())
         elif self._records == EARLY_STEPS:
             if self._has_gradients:
                 sharding_advice.advise_replicas(report, *map(sub, self._sent_bytes(), self._first_step_bytes))

@@ -117,8 +117,9 @@ def _options() -> DecentConfig:
     config = launcher_options()
     if config.has_rounds:
         raise ConfigError(
-            'algorithm must be "allreduce" or "blocks" for an unmodified Horovod script, which needs identical '
-            "replicas, got options of a method with local steps. Remove them, or replace hvd.DistributedOptimizer with:"
+            'algorithm must be "allreduce", "sparse" or "blocks" for an unmodified Horovod script, which needs '
+            "identical replicas, got options of a method with local steps. Remove them, or replace "
+            "hvd.DistributedOptimizer with:"
             "\n    from decent_opt.integrations.horovod import decentralize"
             "\n    optimizer = decentralize(model, optimizer)"
         )

@@ -1,0 +1,70 @@
+"""The Trainer with `sparse` keeps its sharding, and its checkpoints resume with and without decent-opt."""
+
+from contextlib import nullcontext
+
+import pytest
+import torch
+from peft import LoraConfig, get_peft_model
+from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
+
+from decent_opt._patching import revert_patches
+from decent_opt.integrations._internal.attachment import attachment_of
+from decent_opt.testing import RankPool, seeded
+from tests.helpers.combinations import quick
+from tests.helpers.own_layout import launcher
+from tests.integrations.hugging_face import sharded_trainer as small
+from tests.integrations.hugging_face.small_trainer import NEW
+
+pytestmark = [pytest.mark.timeout(400), pytest.mark.skipif(not NEW, reason="ZeRO and FSDP2 need transformers 5")]
+ARGUMENTS = {"max_steps": 12, "save_steps": 8, "eval_strategy": "no", "learning_rate": 2e-3}
+PRESET = "sparse:tau=0.5,bits=2,weight_share=0.1"
+
+
+def outcome_of(trainer):
+    attachment = attachment_of(trainer.model_wrapped)
+    assert attachment is None or attachment.state.sparse.has_optimizer
+    assert not (trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled) or small.shards_of(trainer) == 2
+    weights = torch.cat([weight.flatten() for weight in small.whole_weights(trainer.model).values()])
+    return attachment and attachment.state.method, trainer.evaluate()["eval_loss"], weights
+
+
+def trained(rank, root, kind, options, checkpoint=None):
+    setup = small.Setup(kind, {}, hosts="ab", shared_folder=True, arguments=ARGUMENTS)
+    with small.as_on_gpus(kind, "ab"), nullcontext() if options is None else launcher(host_size=1, **options):
+        args = TrainingArguments(**small.arguments_of(root, setup))
+        model = AutoModelForCausalLM.from_pretrained(root / "base")
+        with seeded(1):
+            model = get_peft_model(model, LoraConfig(r=32, lora_alpha=64, target_modules="all-linear"))
+        args.label_names = ["labels"]
+        trainer = Trainer(model, args, train_dataset=small.ROWS, eval_dataset=small.ROWS[: small.EVALUATED])
+        trainer.train(checkpoint)
+        return outcome_of(trainer)
+
+
+@pytest.mark.parametrize("kind", quick(["zero3"], ["ddp", "fsdp", "zero2", "zero3"]))
+def test_lora_trains_and_resumes_in_new_processes_with_and_without_decent_opt(deepspeed_ranks, tmp_path, kind):
+    small.save_base(tmp_path)
+    (method, loss, weights), (*_, other) = deepspeed_ranks.run(trained, 2, (tmp_path, kind, {"algorithm": "sparse"}))
+    gain = small.saved_loss(tmp_path, tmp_path / "base") - loss
+    assert method == PRESET and gain > 0.1 and torch.equal(weights, other)
+    with RankPool(timeout=200) as pool:
+        for options, expected in ((None, None), ({}, PRESET)):
+            method, resumed, _ = pool.run(trained, 2, (tmp_path, kind, options, str(tmp_path / "a/checkpoint-8")))[0]
+            assert method == expected
+            assert resumed == pytest.approx(loss, abs=0.3 * gain)  # The lost look-ahead is 5 of so few steps.
+
+
+def with_flag(rank, root, kind):
+    try:
+        with small.as_on_gpus(kind, "ab"):
+            trainer = small.trainer_of(root, small.Setup(kind, {"algorithm": "sparse"}, hosts="ab"))
+            trainer.train()
+            return outcome_of(trainer)[0]
+    finally:
+        revert_patches()
+
+
+@pytest.mark.parametrize("kind", ["fsdp", "zero3"])
+def test_the_trainers_flag_keeps_the_model_sharded_across_hosts(deepspeed_ranks, tmp_path, kind):
+    small.save_base(tmp_path)
+    assert deepspeed_ranks.run(with_flag, 2, (tmp_path, kind)) == [PRESET] * 2

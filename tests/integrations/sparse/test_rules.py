@@ -1,0 +1,357 @@
+"""What `sparse` does when a script accumulates, skips, scales, masks, loads or pauses."""
+
+import copy
+import math
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import fsdp
+
+from decent_opt import ConfigError
+from decent_opt.collectives.sparse import method
+from decent_opt.compression.public_copy import PROBE, Segment, publish_
+from tests.integrations.engines import mesh_of
+from tests.integrations.sparse.prescribed import ADAMW, SGD, SIDE, Prescribed, Run, gradient_of, local, sparse
+
+
+@pytest.fixture(params=["fsdp2", "ddp"])
+def on_hosts(own_ranks, request):
+    return lambda function, *args: own_ranks.run(function, 2, (request.param, *args))
+
+
+def exact_mean(engine, steps):
+    mean = sum(gradient_of(step, host) for step in steps for host in range(2)).float() / 2
+    return mean if engine == "ddp" else mean.split(SIDE)[dist.get_rank()]
+
+
+@pytest.mark.parametrize("spread", [1e-3, 3.0])
+def test_a_fixed_share_moves_whether_updates_are_alike_or_heavy_tailed(spread):
+    torch.manual_seed(0)
+    column_sizes = (spread * torch.randn(1024)).exp()  # A sample with a regular stride would see only one.
+    weights = (column_sizes * (1 + 1e-3 * torch.rand(1024, 1024))).flatten()
+    segment = Segment(weights, torch.zeros_like(weights, dtype=torch.bfloat16), torch.zeros(PROBE))
+    publish_([segment], torch.zeros_like(weights), look_ahead=2.0, share=0.1)
+    assert (weights != 0).float().mean() == pytest.approx(0.1, abs=0.03)  # three standard errors
+
+
+def outlasts_zero_grad(rank, engine):
+    with sparse(bits=4, tau=0.25):
+        run = Run(engine)
+        seen = torch.cat([run.train(range(5)), run.train(range(3), factor=0)])
+        expected = exact_mean(engine, range(5))
+        assert seen[-1].any()
+        assert (seen.sum(0) - expected).norm() < 0.08 * expected.norm()  # the codec's error
+        assert not run.train([0], factor=0).any()
+        assert run.attachment.state.sparse.carry.memory.nbytes == 2 * expected.numel()
+
+
+def test_the_carry_outlasts_zero_grad_and_delivers_each_gradient_once(on_hosts):
+    on_hosts(outlasts_zero_grad)
+
+
+def lacks_memory(rank, engine):
+    with sparse(cache_gb=rank), pytest.raises(ConfigError, match="cache_gb must leave 2 bytes"):
+        Run(engine).backward(0)
+
+
+def test_a_carry_that_does_not_fit_on_one_rank_stops_all_in_the_first_pass(on_hosts):
+    on_hosts(lacks_memory)
+
+
+def accumulates(rank, engine):
+    with sparse():
+        run = Run(engine)
+        run.train([0])
+        rows = []
+        for micro_batches in (2, 3, 1, 2):
+            for step in range(micro_batches):
+                gradient = run.backward(step, factor=rank)
+            rows.append(gradient.any(1).view(2, -1).float().mean(1).tolist())
+            run.optimizer.step()
+            run.model.zero_grad()
+    return rows
+
+
+def test_turns_follow_optimizer_steps_however_many_passes_send(on_hosts):
+    assert on_hosts(accumulates)[0] == [[1, 0], [0, 1]] * 2
+
+
+def alternates(rank, engine):
+    with sparse():
+        first, second = Prescribed(torch.float32), Prescribed(torch.float32)
+        model = nn.Sequential(first, second)
+        model.forward = lambda step: (first, second)[step % 2](rank * gradient_of(step, rank))
+        if engine == "ddp":
+            model = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+        else:
+            fsdp.fully_shard(model, mesh=mesh_of(dist.group.WORLD, (2,)))
+        optimizer = SGD(model.parameters())
+        trained = False
+        for step in range(36):
+            model(step).backward()
+            if step > 1 and step % 2:
+                trained |= local(second.weight.grad).any(1)
+            optimizer.step()
+            optimizer.zero_grad()
+        assert trained.all()
+
+
+def test_a_layer_of_every_second_step_gets_all_its_rows(on_hosts):
+    on_hosts(alternates)
+
+
+def skips(rank, engine, value):
+    with sparse():
+        expected = Run(engine).train(range(6))
+        run = Run(engine)
+        run.train(range(3))
+        factor = torch.ones(2 * SIDE, 1)
+        factor[SIDE - 1 if engine == "fsdp2" else -1] = value if rank else 1  # in a slice that is not due
+        gradient = run.backward(9, factor)
+        assert rank or gradient.isfinite().all() == math.isfinite(value)
+        run.model.zero_grad()
+        assert torch.equal(run.train(range(3, 6)), expected[3:])
+
+
+@pytest.mark.parametrize("value", [math.inf, math.nan, 1e6])
+def test_a_skipped_step_leaves_no_trace_and_its_owner_sees_an_overflow_at_once(on_hosts, value):
+    on_hosts(skips, value)
+
+
+def skips_large_gradients(rank, engine):
+    with sparse():
+        run = Run(engine)
+        run.train([0])
+        run.train([1], factor=1e6)
+        for _ in range(2):
+            assert run.backward(2).norm() > 1e5
+            run.optimizer.zero_grad()
+        assert run.backward(2).norm() < 1e5
+
+
+def test_a_large_carry_cannot_make_a_script_skip_forever(on_hosts):
+    on_hosts(skips_large_gradients)
+
+
+def steps_on_nan(rank, engine):
+    with sparse():
+        run = Run(engine, partial(SGD, momentum=0.0))
+        run.train(range(2))
+        run.train([2], factor=math.nan)
+        assert run.weights.isnan().any()
+        local(run.parameter).nan_to_num_()
+        assert run.train(range(3)).isfinite().all()
+        assert run.weights.isfinite().all()
+
+
+def test_neither_the_carry_nor_the_residual_keeps_a_nan(on_hosts):
+    on_hosts(steps_on_nan)
+
+
+def scales(rank, engine, fused):
+    with sparse(bits=4):
+        run = Run(engine, partial(ADAMW, fused=fused))
+        scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_factor=4.0, growth_interval=1)
+        total = 0
+        for step, factor in enumerate([1, 1, math.inf, 1, 1, 0]):
+            before = run.weights
+            scaler.scale(run.model(factor * gradient_of(step, rank))).backward()
+            scaler.unscale_(run.optimizer)
+            if math.isfinite(factor):
+                total += local(run.parameter.grad)
+            scaler.step(run.optimizer)
+            scaler.update()
+            run.optimizer.zero_grad()
+            assert torch.equal(run.weights, before) == (factor == math.inf)
+        expected = exact_mean(engine, [0, 1, 3, 4])
+        assert (total - expected).norm() < 0.08 * expected.norm()
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_the_carry_follows_the_loss_scale(on_hosts, fused):
+    on_hosts(scales, fused)
+
+
+class Extended(torch.optim.SGD):
+    def step(self, closure=None):
+        return super().step(closure)
+
+
+class Wrapper(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+        self.inner = SGD(parameters)
+
+    def step(self):
+        self.inner.step()
+
+
+def wraps(rank, engine):
+    with sparse():
+        runs = [Run(engine, make) for make in (SGD, partial(Extended, **SGD.keywords), Wrapper, SGD)]
+        hooked = []
+        runs[0].optimizer.register_step_post_hook(lambda *_: hooked.append(runs[0].weights))
+        for run in runs[:3]:
+            run.train(range(4))
+        for step in range(4):
+            runs[3].optimizer.step(partial(runs[3].backward, step))
+            runs[3].optimizer.zero_grad()
+        assert all(torch.equal(run.weights, hooked[-1]) for run in runs)
+
+
+def test_subclasses_wrappers_closures_and_hooks_see_one_look_ahead_per_step(on_hosts):
+    on_hosts(wraps)
+
+
+def with_master_weights(parameters):
+    optimizer = ADAMW(parameters)
+    optimizer.master_weights = True  # as in Transformer Engine's FusedAdam
+    return optimizer
+
+
+def refuses(rank, engine, make_optimizer, message):
+    with sparse():
+        run = Run(engine, make_optimizer)
+        before = run.weights
+        run.backward(0)
+        make_optimizer([nn.Parameter(torch.ones(1))]).step()  # which trains something else
+        with pytest.raises(ConfigError, match=message):
+            run.optimizer.step()
+        assert torch.equal(run.weights, before)
+
+
+@pytest.mark.parametrize(
+    ("make_optimizer", "message"),
+    [(torch.optim.Adagrad, "optimizer must be .* got Adagrad"), (with_master_weights, "master_weights must be False")],
+)
+def test_an_unsupported_optimizer_raises_before_its_first_update(on_hosts, make_optimizer, message):
+    on_hosts(refuses, make_optimizer, message)
+
+
+def updates_by_hand(rank, engine):
+    with sparse() as output, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(method, "_PATIENCE", 3)
+        run = Run(engine, lambda _: SGD([torch.ones(1)]))
+        for step in range(4):
+            assert run.train([step], factor=rank)[0].any(1).all()
+            run.model.zero_grad()
+    return output.getvalue()
+
+
+def test_without_an_optimizer_of_its_own_a_model_sends_whole_gradients_and_says_so(on_hosts):
+    assert "It sends whole gradients" in on_hosts(updates_by_hand)[0]
+
+
+def masks(rank, engine):
+    with sparse():
+        run = Run(engine, partial(ADAMW, weight_decay=0))
+        start = run.weights
+        run.train(range(4), factor=torch.arange(SIDE) % 2)
+        assert torch.equal(run.weights[:, ::2], start[:, ::2])
+        trained = run.weights
+        assert not torch.equal(trained, start)
+        run.optimizer.param_groups[0]["lr"] = 0.0
+        run.train(range(2))
+        assert torch.equal(run.weights, trained)
+
+
+def test_a_weight_without_an_update_never_moves(on_hosts):
+    on_hosts(masks)
+
+
+def loads(rank, engine):
+    with sparse():
+        runs = [Run(engine), Run(engine)]
+        for run, factor in zip(runs, (1, -2), strict=True):
+            saved = copy.deepcopy([run.model.state_dict(), run.optimizer.state_dict()])
+            run.train(range(4), factor)
+            run.model.load_state_dict(saved[0])
+            run.optimizer.load_state_dict(saved[1])
+            run.train(range(3))
+        assert torch.equal(runs[0].weights, runs[1].weights)
+
+
+def test_loading_a_checkpoint_forgets_the_carry_and_the_residual(on_hosts):
+    on_hosts(loads)
+
+
+def edits(rank):
+    with sparse():
+        run = Run("ddp")
+        run.train(range(3))
+        for is_kept in (False, True):
+            if rank == 0:  # It evaluates other weights, or loads them for all.
+                current = copy.deepcopy(run.module.state_dict())
+                run.module.load_state_dict({"weight": 100 + run.weights})
+                if not is_kept:
+                    run.module.load_state_dict(current)
+            dist.broadcast(run.parameter.data, 0)
+            run.train(range(3))
+        return run.weights
+
+
+def test_replicas_stay_identical_if_only_one_loads_weights(own_ranks):
+    assert torch.equal(*own_ranks.run(edits, 2))
+
+
+def pauses(rank, engine):
+    with sparse(bits=4):
+        run = Run(engine)
+        shadow = run.weights
+        seen = [*run.train(range(4))]
+        local(run.parameter).add_(1e-3)  # A small edit must keep the residual.
+        seen += run.train([4])
+        run.attachment.drain()
+        seen += run.train([5])
+        run.attachment.pause()
+        seen += run.train([6])
+        expected = exact_mean(engine, range(7))
+        assert (sum(seen) - expected).norm() < 0.08 * expected.norm()
+        optimizer = SGD([shadow])
+        for shadow.grad in seen:
+            optimizer.step()
+        assert (run.weights - shadow).norm() < 0.01 * shadow.norm()  # The residual has 8 bits.
+
+        run.attachment.resume()
+        gradients = run.train(range(2), factor=rank)
+        assert rank or gradients.any(2).float().mean(1).tolist() == [1, 0.5]
+
+
+def test_a_pause_delivers_the_carry_and_returns_to_the_optimizers_trajectory(on_hosts):
+    on_hosts(pauses)
+
+
+def warms_up(rank, engine):
+    plain = Run(engine)
+    plain.train(range(3))
+    with sparse(warmup_steps=3):
+        run = Run(engine)
+        run.train(range(3))
+        assert torch.equal(run.weights, plain.weights)
+        assert run.train([3], factor=rank)[0].any(1).float().mean() == (1 if rank and engine == "fsdp2" else 0.5)
+
+
+def test_the_warm_up_is_plain_training(on_hosts):
+    on_hosts(warms_up)
+
+
+def keeps_two_bytes(rank, make_optimizer, options):
+    with sparse(**options):
+        run = Run("fsdp2", make_optimizer)
+        run.train(range(3))
+        before = run.weights
+        run.train([3])
+        assert (run.weights != before).float().mean() == pytest.approx(0.1, abs=0.01)
+        weights = run.attachment.state.sparse.weights
+        assert not weights._copies
+        state = [tensor for entry in weights._entries.values() for pair in entry.state for tensor in pair]
+        assert sum(tensor.untyped_storage().nbytes() for tensor in state) == 2 * before.numel() + 4 * PROBE
+
+
+@pytest.mark.parametrize("make_optimizer", [SGD, torch.optim.Adam, torch.optim.Muon], ids=["SGD", "Adam", "Muon"])
+@pytest.mark.parametrize("options", [{}, {"algorithm": "allreduce", "weight_share": 0.1}], ids=["preset", "weights"])
+def test_a_tenth_of_the_weights_moves_and_only_the_residual_outlasts_the_step(own_ranks, make_optimizer, options):
+    own_ranks.run(keeps_two_bytes, 2, (make_optimizer, options))
