@@ -99,6 +99,7 @@ class ExchangeState:
         running = self.blocks or self.sparse
         if running is None or running.config != method.config:
             self.configure(method.config)
+            self.monitor.report.configure_slices(method.config)
         if self.method != before:
             self.monitor.report.announce_resumed(TITLES[method.name], self.method.partition(":")[2])
             if (notify := self.on_method_change) is not None:

@@ -7,8 +7,9 @@
 
 A weight whose update is zero does not move. A non-finite update stays in the weight, and clears its residual.
 
-The residual is also cleared if the script has changed a segment by more than it, as by loading a checkpoint. This is
-decided by content, because replicas must agree on it even if only one of them has called `load_state_dict`.
+The residual is also cleared if the script has changed a segment by more than it and one move, as by loading a
+checkpoint. A mask or a clamp only undoes a move. This is decided by content, because replicas must agree on it even if
+only one of them has called `load_state_dict`.
 
 Each operation is rounded on its own, and no result depends on the order of a sum. Replicas therefore stay bit-identical
 whether they run the torch code, `native/public_copy.c` or `native/public_copy_triton.py`.
@@ -73,7 +74,8 @@ def publish_in_torch_(segments: Sequence[Segment], before: Tensor, look_ahead: f
     for (weights, residual, probe), old in zip(segments, before.split_with_sizes(sizes), strict=True):
         probed = positions(len(weights), PROBE, weights.device)
         edit = (old[probed].to(dtype) - probe).abs().max()
-        residual.masked_fill_(~(edit <= residual[probed].abs().max()), 0)
+        _, reach = _lag_and_move(weights[probed], old[probed], 0.0, look_ahead)
+        residual.masked_fill_(~(edit <= residual[probed].abs().max() + reach.abs().max()), 0)
 
         sampled = positions(len(weights), SAMPLE, weights.device)
         _, moves = _lag_and_move(weights[sampled], old[sampled], residual[sampled], look_ahead)
@@ -95,7 +97,9 @@ def positions(numel: int, count: int, device: torch.device) -> Tensor:
     return parts * numel // count + (parts * _JITTER >> 8) % (numel // count)
 
 
-def _lag_and_move(weights: Tensor, before: Tensor, residual: Tensor, look_ahead: float) -> tuple[Tensor, Tensor]:
+def _lag_and_move(
+    weights: Tensor, before: Tensor, residual: Tensor | float, look_ahead: float
+) -> tuple[Tensor, Tensor]:
     """Return r + u, and the argument of Q."""
     update = weights.to(wide(weights.dtype)) - before
     lag = update + residual

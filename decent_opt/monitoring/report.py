@@ -123,9 +123,13 @@ class RunReport:
         # A replica keeps its carry where the cache would be. With slices, `weight_share` usually comes from the preset.
         names = names - {"cache_device", "cache_gb"} if config.slices > 1 else names | {"weight_share"}
         self.sharding_options = sorted(config.active_options() & names)
+        self._keeps_layout = config.shard_group_size is None
+        self.configure_slices(config)
+
+    def configure_slices(self, config: DecentConfig) -> None:
+        """Take the options of `sparse`, which a checkpoint may change."""
         self._slices = config.slices
         self._weight_share = config.weight_share
-        self._keeps_layout = config.shard_group_size is None
 
     def connect(self, network: Network) -> None:
         """Set the workers, at the start and whenever they or the method change. The next step prints them."""

@@ -23,14 +23,17 @@ INLINE float move_of(float update, float lag, float look_ahead) {
 void publish(int64_t numel, int64_t kept, float look_ahead, float *restrict weights, uint16_t *restrict residual,
              float *restrict probe, const float *restrict before) {
     int64_t probed = least(numel, PROBE), sampled = least(numel, SAMPLE);
-    int32_t edit = 0, bound = 0, threshold = 0, sample[SAMPLE];
+    int32_t edit = 0, bound = 0, reach = 0, threshold = 0, sample[SAMPLE];
     for (int64_t part = 0; part < probed; part++) {
         int64_t i = position(part, numel, probed);
         int32_t change = magnitude(before[i] - probe[part]), lag = magnitude(from_bfloat16(residual[i]));
+        float update = weights[i] - before[i];
+        int32_t move = magnitude(move_of(update, update, look_ahead));
+        if (move > reach) reach = move;
         if (change > edit) edit = change;
         if (lag > bound) bound = lag;
     }
-    if (edit > bound) memset(residual, 0, numel * sizeof *residual);
+    if (edit > magnitude(float_of(bound) + float_of(reach))) memset(residual, 0, numel * sizeof *residual);
 
     for (int64_t part = 0; kept && part < sampled; part++) {
         int64_t i = position(part, numel, sampled);

@@ -27,7 +27,9 @@ def decide(segments: tl.tensor, decisions: tl.tensor, dtype: tl.tensor, look_ahe
     probed, in_probe = _positions(tl.load(row + 1), PROBE)
     edit = load(tl.load(row + 6), probed, in_probe, dtype) - load(probe, tl.arange(0, PROBE), in_probe, dtype)
     residual = load(tl.load(row + 4), probed, in_probe, BFLOAT16)
-    has_residual = (tl.max(_magnitude(edit)) <= tl.max(_magnitude(residual))).to(tl.int32)
+    zero = tl.full((), 0, tl.int32)
+    reach = tl.max(_step(row, probed, in_probe, dtype, look_ahead, zero, zero)[2]).to(tl.float32, bitcast=True)
+    has_residual = (tl.max(_magnitude(edit)) <= _magnitude(tl.max(tl.abs(residual)) + reach)).to(tl.int32)
 
     kept = tl.load(row + 2)
     threshold = 0

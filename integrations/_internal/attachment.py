@@ -412,6 +412,8 @@ class Attachment:
         self.step_hooks.undo()
         self.replacements.undo()
         self.sharded.clear()
+        if self._owns_allreduce and self.state.sparse is not None:
+            self.state.sparse.close()
         for module in self.modules:
             vars(module).pop(_ATTRIBUTE, None)
         self.monitor.report.finish()

@@ -57,13 +57,15 @@ def _master_weights(engine: Any, tensors: Sequence[Tensor]) -> dict[Tensor, Span
             found[master] = [slice(*span) for span in pairwise(ends)]
         return found
 
+    stepped = {tensor for group in engine.basic_optimizer.param_groups for tensor in group["params"]}
+    if stepped.isdisjoint(tensors):  # An abandoned engine may have lost its process groups.
+        return {}
     # Pipeline stages partition a tied weight differently, so its copies stay equal only if they step as usual.
     ties = engine.module.get_tied_weights_and_groups() if engine.pipeline_parallelism else []
     tied = {weight for weight, _ in ties}
     parameters = [parameter for parameter in engine.module.parameters() if parameter not in tied]
     for master, flat in _flat_copies(zero):
         found[master] = spans_in(flat, parameters)
-    stepped = (tensor for group in engine.basic_optimizer.param_groups for tensor in group["params"])
     return {tensor: () if tensor in tied else ONE_PARAMETER for tensor in stepped} | found
 
 

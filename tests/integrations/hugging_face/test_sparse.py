@@ -1,5 +1,6 @@
 """The Trainer with `sparse` keeps its sharding, and its checkpoints resume with and without decent-opt."""
 
+import os
 from contextlib import nullcontext
 
 import pytest
@@ -31,6 +32,7 @@ def outcome_of(trainer):
 def trained(rank, root, kind, options, checkpoint=None):
     setup = small.Setup(kind, {}, hosts="ab", shared_folder=True, arguments=ARGUMENTS)
     with small.as_on_gpus(kind, "ab"), nullcontext() if options is None else launcher(host_size=1, **options):
+        os.environ["ACCELERATE_BYPASS_DEVICE_MAP"] = "true"  # or DDP would get a GPU's index
         args = TrainingArguments(**small.arguments_of(root, setup))
         model = AutoModelForCausalLM.from_pretrained(root / "base")
         with seeded(1):

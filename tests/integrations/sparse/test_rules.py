@@ -262,12 +262,27 @@ def test_a_weight_without_an_update_never_moves(on_hosts):
     on_hosts(masks)
 
 
+def prunes(rank, engine):
+    with sparse(weight_share=1):
+        runs = [Run(engine), Run(engine)]
+        local(runs[0].parameter)[:, 1:] = 0
+        for step in range(6):
+            for run in runs:
+                run.train([step])
+            local(runs[0].parameter)[:, 1:] = 0
+        assert torch.equal(runs[0].weights[:, 0], runs[1].weights[:, 0])
+
+
+def test_masking_weights_after_each_step_keeps_the_residual_of_the_others(on_hosts):
+    on_hosts(prunes)
+
+
 def loads(rank, engine):
     with sparse():
         runs = [Run(engine), Run(engine)]
         for run, factor in zip(runs, (1, -2), strict=True):
             saved = copy.deepcopy([run.model.state_dict(), run.optimizer.state_dict()])
-            run.train(range(4), factor)
+            run.train(range(8), factor)
             run.model.load_state_dict(saved[0])
             run.optimizer.load_state_dict(saved[1])
             run.train(range(3))
