@@ -6,7 +6,7 @@ python megatron_training.py STEPS FIRST_STEP [CHECKPOINT]
 import os
 import sys
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
@@ -43,6 +43,7 @@ class Job:
     averages: bool = False
     width: int = 64
     lr: float = 1e-3
+    optimizer: dict = field(default_factory=dict)  # further fields of `OptimizerConfig`
 
 
 def build(job):
@@ -93,7 +94,7 @@ def build(job):
     )
     model = DistributedDataParallel(config, settings, Float16Module(config, gpt.cuda()))
     config.no_sync_func = model.no_sync if job.overlaps else None
-    options = OptimizerConfig(lr=job.lr, bf16=True, params_dtype=torch.bfloat16, **sharding)
+    options = OptimizerConfig(lr=job.lr, bf16=True, params_dtype=torch.bfloat16, **sharding, **job.optimizer)
     return model, get_megatron_optimizer(options, [model])
 
 
