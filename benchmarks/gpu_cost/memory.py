@@ -65,9 +65,19 @@ class Arena:
         weakref.finalize(block, pool.release, offset, nbytes).atexit = False
         return torch.frombuffer(block, dtype=dtype, count=extent).as_strided(shape, strides)
 
+    @property
+    def live(self) -> int:
+        """The bytes that are allocated now."""
+        return sum(pool.live for pool in self._pools.values())
+
+    @property
+    def peak(self) -> int:
+        """The sum of the pools' peaks in bytes since `take_peak`."""
+        return sum(pool.peak for pool in self._pools.values())
+
     def take_peak(self) -> int:
-        """Return the sum of the pools' peaks in bytes since the last call."""
-        total = sum(pool.peak for pool in self._pools.values())
+        """Return `peak`, and reset it."""
+        total = self.peak
         for pool in self._pools.values():
             pool.peak = pool.live
         return total

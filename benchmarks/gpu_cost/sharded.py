@@ -2,6 +2,7 @@
 
     python -m benchmarks.gpu_cost sharded
     python -m benchmarks.gpu_cost sharded --model 8B --layout zero3 --steps fast --operations
+    python -m benchmarks.gpu_cost sharded --method sparse --steps fast
 
 Rank 0 runs `collectives/sharded/` on the counting device, for steps of three micro-batches. The frameworks and their
 adapters do not run, but the copies of ZeRO-3's adapter are included. The plain collectives are not subtracted. All
@@ -14,6 +15,7 @@ weights are assumed to change in every step. Cells are "first / middle / last mi
                   once. A kernel of Triton or NCCL is assumed to pass once over each of its tensors.
     PCIe          Copies to and from the GPU, without NCCL's.
     GPU           The sum of the streams' peaks of allocated memory, without the framework's buffers and fragmentation.
+                  "In passes" leaves out the optimizer step, and "lasting" is what stays allocated after it.
     NCCL          The buffers of the four communicators. They are calculated, not counted.
 """
 
@@ -37,10 +39,12 @@ STEPS = ("first", "early", "fast", "strict")
 
 
 class StepCounts(NamedTuple):
-    """The costs of the first, a middle and the last micro-batch and of the optimizer step, and the peak GPU memory."""
+    """The costs of the first, a middle and the last micro-batch and of the optimizer step, and the GPU memory."""
 
     parts: list[Costs]
     gpu_bytes: int
+    gpu_bytes_in_passes: int
+    lasting_gpu_bytes: int
 
 
 class Counts(NamedTuple):
@@ -56,13 +60,18 @@ class Counts(NamedTuple):
 
 
 def count(
-    shapes: Shapes, layout: str, hosts: int, difference_bits: float = 1.0, steps: Collection[str] = STEPS
+    shapes: Shapes,
+    layout: str,
+    hosts: int,
+    difference_bits: float = 1.0,
+    steps: Collection[str] = STEPS,
+    method: str = "allreduce",
 ) -> Counts:
     """Count these kinds of step, and the first one."""
-    with sharded_rank(shapes, layout, hosts) as rank:
+    with sharded_rank(shapes, layout, hosts, method) as rank:
         counted = {"first": _step(rank)}
         rank.device.difference_bits = difference_bits
-        if "early" in steps:
+        if "early" in steps or rank.sparse is not None:  # The second step fills the carry.
             counted["early"] = _step(rank)
         rank.sharded.active[0].weights.fast_path.updates = STRICT_STEPS
         if "fast" in steps:
@@ -74,7 +83,11 @@ def count(
 
 def _step(rank: ShardedRank, is_strict: bool = False) -> StepCounts:
     micro_batches = [rank.micro_batch(hold, is_strict) for hold in (True, True, False)]
-    return StepCounts([*micro_batches, rank.optimizer_step()], rank.take_peak())
+    memory = rank.device.memory
+    in_passes = memory.peak
+    parts = [*micro_batches, rank.optimizer_step()]
+    sizes = memory.take_peak(), in_passes, memory.live
+    return StepCounts(parts, *(nbytes - rank.framework_bytes for nbytes in sizes))
 
 
 # -- output --------------------------------------------------------------------------------------------------------
@@ -90,12 +103,14 @@ PER_PART = {
     "download_bytes": "PCIe to host, GB",
     "network_bytes": "sent to other hosts, GB",
 }
-COLUMNS = ("model", "layout", "step", *PER_PART.values(), "GPU, GB", "NCCL, GB", "pinned, GB")
+MEMORY = ("GPU, GB", "in passes, GB", "lasting, GB", "NCCL, GB", "pinned, GB")
+COLUMNS = ("model", "layout", "step", *PER_PART.values(), *MEMORY)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, choices in (("model", list(MODELS)), ("layout", list(LAYOUTS)), ("steps", STEPS)):
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
+    parser.add_argument("--method", choices=("allreduce", "sparse"), default="allreduce")
     parser.add_argument("--difference-bits", type=float, default=1.0, help="assumed per weight and step (default: 1)")
     parser.add_argument("--operations", action="store_true", help="also list the launches by operation")
 
@@ -105,12 +120,15 @@ def print_table(arguments: argparse.Namespace) -> None:
     _print_row(COLUMNS)
     _print_row(["---"] * len(COLUMNS))
     for model, layout in product(arguments.model, arguments.layout):
-        counts = count(MODELS[model], layout, HOSTS[model], arguments.difference_bits, arguments.steps)
+        counts = count(
+            MODELS[model], layout, HOSTS[model], arguments.difference_bits, arguments.steps, arguments.method
+        )
         for name, step in counts.steps.items():
             if name not in arguments.steps:
                 continue
             cells = [_cell(step, field) for field in PER_PART]
-            memory = (step.gpu_bytes, nccl_buffers(HOST_SIZE), counts.pinned_bytes)
+            on_gpu = (step.gpu_bytes, step.gpu_bytes_in_passes, step.lasting_gpu_bytes)
+            memory = (*on_gpu, nccl_buffers(HOST_SIZE), counts.pinned_bytes)
             _print_row([model, layout, name, *cells, *map(_gigabytes, memory)])
             if arguments.operations:
                 _print_operations(step)

@@ -50,6 +50,9 @@ class ShardedDevice(CountingDevice):
                     sizes.fill_(round(nbytes * self.difference_bits / 16 / len(sizes)))
                 case "decode_codes", (_, _, base, *_):
                     base[:2].view(WEIGHTS).fill_(self.step)
+                case "publish", (table, decisions, *_):
+                    # It reads and writes float32 weights and a bfloat16 residual, and reads the earlier weights.
+                    self.transfers["triton_bytes"] += 16 * int(table.view(len(decisions), -1)[:, 1].sum())
 
     def _run(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         result = super()._run(func, args, kwargs)

@@ -20,6 +20,7 @@ from decent_opt.collectives.scratch import batched
 from decent_opt.collectives.sharded.collectives import ShardedCollectives
 from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
+from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER
 from decent_opt.collectives.state import ExchangeState
 from decent_opt.config import DecentConfig
 
@@ -94,7 +95,7 @@ LAYOUTS = {"fsdp2": fsdp2, "zero3": zero3}
 class ShardedRank:
     """Rank 0 of a model that is sharded over all GPUs. Create it with `sharded_rank`."""
 
-    def __init__(self, schedule: Schedule, hosts: int, device: ShardedDevice) -> None:
+    def __init__(self, schedule: Schedule, hosts: int, device: ShardedDevice, method: str) -> None:
         self.device = device
         self._schedule = schedule
         self._ranks = hosts * HOST_SIZE
@@ -107,11 +108,20 @@ class ShardedRank:
         numel = self._ranks * max(sum(segment.numel for segment in call) for call in calls)
         self._output = torch.empty(numel, dtype=WEIGHTS, device=CUDA)
         self._gradients = torch.empty(numel, dtype=schedule.gradient_dtype, device=CUDA)
-        self._framework_bytes = device.memory.take_peak()
+        shards = [shard for call in schedule.reductions for segment in call for shard in segment.shards()]
+        self._masters = [torch.empty_like(shard, dtype=torch.float32) for shard in shards]
+        self.framework_bytes = device.memory.take_peak()
 
-        config = DecentConfig(algorithm="allreduce", report=False, cache_gb=1e6)  # not this machine's budget
+        config = DecentConfig(algorithm=method, report=False, cache_gb=1e6)  # not this machine's budget
         by_host = [list(range(first, first + HOST_SIZE)) for first in range(0, self._ranks, HOST_SIZE)]
-        self.sharded = ShardedCollectives(config, ExchangeState(config.bits, config.lossless))
+        state = ExchangeState()
+        state.monitor.report.enabled = False
+        state.configure(config)
+        self.sparse = state.sparse
+        if self.sparse is not None:
+            self.sparse.weights.locate = lambda tensors: dict.fromkeys(tensors, ONE_PARAMETER)
+            self.sparse.weights.find(self._masters, {})
+        self.sharded = ShardedCollectives(config, state)
         self._collectives = self.sharded.add(ShardGroup(by_host, self._connect(), self._connect))
         self._change_weights()
         self._take_costs()
@@ -130,6 +140,8 @@ class ShardedRank:
         with torch.cuda.stream(self._gather_stream):
             for segments in self._schedule.backward:
                 self._gather(segments)
+        if self.sparse is not None and not hold:
+            self.sparse.steps.begin_exchange()
         with torch.cuda.stream(self._reduce_stream):
             for layout in self._layouts:
                 self._reduce(layout, hold)
@@ -138,15 +150,16 @@ class ShardedRank:
 
     def optimizer_step(self) -> Costs:
         """Change all weights, and gather the persistent ones."""
+        if (sparse := self.sparse) is not None:
+            sparse.weights.remember(dict.fromkeys(self._masters, 0.9))
+            sparse.weights.publish(sparse.period, sparse.config.weight_share)
+            sparse.carry.commit()
+            sparse.steps.end_step()
         self._change_weights()
         if self._schedule.persistent:
             self._gather(self._schedule.persistent)
         self.sharded.end_step(CUDA)
         return self._take_costs()
-
-    def take_peak(self) -> int:
-        """Return the peak GPU memory since the last call, without the framework's buffers."""
-        return self.device.memory.take_peak() - self._framework_bytes
 
     def _connect(self, members: Sequence[int] | None = None, **_: Any) -> EchoTransport:
         return EchoTransport(self._ranks if members is None else len(members), self.device)
@@ -194,12 +207,14 @@ class ShardedRank:
 
 
 @contextmanager
-def sharded_rank(shapes: Shapes, layout: str, hosts: int) -> Iterator[ShardedRank]:
+def sharded_rank(shapes: Shapes, layout: str, hosts: int, method: str = "allreduce") -> Iterator[ShardedRank]:
     """Yield a rank with an empty cache on a new device."""
     device = ShardedDevice()
     with isolated(device):
-        rank = ShardedRank(LAYOUTS[layout](shapes, hosts * HOST_SIZE), hosts, device)
+        rank = ShardedRank(LAYOUTS[layout](shapes, hosts * HOST_SIZE), hosts, device, method)
         try:
             yield rank
         finally:
             rank.sharded.clear()  # or later models of this process would find their budget used
+            if rank.sparse is not None:
+                rank.sparse.close()

@@ -51,6 +51,35 @@ def test_a_call_takes_one_native_collective_per_host() -> None:
     assert collectives == {"nccl all-gather": 3 * 3, "nccl reduce-scatter": 2 * 3}
 
 
+@pytest.mark.parametrize(("layout", "hosts"), [("fsdp2", 4), ("zero3", 2)])
+def test_sparse_adds_two_bytes_per_owned_parameter_and_no_wait(layout: str, hosts: int) -> None:
+    default = count([ROOT, LAYER], layout, hosts, steps=["fast"]).steps["fast"]
+    sparse = count([ROOT, LAYER], layout, hosts, steps=["fast"], method="sparse").steps["fast"]
+    for ours, theirs in zip(sparse.parts, default.parts, strict=True):
+        assert (ours.syncs, ours.round_trips) == (theirs.syncs, theirs.round_trips)
+    assert sparse.parts[3].launches - default.parts[3].launches == 4  # the copy, a table and two kernels
+
+    owned = 3 * WIDTH**2 / (8 * hosts)
+    # The tolerances allow for the norms, the probes and the codec's tables.
+    assert owned < sparse.lasting_gpu_bytes - default.lasting_gpu_bytes <= 2 * owned  # Its messages are smaller.
+    assert sparse.gpu_bytes - sparse.gpu_bytes_in_passes <= 4.01 * owned
+    for name in ("upload_bytes", "download_bytes"):  # half of each other host's gradient, in bfloat16
+        added = getattr(sparse.parts[2], name) - getattr(default.parts[2], name)
+        assert added == pytest.approx((hosts - 1) * owned, rel=0.02)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("layout", ["FSDP2", "ZeRO-3"])
+def test_the_counts_of_sparse_are_those_of_the_manual(layout: str) -> None:
+    counts = count(MODELS["8B"], layout.lower().replace("-", ""), HOSTS["8B"], steps=["fast"], method="sparse")
+    step = counts.steps["fast"]
+    *_, last, update = step.parts
+    sizes = last.upload_bytes, last.download_bytes, step.gpu_bytes_in_passes, step.gpu_bytes, counts.pinned_bytes
+    (line,) = re.findall(rf"^\| 8B, {layout}, `sparse` \| (.+) \|$", BENCHMARKS.read_text("utf-8"), re.MULTILINE)
+    found = [last.launches, update.launches, *(nbytes / 1e9 for nbytes in sizes)]
+    assert found == pytest.approx(list(map(float, re.split("[|/]", line))), rel=0.02)  # for rounding
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("model", "layout", "most_launches", "most_gigabytes"),
