@@ -15,7 +15,6 @@ from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
 from decent_opt.collectives.sparse.carry import Carry
-from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.testing import _clear_dtensor_cache
 from tests.gpu.frameworks import flat, launched, on_hosts
 from tests.integrations.deepspeed import small_deepspeed
@@ -156,10 +155,7 @@ def with_zero(stage, offloads=False):
             engine.step()
 
     masters = optimizer.fp32_partitioned_groups_flat if stage == 3 else optimizer.single_partition_of_fp32_groups
-    run = record(take_step, masters)
-    if (sparse := attachment_of(engine).state.sparse) is not None:
-        sparse.close()  # The engine outlives this test's process group.
-    return run
+    return record(take_step, masters)
 
 
 SHARDED = {
