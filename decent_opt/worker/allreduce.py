@@ -205,8 +205,9 @@ class AllReduceWorker:
             self.allreduce.state.steps.end_step()
         if self.steps == _CHECKED_STEP and self._sync.is_plain_module and not self._is_in_join:
             self._sync.warn_about_other_parameters()
-        if self.steps % COMPARE_EVERY == 0 and not self._is_in_join:
-            self._sync.average_diverged_parameters(self.steps)
+        is_compared = self.steps % COMPARE_EVERY == 0 and not self._is_in_join
+        if is_compared and self._sync.average_diverged_parameters(self.steps):
+            self._drop_residuals()
 
     def _averaging(self, closure: Closure, base: torch.optim.Optimizer) -> Closure:
         """Return a closure that calls the given one and then averages what the base optimizer will read."""
@@ -305,6 +306,12 @@ class AllReduceWorker:
             self.exchange.shadow_until_all_are_done()
         for transport in reversed(self._sync.replicas):
             self.steps = self._sync.catch_up(bases, transport, self.steps)
+        self._drop_residuals()
+
+    def _drop_residuals(self) -> None:
+        """Keep replicas that have just been made equal from moving apart again under `sparse`."""
+        if self.allreduce.state.sparse is not None:
+            self.allreduce.state.sparse.weights.drop()
 
     # -- consensus; see `ReplicaSync` ----------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
 from itertools import chain
 from types import FrameType
 
@@ -23,6 +24,7 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from decent_opt._compile import untraced
+from decent_opt._patching import replaced
 from decent_opt._private_api import SCALED_ALLREDUCE
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Transport
@@ -162,7 +164,9 @@ class GradientExchange:
 
         # 3. Average the gradients.
         if gradients:
-            self._allreduce.average_(list(gradients.values()), list(gradients))
+            sparse = self._allreduce.state.sparse  # Unlike those of a hook, these gradients have been unscaled.
+            with nullcontext() if sparse is None else replaced(sparse, loss_scale=lambda: 1.0):
+                self._allreduce.average_(list(gradients.values()), list(gradients))
             self._has_sent = True
         return bool(flags.any())
 

@@ -84,12 +84,12 @@ class ReplicaSync:
         return math.hypot(*cast("list[float]", self.shards.gather(own)))
 
     @torch.no_grad()
-    def average_diverged_parameters(self, step: int) -> None:
-        """Average the parameters that differ, which equal gradients never bring together."""
+    def average_diverged_parameters(self, step: int) -> bool:
+        """Average the parameters that differ, which equal gradients never bring together, and say if any did."""
         # Those that another optimizer exchanges in rounds are expected to differ.
         parameters = [p for p in self._differing_parameters() if mixer_of(p) is None]
         if not parameters:
-            return
+            return False
         self._average_(parameters)
         if not self._has_warned and self.transport.rank == 0:
             logger.warning(
@@ -99,6 +99,7 @@ class ReplicaSync:
                 COMPARE_EVERY,
             )
         self._has_warned = True
+        return True
 
     def warn_about_other_parameters(self) -> None:
         """Warn if an optimizer that is not wrapped trains part of the model on local gradients."""

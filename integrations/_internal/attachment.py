@@ -446,6 +446,8 @@ class Attachment:
             return
         sparse.steps = self.steps
         sparse.has_attachment = True
+        vote = partial(votes.start_vote, self._control)
+        sparse.on_any_rank = lambda flag: vote(flag)()
         sparse.ends_steps = not self.adapter.exchanges_once_per_step
         sparse.has_replicas = self.state.has_replicas
         sparse.share = sparse.config.weight_share if self.sharded.active else 1.0

@@ -32,6 +32,7 @@ def shared_turn(sparse: Sparse, keys: Sequence[Hashable], levels: Sequence[Trans
         voters = [level for level in levels if isinstance(level, DistributedTransport) and level.size > 1]
         steps.agree_by(partial(votes.start_vote, voters), lambda _: True)
         steps.begin_exchange()
+        sparse.on_any_rank = partial(_on_any_rank, levels)
     turn = sparse.turn(key for key in keys if key not in sparse.dense_keys)
     return turn.later(-(steps.number // (CYCLES_PER_REPEAT * turn.period + 1)))
 
@@ -51,3 +52,9 @@ def keep_due_slices_(
     if waiting := sparse.delay_(buffer, places.items(), turn):
         torch._foreach_zero_(waiting)
     return tuple(matrix if key in sparse.dense_keys else turn.slice_of(matrix) for key, matrix in pairs)
+
+
+def _on_any_rank(levels: Sequence[Transport], flag: bool) -> bool:
+    for level in levels:
+        flag = any(level.gather(flag))
+    return flag

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Protocol
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import torch
 from torch import nn
@@ -21,12 +21,15 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from decent_opt._compile import untraced
 from decent_opt._patching import add_global_hook, once, patch
 from decent_opt._private_api import SPARSE
+from decent_opt.collectives.sparse.usage import GradientUsage
 
 
 class Listener(Protocol):
     """Receives the events of all optimizers and modules, and ignores those of other models."""
 
-    def before_step(self, optimizer: Optimizer, scaler: Any) -> None: ...
+    usage: GradientUsage
+
+    def before_step(self, optimizer: Optimizer, scaler: Any, claimed: set[torch.Tensor]) -> None: ...
 
     def after_step(self, optimizer: Optimizer) -> None: ...
 
@@ -80,14 +83,18 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     if _listeners and _after_step not in hooks.values():
         # First, because other hooks copy the new weights, for a moving average or back to the GPU.
         hooks.move_to_end(optimizer.register_step_post_hook(_after_step).id, last=False)
+        if type(optimizer).zero_grad is not Optimizer.zero_grad:  # It may not call torch's, as in the fused Adams.
+            zero_grad = _reported(type(optimizer).zero_grad, "on_zero_grad")
+            reference = ref(optimizer)
+            vars(optimizer).setdefault("zero_grad", lambda *args, **kwargs: zero_grad(reference(), *args, **kwargs))
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     if not callable(closure):
-        _notify("before_step", optimizer, _scaler.get())
+        _notify("before_step", optimizer, _scaler.get(), set())
         return None
 
     def compute_gradients() -> Any:
         loss = closure()
-        _notify("before_step", optimizer, _scaler.get())
+        _notify("before_step", optimizer, _scaler.get(), set())
         return loss
 
     if len(args) > 1:
@@ -112,6 +119,6 @@ def _reported(method: Callable[..., Any], event: str) -> Callable[..., Any]:
 @untraced
 def _notify(event: str, *arguments: object) -> None:
     with _lock:
-        listeners = list(_listeners)
+        listeners = sorted(_listeners, key=lambda listener: -listener.usage.exchanged_at)
     for listener in listeners:
         getattr(listener, event)(*arguments)

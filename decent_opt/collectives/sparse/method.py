@@ -1,10 +1,10 @@
 """One model's state under `sparse`, and the order of its events.
 
     exchange          a collective asks for the `turn`, and passes its gradients through the carry      `carry.py`
-    optimizer step    the carry is committed, and the weights move as their public copy       `public_weights.py`
-    skipped step      the carry is rolled back before the next exchange
+    optimizer step    the weights move as their public copy                                     `public_weights.py`
+    next exchange     the carry is committed, or rolled back if the script has skipped the step          `usage.py`
 
-Turns depend only on what all ranks share: the step counter, and which gradients were exchanged. Everything else may
+Turns depend only on what all ranks share: the step counter, which gradients were exchanged, and votes. All else may
 differ between ranks, and never selects a collective.
 """
 
@@ -20,6 +20,7 @@ from decent_opt.collectives.sparse import hooks
 from decent_opt.collectives.sparse.carry import Carry, Places
 from decent_opt.collectives.sparse.optimizers import check_optimizer, is_wrapper, momentum_of
 from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, PublicWeights, Spans
+from decent_opt.collectives.sparse.usage import GradientUsage
 from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.config import DecentConfig
 from decent_opt.monitoring.report import RunReport
@@ -32,6 +33,7 @@ class Sparse:
     """The turns, the carry and the residuals of one model. The defaults suit an all-reduce without an attachment.
 
     Attributes:
+        on_any_rank: A blocking logical OR over the model's ranks.
         steps: The counter that turns follow.
         has_attachment: Whether that counter is an attachment's, which reports the exchanges to it.
         ends_steps: Whether the model's optimizers end those steps. Otherwise the engine does.
@@ -48,6 +50,8 @@ class Sparse:
         self.config = config
         self.period = config.slices
         self.carry = Carry(config)
+        self.usage = GradientUsage(self.carry, self.period)
+        self.on_any_rank: Callable[[bool], bool] = bool
         self.weights = PublicWeights(self._locate_exchanged)
         self.steps = StepCounter(lambda: None)
         self.has_attachment = False
@@ -61,8 +65,7 @@ class Sparse:
         self.has_optimizer = False
         self._streaks: dict[Hashable, range] = {}  # the latest consecutive steps that have exchanged a gradient
         self._exchanges = 0
-        self._is_uncommitted = False
-        self._is_discarded = False
+        self._has_noted_irregular = False
         self._stepping: tuple[Optimizer, list[Tensor]] | None = None
         hooks.subscribe(self)
 
@@ -89,12 +92,11 @@ class Sparse:
         They are sent whole unless the previous step had all of them too. Otherwise a layer that is used in every second
         step would always send the same slice, and so would a model that no known optimizer steps.
         """
-        if self._is_discarded:
-            self._is_discarded = False
-            self.carry.roll_back()
-        self._is_uncommitted = True
         step = self.steps.number
-        is_sliced = self._delays
+        self.usage.begin_exchange(step)
+        if self.ends_steps and self.period > 1:  # An engine applies all gradients or none.
+            self.usage.check(step, self.on_any_rank)
+        is_sliced = self._delays and not self.usage.is_irregular
         for key in keys:
             streak = self._streaks.get(key)
             first = streak.start if streak is not None and streak.stop >= step else step
@@ -107,9 +109,15 @@ class Sparse:
         return self.carry.exchange_(values, places, turn, self.loss_scale())
 
     def end_exchange(self, report: RunReport) -> None:
-        """Count an exchange, and tell the user if no optimizer is in sight."""
+        """Count an exchange, and tell the user if gradients cannot be sliced."""
         if not self.has_attachment:
             self.steps.is_exchanging = False
+        if self.usage.is_irregular and not self._has_noted_irregular:
+            self._has_noted_irregular = True
+            report.note(
+                "sparse sends whole gradients for as long as the script discards gradients or loads weights in many "
+                "steps, as with optimizers that take turns. Slices that wait for their turn would be lost."
+            )
         self._exchanges += 1
         if self._exchanges == _PATIENCE and self.ends_steps and not self.has_optimizer:
             report.note(
@@ -119,12 +127,16 @@ class Sparse:
 
     def discard(self) -> None:
         """Note that the gradients since the last step are dropped, unless an optimizer steps before the next ones."""
-        self._is_discarded = self._is_uncommitted and self.has_optimizer
+        if not self.usage.has_stepped:
+            self.usage.discard()
 
     # -- the script's calls --------------------------------------------------------------------------------------
 
-    def before_step(self, optimizer: Optimizer, scaler: Any) -> None:
+    def before_step(self, optimizer: Optimizer, scaler: Any, claimed: set[Tensor]) -> None:
         """Copy the weights that an optimizer is about to update. Of nested calls, the innermost counts.
+
+        Args:
+            claimed: The tensors that a model with a later exchange moves, such as a new wrapper of the same module.
 
         Raises:
             ConfigError: If the optimizer trains this model, and is not supported.
@@ -134,19 +146,21 @@ class Sparse:
             self.weights.find(originals, originals)
             return
         self.weights.find(_tensors_of(optimizer), {})
-        if not self._is_own(optimizer):
+        if not (own := self._own(optimizer)):
             return
         if scaler is not None:
             self.loss_scale = lambda: scaler._scale
         if getattr(optimizer, "found_inf", None):  # A fused optimizer skips on the device, so this waits for it.
             return
+        self._stepping = optimizer, own
+        pending = set(filter(self.usage.is_pending, own)) - claimed
+        claimed |= pending
         momenta = {}
-        if self.moves_weights:
+        if pending and self.moves_weights:
             check_optimizer(optimizer)
             for group in optimizer.param_groups:
-                tensors = [one for one in group["params"] if self.weights.knows(one) and one.grad is not None]
+                tensors = [tensor for tensor in group["params"] if tensor in pending and tensor.grad is not None]
                 momenta |= dict.fromkeys(tensors, momentum_of(group))
-        self._stepping = optimizer, list(momenta)
         self.weights.remember(momenta if self._delays else {})
 
     def after_step(self, optimizer: Optimizer) -> None:
@@ -155,29 +169,25 @@ class Sparse:
             return
         self.weights.publish(self.period, self.share)
         if self.is_draining:
-            self.weights.flush(self._stepping[1])
-        if self._is_uncommitted:
-            self.carry.commit()
+            self.weights.flush(tensor for tensor in self._stepping[1] if tensor.grad is not None)
+        self.usage.step(self._stepping[1])
         self._stepping = None
-        self._is_uncommitted = False
-        self._is_discarded = False
         self.has_optimizer = True
         if self.ends_steps:
             self.steps.end_step()
 
     def on_zero_grad(self, owner: Optimizer | nn.Module) -> None:
-        """Run `discard` if these are the model's gradients."""
-        if self._is_uncommitted and self._is_own(owner):
-            self.discard()
+        """Note which of the model's gradients the script has cleared."""
+        self.usage.discard(tensor for tensor in self._own(owner) if tensor.requires_grad)
 
     def on_load(self, owner: Optimizer | nn.Module) -> None:
         """Run `restart` if the script has loaded the state of the model or of its optimizer."""
-        if self._is_own(owner):
+        if self._own(owner):
             self.restart()
 
     def restart(self) -> None:
         """Forget what was computed for other weights. Replicas notice by content that their residuals are stale."""
-        self.carry.drop()
+        self.usage.lose()
         if not self.has_replicas:
             self.weights.drop()
 
@@ -185,6 +195,7 @@ class Sparse:
         """Start from the state that a new worker has, after so many steps."""
         self.clear()
         self._streaks.clear()
+        self.usage = GradientUsage(self.carry, self.period)
         self.steps = StepCounter(lambda: None)
         self.resume_at(steps)
 
@@ -203,8 +214,8 @@ class Sparse:
     def _delays(self) -> bool:
         return not self.is_draining and self.steps.number > self.warmup_steps
 
-    def _is_own(self, owner: Optimizer | nn.Module) -> bool:
-        return any(map(self.weights.knows, _tensors_of(owner)))
+    def _own(self, owner: Optimizer | nn.Module) -> list[Tensor]:
+        return list(filter(self.weights.knows, _tensors_of(owner)))
 
     def _locate_exchanged(self, tensors: Sequence[Tensor]) -> dict[Tensor, Spans]:
         return {tensor: ONE_PARAMETER for tensor in tensors if tensor in self._streaks}

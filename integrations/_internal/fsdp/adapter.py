@@ -175,6 +175,7 @@ class FSDP2Adapter(EngineAdapter):
     def reduce(self, original: Callable[..., Any], arguments: Arguments) -> Any:
         """Run `foreach_reduce`, which reduce-scatters and then all-reduces across replicas."""
         if self._attachment.has_collectives and not self._is_completing:
+            self._notice_cleared_gradients()
             if arguments["all_reduce_grads"] or self._replicas is None:
                 self._attachment.begin_exchange()
             else:  # Replicas may run different numbers of passes before their all-reduce.
@@ -188,6 +189,14 @@ class FSDP2Adapter(EngineAdapter):
             reduce = partial(self._replicas.reduce_gradients, original)
         collectives = self._collectives_for(arguments, "reduce_scatter_group", "reduce_scatter_comm")
         return reduce(arguments) if collectives is None else self._reduce_shards(reduce, collectives, arguments)
+
+    def _notice_cleared_gradients(self) -> None:
+        """Tell `sparse` if the script has set all gradients to None. HSDP's partial sums would look the same."""
+        sparse = self._attachment.state.sparse
+        if sparse is None or self._replicas or self._attachment.steps.is_exchanging or self._sharded.is_holding:
+            return
+        if all(parameter.sharded_param.grad is None for parameter in fsdp_parameters(self._groups)):
+            sparse.discard()
 
     def _collectives_for(self, arguments: Arguments, group: str, communication: str) -> Collectives | None:
         if not (self._attachment.is_active and self._sharded.active) or arguments[group] is None:

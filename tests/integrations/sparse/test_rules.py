@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import fsdp
 
-from decent_opt import ConfigError
+from decent_opt import ConfigError, decentralize
 from decent_opt.collectives.sparse import method
 from decent_opt.compression.public_copy import PROBE, Segment, publish_
 from tests.integrations.engines import mesh_of
@@ -103,16 +103,24 @@ def test_a_layer_of_every_second_step_gets_all_its_rows(on_hosts):
     on_hosts(alternates)
 
 
+class OwnZeroGrad(torch.optim.SGD):
+    def zero_grad(self):  # as in DeepSpeed's FusedAdam
+        self.param_groups[0]["params"][0].grad = None
+
+
 def skips(rank, engine, value):
     with sparse():
         expected = Run(engine).train(range(6))
-        run = Run(engine)
+        run = Run(engine, partial(OwnZeroGrad, **SGD.keywords))
         run.train(range(3))
         factor = torch.ones(2 * SIDE, 1)
         factor[SIDE - 1 if engine == "fsdp2" else -1] = value if rank else 1  # in a slice that is not due
         gradient = run.backward(9, factor)
         assert rank or gradient.isfinite().all() == math.isfinite(value)
-        run.model.zero_grad()
+        if engine == "fsdp2" and math.isfinite(value):
+            run.parameter.grad = None
+        else:
+            (run.optimizer if math.isfinite(value) else run.model).zero_grad()
         assert torch.equal(run.train(range(3, 6)), expected[3:])
 
 
@@ -370,3 +378,77 @@ def keeps_two_bytes(rank, make_optimizer, options):
 @pytest.mark.parametrize("options", [{}, {"algorithm": "allreduce", "weight_share": 0.1}], ids=["preset", "weights"])
 def test_a_tenth_of_the_weights_moves_and_only_the_residual_outlasts_the_step(own_ranks, make_optimizer, options):
     own_ranks.run(keeps_two_bytes, 2, (make_optimizer, options))
+
+
+def takes_turns(rank, engine, tau):
+    with sparse(bits=4, weight_share=1, tau=tau) as output:
+        layers = nn.Sequential(Prescribed(torch.float32), Prescribed(torch.float32))
+        layers.forward = lambda own: layers[own](1.0) + layers[1 - own](-5.0)
+        mesh = mesh_of(dist.group.WORLD, (2,))
+        model = nn.parallel.DistributedDataParallel(layers) if engine == "ddp" else fsdp.fully_shard(layers, mesh=mesh)
+        optimizers = [SGD(layer.parameters()) for layer in layers]
+        for step in range(12):
+            own = step % 2
+            optimizers[own].zero_grad()
+            model(own).backward()
+            rows = local(layers[own].weight.grad).mean(1)
+            assert rows.min() > (0.9 if step > 6 else -0.1) and rows.max() < 1.1, step
+            optimizers[own].step()
+    return output.getvalue()
+
+
+@pytest.mark.parametrize("tau", [0.5, 0.25])
+def test_optimizers_that_take_turns_never_apply_each_others_gradients(on_hosts, tau):
+    assert "sparse sends whole gradients" in on_hosts(takes_turns, tau)[0]
+
+
+def wraps_again(rank, algorithm, factor):
+    module = Prescribed(torch.float32)
+    kept = []
+    for name in ("sparse", algorithm):
+        model = nn.parallel.DistributedDataParallel(module)
+        optimizer = decentralize(model, SGD(module.parameters()), algorithm=name)
+        before = module.weight.detach().clone()
+        optimizer.zero_grad()
+        model(gradient_of(0, rank)).backward()
+        optimizer.step()
+        kept.append((model, optimizer))
+    torch.testing.assert_close(before - module.weight, factor * 0.01 * module.weight.grad)
+
+
+@pytest.mark.parametrize(("algorithm", "factor"), [("sparse", 1 + 0.9 + 0.81 + 0.729), ("allreduce", 1)])
+def test_an_earlier_wrapper_of_the_same_module_moves_no_weights(own_ranks, algorithm, factor):
+    own_ranks.run(wraps_again, 2, (algorithm, factor))
+
+
+def joins(rank, wrap):
+    model = wrap(Prescribed(torch.float32))
+    optimizer = decentralize(model, ADAMW(model.parameters()), algorithm="sparse")
+    for steps in (3 + 2 * rank, 2):
+        with optimizer.join():
+            for step in range(steps):
+                optimizer.zero_grad()
+                model(gradient_of(step, rank)).backward()
+                optimizer.step()
+    return next(model.parameters()).detach()
+
+
+@pytest.mark.parametrize("wrap", [nn.parallel.DistributedDataParallel, nn.Sequential])
+def test_replicas_stay_identical_after_uneven_inputs(own_ranks, wrap):
+    assert torch.equal(*own_ranks.run(joins, 2, (wrap,)))
+
+
+def scales_plain_module(rank):
+    model = Prescribed(torch.float32)
+    optimizer = decentralize(model, SGD(model.parameters()), algorithm="sparse")
+    scaler = torch.amp.GradScaler("cpu", growth_interval=1)
+    for _ in range(4):
+        optimizer.zero_grad()
+        scaler.scale(model(1.0)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert model.weight.grad.mean() == pytest.approx(1, abs=0.02)
+
+
+def test_gradients_that_are_exchanged_after_unscaling_ignore_the_loss_scale(own_ranks):
+    own_ranks.run(scales_plain_module, 2)
