@@ -86,6 +86,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
             "Print an actor's summary before a call returns.",
         ),
         ("os.environ.__class__", "__getitem__", "Supply torchrun's variables on demand, only in a Slurm task."),
+        ("accelerate.commands.config", "load_config_from_file", "Read the decent_opt key, only in accelerate launch."),
         ("os", "execvp", "Keep the launcher on PYTHONPATH, only in the process that becomes a Ray worker."),
     ],
     "Under the launcher, with local steps": [
@@ -156,6 +157,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
             "dist_all_gather_func dist_reduce_scatter_func _coalescing_manager torch",
             "Substitute the collectives of one bucket group.",
         ),
+        ("accelerate.commands.config.config_args.BaseConfig", "process_config", "Hide the decent_opt key."),
         ("accelerate.accelerator", "fsdp2_prepare_model", "Take the weights from each host's first rank."),
         ("accelerate.utils.fsdp_utils", "fsdp2_load_full_state_dict", "Broadcast the weights only within hosts."),
         ("accelerate.accelerator", _FSDP_FILES, "Save and load FSDP2 checkpoints without a shared file system."),

@@ -27,6 +27,7 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decent_opt.communication import ring_all_reduce_bytes
+from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.deepspeed import init_distributed, initialize
 from decent_opt.recipes.support.flags import flag, parse
@@ -63,7 +64,8 @@ def train(settings: Settings, corpus: Corpus) -> Run:
     if settings.algorithm and settings.method == "all-reduce":
         raise ConfigError(f"--algorithm must be omitted with --method all-reduce, got {settings.algorithm}.")
     if settings.algorithm:
-        ds["decent_opt"] = {**ds.get("decent_opt", {}), "algorithm": settings.algorithm}
+        options = DecentConfig.options_in(ds.get("decent_opt") or {})  # the block may be a method's name
+        ds["decent_opt"] = {**options, "algorithm": settings.algorithm}
     if settings.method == "all-reduce":
         ds = {name: value for name, value in ds.items() if name not in ("decent_opt", "decent_opt_blocks")}
     torch.manual_seed(0)

@@ -183,6 +183,7 @@ def apply_and_revert() -> None:
             for owner, names, _ in rows
             for name in names.split()
             if owner.partition(".")[0] not in left_out
+            and owner != "accelerate.commands.config"  # Our sitecustomize patches it.
         }
         for rows in PATCHES.values()
     )

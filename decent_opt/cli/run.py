@@ -19,8 +19,9 @@ def run(
         typer.Option(
             metavar="CONFIG",
             help="A method (allreduce, lossless, sparse, onebit, pd, cpd, blocks), a JSON or YAML file, or JSON "
-            "text. It overrides the script, DeepSpeed's JSON and DECENT_OPT_CONFIG, option by option. With off, the "
-            "job runs unchanged. Default: 4-bit gradients, and cached weights if the model is sharded.",
+            "text. It overrides the script, Accelerate's and DeepSpeed's files and DECENT_OPT_CONFIG, option by "
+            "option. With off, the job runs unchanged. Default: 4-bit gradients, and cached weights if the model is "
+            "sharded.",
             show_default=False,
         ),
     ] = None,

@@ -26,8 +26,9 @@ class Priority(IntEnum):
     FLAG = 2  # the Trainer's `--decent_opt`
     SCRIPT = 3  # a call's keyword arguments, and its `config=` or `decent_opt=`
     ENABLE = 4  # `decent_opt.enable(config)`
-    BLOCK = 5  # the block in DeepSpeed's config
-    VARIABLE = 6  # DECENT_OPT_CONFIG
+    ACCELERATE = 5  # the key in Accelerate's config file
+    BLOCK = 6  # the block in DeepSpeed's config
+    VARIABLE = 7  # DECENT_OPT_CONFIG
 
 
 @dataclass(frozen=True)
@@ -80,7 +81,7 @@ def spell_source(source: object) -> str:
 
 
 def process_layers() -> list[Layer]:
-    """Return the sources that apply to the whole process: the launcher's, that of `enable`, and the variable."""
+    """Return the sources that apply to the whole process: those in `INHERITED`, and the variable."""
     return [layer for layer in _layers_with_off() if layer.source != OFF]
 
 

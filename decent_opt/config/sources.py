@@ -75,6 +75,16 @@ def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
         words = f"; the algorithms are {', '.join(ALGORITHMS)} and lossless, and the launcher also takes {OFF}"
         names = "" if kind else words
         raise ConfigError(f"{field} must be a .json, .yaml or .yml file, got {short_repr(str(path))}{names}")
+    return read_mapping(field, path, is_json=kind == ".json")
+
+
+def read_mapping(field: str, path: Path, is_json: bool, section: str | None = None) -> Mapping[Any, Any]:
+    """Parse a JSON or YAML file that holds a mapping.
+
+    Args:
+        field: What an error message calls the file.
+        section: The key of our options, if the file is another program's. That program's own keys may then repeat.
+    """
     try:
         too_large = path.stat().st_size > LARGEST
         text = "" if too_large else decode(path.read_bytes())
@@ -84,15 +94,20 @@ def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
         raise ConfigError(f"{field} must be a Unicode text file, got {short_repr(str(path))}: {error}") from None
     if too_large:
         raise ConfigError(f"{field} must be a file of at most {LARGEST >> 20} MB, got {short_repr(str(path))}")
-    return _parse_json(field, str(path), text) if kind == ".json" else _parse_yaml(field, str(path), text)
+    parse = _parse_json if is_json else _parse_yaml
+    return parse(field, str(path), text, section)
 
 
-def _parse_json(field: str, name: str, text: str) -> Mapping[Any, Any]:
-    keys: list[str] = []  # of the last object parsed, which is the top-level one
+def _parse_json(field: str, name: str, text: str, section: str | None = None) -> Mapping[Any, Any]:
+    keys_by_id: dict[int, list[str]] = {}  # of each object, with their repetitions
 
     def options(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        keys[:] = [key for key, _ in pairs]
-        return dict(pairs)
+        mapping = dict(pairs)
+        keys_by_id[id(mapping)] = [key for key, _ in pairs]
+        return mapping
+
+    def keys_of(value: object) -> list[str]:
+        return keys_by_id[id(value)] if isinstance(value, dict) else []
 
     try:
         value = json.loads(_without_extensions(text), object_pairs_hook=options)
@@ -101,6 +116,9 @@ def _parse_json(field: str, name: str, text: str) -> Mapping[Any, Any]:
     except (ValueError, RecursionError):  # an integer with thousands of digits, or very deep nesting
         reason = "a number is too long or the nesting is too deep"
     else:
+        keys = keys_of(value)
+        if section is not None and keys:
+            keys = [key for key in keys if key == section] + keys_of(value.get(section))
         return _as_mapping(field, name, text, value, keys)
     raise ConfigError(f"{field} must be valid JSON, got {name}: {reason}{syntax_hint(text)}")
 
@@ -123,7 +141,7 @@ def _blanked(pattern: re.Pattern[str], text: str) -> str:
     return "".join([*pieces, text[end:]])
 
 
-def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
+def _parse_yaml(field: str, name: str, text: str, section: str | None = None) -> Mapping[Any, Any]:
     import yaml  # only YAML files pay for the import
 
     class Loader(yaml.SafeLoader):
@@ -136,7 +154,10 @@ def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
         if node is None or node.value == "":  # empty, or only comments
             _warn_empty(name)
             return {}
-        pairs = node.value if isinstance(node, yaml.MappingNode) else ()
+        pairs = node.value if isinstance(node, yaml.MappingNode) else []
+        if section is not None:
+            pairs = [pair for pair in pairs if pair[0].value == section]
+            pairs += [pair for _, inner in pairs if isinstance(inner, yaml.MappingNode) for pair in inner.value]
         keys = [key.value for key, _ in pairs if isinstance(key, yaml.ScalarNode)]
         value = loader.construct_document(node)
     except yaml.MarkedYAMLError as error:

@@ -1,4 +1,4 @@
-# Accelerate's settings. decent-opt is configured in the script, or in the file that DECENT_OPT_CONFIG names.
+# Accelerate's settings. Under `decent-opt run -- accelerate launch`, a line such as `decent_opt: pd` selects a method.
 compute_environment: LOCAL_MACHINE
 distributed_type: MULTI_GPU
 mixed_precision: bf16

@@ -136,7 +136,7 @@ def test_config_block_is_valid(block: Block) -> None:
         from decent_opt.integrations.ddp_blocks import BlockSparseState
 
         assert blocks.keys() <= BlockSparseState.__init__.__annotations__.keys()
-    DecentConfig.load(found)
+    DecentConfig.load(found.get("decent_opt", found))
 
 
 def test_every_option_is_documented() -> None:

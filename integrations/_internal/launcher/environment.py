@@ -115,6 +115,13 @@ def activate() -> None:
     apply_patches()
 
 
+def turn_off(setting: str) -> None:
+    """Turn decent-opt off in this process and its children, and name the setting that asks for it."""
+    tell_off(setting)
+    Switch.DISABLE.export()
+    switch_off()
+
+
 def switch_off() -> None:
     """Undo `activate`, if an enclosing launcher or an earlier `enable` has called it."""
     mark_active()

@@ -23,9 +23,8 @@ from decent_opt.integrations._internal.launcher.environment import (
     export_flags,
     export_interface,
     export_options,
-    switch_off,
+    turn_off,
 )
-from decent_opt.integrations._internal.launcher.messages import tell_off
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.slurm import export_srun
 from decent_opt.monitoring.activity import MARKER, create_marker, is_first_rank, mark_active
@@ -48,10 +47,10 @@ def run_command(config: str | None, command: Sequence[str], flags: Flags = NO_FL
         raise ConfigError(
             f"COMMAND must start with a program on PATH, an executable file or a Python script, got {command[0]!r}."
         )
+    export_bootstrap()  # Even a job that is turned off needs it, because Accelerate would reject our key in its file.
     if is_on:
         export_interface()
         export_srun(command)
-        export_bootstrap()
         if MARKER not in os.environ:  # Otherwise an enclosing launcher reports at the end.
             command = [sys.executable, "-S", supervisor.__file__, create_marker(), *command]
     else:  # The supervisor has nothing to report, but it keeps the switch from staying in DeepSpeed's file.
@@ -131,7 +130,5 @@ def _export_settings(config: str | None, flags: Flags) -> bool:
         export_options(config)
         export_flags(flags, launcher_options())
     else:
-        tell_off(setting)
-        Switch.DISABLE.export()
-        switch_off()
+        turn_off(setting)
     return setting is None

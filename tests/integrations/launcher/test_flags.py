@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from decent_opt import Disagreement, run
 from decent_opt.cli import app
 from decent_opt.config.switches import Switch, why_off
-from decent_opt.integrations._internal.launcher import start
+from decent_opt.integrations._internal.launcher import environment
 from decent_opt.integrations._internal.launcher.environment import Flags
 from decent_opt.monitoring.activity import MARKER
 from tests.helpers.reports import forget_reports
@@ -26,7 +26,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     forget_reports()
-    monkeypatch.setattr(start, "switch_off", lambda: None)  # Other tests may rely on this process's patches.
+    monkeypatch.setattr(environment, "switch_off", lambda: None)  # Other tests may rely on this process's patches.
     (tmp_path / "file").touch()
 
 
@@ -105,9 +105,9 @@ def test_invalid_flags_start_nothing(line: str, message: str) -> None:
         ("--config missing.yaml --compare", {"DECENT_OPT_DISABLE": "1"}, "DECENT_OPT_DISABLE=1"),
     ],
 )
-def test_off_exports_nothing_but_itself(line: str, variables: dict[str, str], setting: str) -> None:
+def test_off_exports_no_options(line: str, variables: dict[str, str], setting: str) -> None:
     added, told = launch(*line.split(), "true", **variables)
-    assert added == {"PYTHON_DECENT_OPT_DISABLE": "1"}
+    assert added == {"PYTHON_DECENT_OPT_DISABLE": "1", "PYTHONPATH": mock.ANY}  # The latter hides Accelerate's key.
     assert told == f"decent-opt: turned off by {setting}, so the job runs unchanged.\n"
 
 

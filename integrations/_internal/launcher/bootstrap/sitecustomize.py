@@ -12,11 +12,14 @@ if TYPE_CHECKING:
     from typing import Any
 
 _MARKER = "PYTHON_DECENT_OPT_MARKER"  # See decent_opt/monitoring/activity.py.
+_DISABLE = "PYTHON_DECENT_OPT_DISABLE"  # See decent_opt/config/switches.py.
 _RANK_VARIABLES = ("LOCAL_RANK", "SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "HOROVOD_RANK")
 
 # These programs import torch, but only start the processes that train.
 _LAUNCHERS = (
     "accelerate",
+    "accelerate-launch",
+    "accelerate.commands.accelerate_cli",
     "accelerate.commands.launch",
     "deepspeed",
     "deepspeed.launcher.launch",
@@ -44,7 +47,7 @@ class _Finder:
 
         spec = self._undisturbed(importlib.util.find_spec, name)
         if spec is not None and hasattr(spec.loader, "exec_module"):  # A zip importer lacks it before Python 3.10.
-            spec.loader = _Loader(spec, self)
+            spec.loader = _Loader(spec, self.load_and_activate)
         return spec
 
     def load_and_activate(self, loader: "Any", module: "Any") -> None:
@@ -63,13 +66,46 @@ class _Finder:
             self._is_busy = was_busy
 
 
+class _AccelerateFinder:
+    """An import finder that lets `accelerate launch` read our key in its config file.
+
+    It replaces only the package's name for the loader. `accelerate config update` imports the original, and so cannot
+    rewrite the user's file without the key.
+    """
+
+    def find_spec(self, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
+        if name != "accelerate.commands.config":
+            return None
+        import importlib.machinery
+
+        spec: Any = importlib.machinery.PathFinder.find_spec(name, path)
+        if spec is not None and hasattr(spec.loader, "exec_module"):
+            spec.loader = _Loader(spec, self.load_and_patch)
+        return spec
+
+    def load_and_patch(self, loader: "Any", module: "Any") -> None:
+        loader.exec_module(module)
+        original = getattr(module, "load_config_from_file", None)
+        if original is None:
+            return
+
+        def load_config_from_file(config_file: "Any") -> "Any":
+            try:
+                from decent_opt.integrations._internal.launcher.accelerate_launch import load_for_launch
+            except ImportError:
+                return original(config_file)  # It rejects the key, which is therefore never ignored.
+            return load_for_launch(config_file)
+
+        module.load_config_from_file = load_config_from_file
+
+
 class _Loader:
     """Wraps the loader of one spec until its module runs. The loader may serve other modules too, as in a zip file."""
 
-    def __init__(self, spec: "Any", finder: _Finder) -> None:
+    def __init__(self, spec: "Any", load: "Any") -> None:
         self._spec = spec
         self._loader = spec.loader
-        self._finder = finder
+        self._load = load
 
     def __getattr__(self, name: str) -> "Any":
         return getattr(vars(self).get("_loader"), name)  # A copy has no attributes at first.
@@ -78,7 +114,7 @@ class _Loader:
         # Packages find their resources by the type of their loader.
         self._spec.loader = self._loader
         module.__loader__ = self._loader
-        self._finder.load_and_activate(self._loader, module)
+        self._load(self._loader, module)
 
 
 def _activate() -> None:
@@ -153,6 +189,8 @@ def _run_shadowed_sitecustomize() -> None:
 
 
 if __name__ == "sitecustomize":
+    if _MARKER in os.environ or _DISABLE in os.environ:  # Programs such as trl run Accelerate's launcher in-process.
+        sys.meta_path.insert(0, _AccelerateFinder())
     if _MARKER in os.environ and hasattr(sys, "argv") and not _is_launcher():
         if _is_rank():
             _record_rank()
