@@ -54,7 +54,9 @@ nav:
   - Frameworks:
       - FSDP and ZeRO: docs/sharding.md
       - DDP: docs/ddp.md
-      - Trainer, TRL and Accelerate: docs/trainer.md
+      - docs/deepspeed.md
+      - docs/accelerate.md
+      - Trainer and TRL: docs/trainer.md
       - docs/programs.md
       - docs/megatron.md
       - verl and Ray: docs/rl.md

@@ -13,6 +13,7 @@ from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unre
 if TYPE_CHECKING:
     from decent_opt.config import DecentConfig
     from decent_opt.integrations._internal.launcher.enable import enable
+    from decent_opt.integrations.ddp import GossipState, gossip_hook
     from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
     from decent_opt.integrations.dispatch import decentralize
     from decent_opt.monitoring import JsonLines, Monitor, RoundRecord
@@ -29,6 +30,7 @@ __all__ = [
     "DecentError",
     "Decentralized",
     "Disagreement",
+    "GossipState",
     "JsonLines",
     "LocalAdamW",
     "Monitor",
@@ -39,6 +41,7 @@ __all__ = [
     "__version__",
     "decentralize",
     "enable",
+    "gossip_hook",
     "quantized_hook",
 ]
 
@@ -46,6 +49,7 @@ __all__ = [
 _LAZY_NAMES = {
     "config": ["DecentConfig"],
     "integrations._internal.launcher.enable": ["enable"],
+    "integrations.ddp": ["GossipState", "gossip_hook"],
     "integrations.ddp_quantized": ["QuantizedState", "quantized_hook"],
     "integrations.dispatch": ["decentralize"],
     "monitoring": ["JsonLines", "Monitor", "RoundRecord"],

@@ -122,6 +122,10 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("deepspeed.zero.Init", "_allgather_params_sequential", "Use the cache in blocking all-gathers."),
         ("deepspeed.zero.GatheredParameters", "__enter__ __exit__", "Copy rank 0's edits to all shard groups."),
     ],
+    "When decent_opt.integrations.horovod is imported": [
+        ("horovod.torch.optimizer._DistributedOptimizer", "__new__ __init__", "Recognize our compression classes."),
+        ("horovod.torch", "broadcast_optimizer_state", "Broadcast the state of local steps without taking a step."),
+    ],
     "When a Horovod optimizer needs them": [
         (
             _HOROVOD_OPS,

@@ -1,13 +1,15 @@
 """A DDP communication hook that replaces the all-reduce of gradients with a quantized one.
 
     model.register_comm_hook(QuantizedState(bits=4), quantized_hook)
+    model.register_comm_hook(QuantizedState(algorithm="sparse"), quantized_hook)
 
-Replicas stay bit-identical, the optimizer is untouched, and there is no state to save. The algorithm is in
+Replicas stay bit-identical. By default the optimizer is untouched, and there is no state to save. The algorithm is in
 `collectives/allreduce/quantized.py`.
 """
 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from typing import Any, cast
 
 import torch
@@ -16,9 +18,12 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.communication import agreement, connect
 from decent_opt.compression.tiles import Matrix, matrix_of
-from decent_opt.config import DecentConfig
+from decent_opt.config import DecentConfig, drop_none
 from decent_opt.config.merge import warn_of_unused_command
+from decent_opt.config.method import SavedMethod, options_to_save
+from decent_opt.config.method_rules import gradient_method
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.engine_info import DDP
@@ -31,14 +36,15 @@ class QuantizedState:
     """The state of `quantized_hook`. Construction is collective over the ranks of the process group.
 
     Args:
-        bits: The bits per gradient element: 2, 3 or 4.
-        model: The DDP model. It only supplies the process group.
+        bits: The bits per gradient element: 2, 3 or 4. By default 4, and 2 with `sparse`.
+        model: The DDP model. It supplies the process group, and the order of the parameters for m/n blocks.
         process_group: The group that the DDP model was built on, if that is not the default group.
         host_size: The number of consecutive ranks that average their gradients exactly before they are quantized.
             "auto" detects the hosts. With 1, or on a single host, all traffic is quantized.
         timeout: Seconds to wait for a peer. Defaults to the timeout of the process group.
         sinks: Callables that receive one `RoundRecord` per synchronized backward pass.
         report: Whether rank 0 prints the method, its costs and advice to stderr.
+        options: `algorithm="sparse"` or `"blocks"`, and that method's options, such as `tau`.
 
     Attributes:
         monitor: The records and their totals.
@@ -48,11 +54,11 @@ class QuantizedState:
     """
 
     _last_bucket = -1  # the index of the latest bucket of the step in progress
-    config: DecentConfig | None = None  # the options of a state that `around` has created
+    config: DecentConfig | None = None  # the options of a state that has more than `bits`
 
     def __init__(
         self,
-        bits: int = 4,
+        bits: int | None = None,
         *,
         model: nn.Module | None = None,
         process_group: dist.ProcessGroup | None = None,
@@ -60,17 +66,26 @@ class QuantizedState:
         timeout: float | None = None,
         sinks: Iterable[Callable[[RoundRecord], object]] = (),
         report: bool = True,
+        **options: Any,
     ) -> None:
         ddp = getattr(model, "_orig_mod", model)
         if process_group is None and isinstance(ddp, DistributedDataParallel):
             process_group = ddp.process_group
-        self.bits = bits
+        self.bits = 4 if bits is None else bits
+        if options:
+            given = drop_none(bits=bits, host_size=host_size, timeout=timeout, report=report)
+            self.config = _checked_config(given | options, process_group)
+            self.bits = self.config.bits
         self.monitor = Monitor(sinks)
         self.monitor.report.enabled = report
         self.monitor.report.usage = Usage.HOOK
         self._options: dict[str, Any] = {"host_size": host_size, "timeout": timeout}
-        warn_of_unused_command("QuantizedState", {"algorithm": "allreduce", "bits": bits, **self._options})
+        warn_of_unused_command(
+            "QuantizedState", {"algorithm": "allreduce", "bits": self.bits, **self._options, **options}
+        )
         self._allreduce: QuantizedAllReduce | None = self._connect(process_group)
+        if model is not None:
+            self._allreduce.index(model.parameters())
         self._is_subgroup = dist.is_initialized() and self._allreduce.size < dist.get_world_size()
 
     @classmethod
@@ -97,6 +112,31 @@ class QuantizedState:
                 raise ConfigError("A copied QuantizedState loses its process_group. Create a new state for the copy.")
             self._allreduce = self._connect(None)
         return self._allreduce
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the method, and this rank's error feedback if it is m/n blocks. Save one file per rank."""
+        if self.allreduce.blocks is not None:
+            return self.allreduce.blocks.state_dict()
+        config = self.config or DecentConfig(bits=self.bits)
+        return {"options": options_to_save(config.given()), "steps": self.allreduce.step}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state that `state_dict` returned on the same rank. Every rank must load its own.
+
+        Raises:
+            ConfigError: If it was saved with other options. Nothing is modified in that case.
+        """
+        config = self.config or DecentConfig(bits=self.bits)
+        if "options" not in state_dict or not SavedMethod(state_dict["options"]).matches(config):
+            raise ConfigError(
+                f"options must be {options_to_save(config.given())} in the saved state, got "
+                f"{state_dict.get('options')}. Pass the same options, or load no state."
+            )
+        self.allreduce.step = state_dict["steps"]
+        if self.allreduce.blocks is not None:
+            self.allreduce.blocks.load_state_dict(state_dict)
+        if (sparse := self.allreduce.state.sparse) is not None:
+            sparse.resume_at(state_dict["steps"])
 
     def close(self) -> None:
         """Release the process groups after the last step. This is an optional collective operation."""
@@ -137,6 +177,18 @@ def quantized_hook(state: QuantizedState, bucket: dist.GradBucket) -> torch.futu
         # DDP would wait next anyway. Waiting here raises `PeerLost` as itself, and calls sinks on the training thread.
         allreduce.end_step()
     return result
+
+
+def _checked_config(options: dict[str, Any], process_group: dist.ProcessGroup | None) -> DecentConfig:
+    """Validate the options, and raise on all ranks if those of one are invalid."""
+    with closing(connect(process_group, cpu_only=True)) as transport, agreement(transport):
+        config = DecentConfig(**{"algorithm": "allreduce", **gradient_method(options), **options})
+        if config.has_rounds:
+            raise ConfigError(
+                f'algorithm must be "allreduce", "sparse" or "blocks" with QuantizedState, got {config.algorithm!r}. '
+                "Use GossipState and gossip_hook for the methods with local steps."
+            )
+    return config
 
 
 def _matrices(parameters: list[Tensor]) -> list[Matrix]:

@@ -1,5 +1,9 @@
 """Horovod: compressed gradients inside its optimizer, or an exchange of parameters in place of it.
 
+A compression class selects PD-SGDM, CPD-SGDM or `sparse`:
+
+    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), compression=SparseCompression())
+
 The quantized all-reduce keeps `hvd.DistributedOptimizer` and bit-identical replicas:
 
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
@@ -24,26 +28,39 @@ from typing import Any
 import torch
 from torch import nn
 
+from decent_opt._private_api import HOROVOD
 from decent_opt.config import Source, resolve
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.compression import SharedCompression
 from decent_opt.integrations._internal.horovod.gather import GatheredCompression, gather_compressed
+from decent_opt.integrations._internal.horovod.methods import (
+    CPDSGDMCompression,
+    PDSGDMCompression,
+    SparseCompression,
+    patch_horovod_optimizer,
+)
 from decent_opt.integrations._internal.horovod.quantized import QuantizedCompression, quantize_gradients
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
 from decent_opt.monitoring import engine_info
 from decent_opt.optim import Decentralized
 
 __all__ = [
+    "CPDSGDMCompression",
     "GatheredCompression",
     "HorovodTransport",
+    "PDSGDMCompression",
     "QuantizedCompression",
     "SharedCompression",
+    "SparseCompression",
     "decentralize",
     "gather_compressed",
     "hvd",
     "quantize_gradients",
 ]
+
+if HOROVOD.is_available():  # A script may pass one of the classes without calling it.
+    patch_horovod_optimizer()
 
 
 def decentralize(

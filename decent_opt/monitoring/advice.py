@@ -109,10 +109,8 @@ def remedies_for_waiting(method: Method, usage: Usage) -> str:
     accumulate = "use more gradient accumulation"
     if method.is_lossless or method.bits is None:
         return accumulate
-    if usage in (Usage.HOOK, Usage.HOROVOD):
-        options = f"{Usage.LAUNCHER.spell(algorithm='sparse')} without {usage.value.partition('(')[0]}"
-    elif method.bits > 1:  # more than the preset sends
-        options = usage.spell(algorithm="sparse")
+    if method.bits > 1:  # more than the preset sends
+        options = "compression=SparseCompression()" if usage is Usage.HOROVOD else usage.spell(algorithm="sparse")
     elif method.has_weights and method.slices < 4:  # Replicas tolerate less delay.
         options = usage.spell(algorithm="sparse", tau=0.25, weight_share=min(method.weight_share, 0.05))
     else:

@@ -19,8 +19,8 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from decent_opt.config.fields import DecentConfig
-from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES
-from decent_opt.config.method_rules import SHARDING_OPTIONS
+from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES, options_to_save
+from decent_opt.config.method_rules import SHARDING_OPTIONS, SPARSE
 from decent_opt.monitoring import announcements, job_sinks
 from decent_opt.monitoring.advice import VERY_SLOW, advice_for_run, foreign_traffic_notice, remedies_for_waiting
 from decent_opt.monitoring.bandwidth import Network
@@ -87,6 +87,7 @@ class RunReport:
         self._measurement = Measurement(clock, Network(workers=1, hosts=1))
         self._method: Method | None = None
         self._keeps_layout = True
+        self._sparse_options: dict[str, object] = {}
         self._slices = 1
         self._weight_share = 1.0
         self._earlier: RunReport | None = None  # the leader of a run that was under way when this one was connected
@@ -128,6 +129,11 @@ class RunReport:
 
     def configure_slices(self, config: DecentConfig) -> None:
         """Take the options of `sparse`, which a checkpoint may change."""
+        own = options_to_save(config.given())
+        if config.estimator == "cyclic":
+            own |= {"algorithm": "sparse", "bits": config.bits, "weight_share": config.weight_share}
+            own = {name: value for name, value in own.items() if value != SPARSE.get(name)}
+        self._sparse_options = own if config.is_sparse else {}
         self._slices = config.slices
         self._weight_share = config.weight_share
 
@@ -161,9 +167,8 @@ class RunReport:
         self.info = replace(self.info, replicas_setting=setting)
 
     def spell(self, **options: object) -> str:
-        """Return how this user adds options. Without its name, they would replace `sparse` with the default."""
-        method = {"algorithm": "sparse"} if self._slices > 1 else {}
-        return self.usage.spell(**method, **options)
+        """Return how this user adds options. Those of `sparse` are repeated, or pasting it would reset them."""
+        return self.usage.spell(**self._sparse_options | options)
 
     @property
     def replicas_option(self) -> str:

@@ -97,6 +97,7 @@ class Driver(ABC):
 
     name: str
     host_size = 2
+    momentum = 0.0
     micro_batches = None
     permanent = ()
     device = "cpu"
@@ -115,6 +116,9 @@ class Driver(ABC):
         """Return a copy of the driver that has a new model. Collective."""
         run = copy(self)
         run.model, run.optimizer = run.build(Model().to(self.device))
+        if self.momentum:
+            for group in run.optimizer.param_groups:
+                group["momentum"] = self.momentum
         return run
 
     @abstractmethod
@@ -287,7 +291,9 @@ class Zero(Driver):
         }
         groups = [{"params": [p for p in model.parameters() if p.requires_grad and p.dim() == dim]} for dim in (1, 2)]
         self._is_at_boundary = False
-        return deepspeed.initialize(model=model, optimizer=torch.optim.SGD(groups, LR), config=config)[:2]
+        return deepspeed.initialize(model=model, optimizer=torch.optim.SGD(groups, LR, self.momentum), config=config)[
+            :2
+        ]
 
     def attach(self, config):
         attach(ZeROAdapter(self.model, config), config)

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt.collectives.allreduce.flatten import in_memory_order
 from decent_opt.collectives.scratch import batched
@@ -48,7 +47,7 @@ class PublicWeights:
 
     def __init__(self, locate: Locate) -> None:
         self.locate = locate
-        self._entries = WeakIdKeyDictionary()
+        self._entries: dict[Tensor, _Entry] = {}  # Weak keys would keep `Module.to` from swapping the tensors.
         self._copies: list[tuple[list[Segment], Tensor, float]] = []  # with their momentum
 
     def knows(self, tensor: Tensor) -> bool:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 from itertools import count
 
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt.collectives.sparse.carry import Carry
 
@@ -36,7 +35,7 @@ class GradientUsage:
         self.is_irregular = False
         self._carry = carry
         self._period = period
-        self._stepped_at = WeakIdKeyDictionary()  # for each optimizer's tensor, the exchange that it last applied
+        self._stepped_at: dict[Tensor, int] = {}  # for each optimizer's tensor, the exchange that it last applied
         self._discarded: set[int] = set()  # IDs of tensors, since the latest exchange
         self._has_lost = False  # likewise
         self._has_rolled_back = False  # since the latest step
@@ -45,7 +44,7 @@ class GradientUsage:
 
     def is_pending(self, tensor: Tensor) -> bool:
         """Return whether gradients were exchanged since a tensor's last step."""
-        return bool(self._stepped_at.setdefault(tensor, 0) < self.exchanged_at)
+        return self._stepped_at.setdefault(tensor, 0) < self.exchanged_at
 
     def step(self, tensors: Iterable[Tensor]) -> None:
         """Note that an optimizer has applied the gradients of these tensors."""

@@ -99,7 +99,8 @@ def replace_exchange(
     optimizer: Any, config: DecentConfig, monitor: Monitor, replacements: Replacements, counts_steps: bool = True
 ) -> QuantizedCompression:
     """Replace the gradient exchange of an optimizer that has passed `check_optimizer`."""
-    parameters = {optimizer._parameter_names[p]: p for p in optimizer._requires_update}
+    stepped = (p for group in optimizer.param_groups for p in group["params"] if p in optimizer._requires_update)
+    parameters = {optimizer._parameter_names[p]: p for p in (*stepped, *optimizer._requires_update)}
     reducer = Reducer(parameters, optimizer.process_set, config, monitor)
     reducer.counts_steps = counts_steps
     compression = QuantizedCompression(optimizer, reducer)

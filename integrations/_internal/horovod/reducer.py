@@ -58,6 +58,7 @@ class Reducer:
         self, parameters: dict[str, Tensor], process_set: ProcessSet, config: DecentConfig, monitor: Monitor
     ) -> None:
         self.parameters = dict(sorted(parameters.items()))
+        self._names = list(parameters)  # in the optimizer's order
         self.process_set = process_set
         self.config = config
         # With m/n blocks, the ranks of a host may make different calls, which `Subgroup` cannot carry.
@@ -187,6 +188,8 @@ class Reducer:
         self._remaining = deque(self._buckets)
         self._connection = transport
         allreduce = QuantizedAllReduce.from_config(self.config, split_by_host(transport, self.host_size), self.monitor)
+        if self.config.has_random_blocks:  # so that it draws the same blocks as the other engines
+            allreduce.index(self.parameters[name] for name in cast(list[str], transport.gather(self._names)[0]))
         if self.sparse is not None:
             self.sparse.reconnect(max(cast(list[int], transport.gather(self._steps))))
             allreduce.state.sparse = self.sparse

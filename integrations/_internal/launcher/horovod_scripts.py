@@ -26,6 +26,7 @@ from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.activity import MARKER, record_active, report_as_first_rank
 from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.monitoring.estimate import share_in_16_bits
+from decent_opt.monitoring.process import is_decentralized
 
 
 def patch_horovod(hvd: Any) -> None:
@@ -76,8 +77,9 @@ def _take_over(hvd: Any, optimizer: Any) -> None:
     if hvd.size() == 1 and os.environ.get("HOROVOD_ELASTIC") != "1":
         tell_replaced(_describe(optimizer), 1, [])
         return
-    if isinstance(getattr(optimizer, "_compression", None), GradientCompression):
-        return
+    compression = getattr(optimizer, "_compression", None)
+    if is_decentralized(optimizer) or optimizer in optimizers or isinstance(compression, GradientCompression):
+        return  # The script has chosen one of our compression classes.
     check_optimizer(optimizer, "decent-opt")
     ALLREDUCE.check()
     if optimizer._compression not in (hvd.Compression.none, hvd.Compression.fp16):
@@ -118,8 +120,8 @@ def _options() -> DecentConfig:
     if config.has_rounds:
         raise ConfigError(
             'algorithm must be "allreduce", "sparse" or "blocks" for an unmodified Horovod script, which needs '
-            "identical replicas, got options of a method with local steps. Remove them, or replace "
-            "hvd.DistributedOptimizer with:"
+            "identical replicas, got options of a method with local steps. Remove them, pass PDSGDMCompression or "
+            "CPDSGDMCompression to hvd.DistributedOptimizer, or replace that with:"
             "\n    from decent_opt.integrations.horovod import decentralize"
             "\n    optimizer = decentralize(model, optimizer)"
         )

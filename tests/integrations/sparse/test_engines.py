@@ -35,10 +35,8 @@ VARIANTS = [
 ]
 
 
-def trained(driver, script, momentum=0.9, **options):
-    with launched(driver, **options) as (run, _):
-        for group in run.optimizer.param_groups:
-            group["momentum"] = momentum
+def trained(driver, script, **options):
+    with launched(driver.but(momentum=0.9), **options) as (run, _):
         play(run, script)
         return run.weights()
 

@@ -452,3 +452,17 @@ def scales_plain_module(rank):
 
 def test_gradients_that_are_exchanged_after_unscaling_ignore_the_loss_scale(own_ranks):
     own_ranks.run(scales_plain_module, 2)
+
+
+def offloads(rank, engine):
+    with sparse():
+        runs = [Run(engine), Run(engine)]
+        runs[0].train(range(4))
+        for step in range(4):
+            runs[1].train([step])
+            runs[1].model.to("cpu")  # As in verl. It swaps FSDP2's tensors.
+        assert torch.equal(runs[0].weights, runs[1].weights)
+
+
+def test_moving_the_model_between_steps_changes_nothing(on_hosts):
+    on_hosts(offloads)

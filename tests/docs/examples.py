@@ -1,0 +1,67 @@
+"""The complete example at the top of an engine's page, with the line of each method, and the table of methods."""
+
+import os
+import re
+import shlex
+from contextlib import nullcontext
+from typing import NamedTuple
+from unittest import mock
+
+import torch
+
+from tests.docs.blocks import BLOCKS, ROOT
+from tests.helpers.own_layout import launcher
+from tests.integrations.hugging_face.environment import section
+
+TITLES = {"4-bit all-reduce": "allreduce", "Sparse": "sparse", "m/n blocks": "blocks"}
+TITLES |= {"PD-SGDM": "pd", "CPD-SGDM": "cpd", "1-bit sync": "onebit"}
+
+
+class Example(NamedTuple):
+    files: dict[str, str]
+    command: list[str]
+
+    @property
+    def script(self):
+        return self.files[self.command[-1]]
+
+    def write(self, folder):
+        for name, text in self.files.items():
+            (folder / name).write_text(text, "utf-8")
+
+
+def examples_of(engine):
+    """Return a page's example for each method of its table."""
+    introduction = (ROOT / f"docs/{engine}.md").read_text("utf-8").partition("\n## ")[0]
+    lines = {TITLES[title]: line for title, line in re.findall(r"^\| \[(.+?)\]\S+ \| `(.+)` \|$", introduction, re.M)}
+    *files, command = (block.text for block in BLOCKS if block.page == f"{engine}.md" and block.text in introduction)
+    shown = next(iter(lines.values()))
+    assert "".join(files).count(shown) == 1
+    return {
+        method: Example({text.split()[1]: text.replace(shown, line) for text in files}, shlex.split(command))
+        for method, line in lines.items()
+    }
+
+
+def outcome_of(rank, script, options=None):
+    """Run an example on a pool's rank up to its last step, with the launcher's patches if it has options."""
+    names = {}
+    with (
+        mock.patch.dict(os.environ),
+        mock.patch("torch.distributed.init_process_group"),
+        nullcontext() if options is None else launcher(**options),
+    ):
+        exec(script.partition("print(")[0], names)
+        return names["loss"].item(), torch.cat([p.detach().flatten() for p in names["model"].parameters()])
+
+
+def printed_losses(output):
+    return sorted(map(float, re.findall(r"loss (\d\.\d{5})", output)))
+
+
+def support_table():
+    """Return the cells of the table of methods, by engine and method."""
+    rows = [line.strip("| ").split(" | ") for line in section("support.md", "Methods by engine").splitlines()]
+    (_, *methods), *rows = (row for row in rows if len(row) > 1)
+    methods = [method.strip("`") for method in methods]
+    return {name[1 : name.index("]")]: dict(zip(methods, cells, strict=True)) for name, *cells in rows}
