@@ -247,6 +247,7 @@ FSDP_LOCAL_STEPS = PrivateApi(
             "FSDPParam.reset_sharded_param",
             "FSDPParam()._module_info",
             "FSDPParam()._sharded_param_data",
+            "FSDPParam().mp_policy",
         ),
         "torch.distributed.tensor": ("DTensor._local_tensor",),
     },

@@ -23,6 +23,7 @@ from decent_opt.recipes.support.chats import load_chats
 from decent_opt.recipes.support.models import pretrained
 from decent_opt.recipes.support.trainer_report import parse_flags
 from decent_opt.recipes.support.workers import leave_together, one_first
+from decent_opt.state.lora import freeze_random_factors
 
 
 @dataclass
@@ -42,6 +43,7 @@ class Settings:
     target_modules: list[str] = field(
         default_factory=list, metadata={"help": "layers that get adapters; default: all linear layers but the head"}
     )
+    freeze_lora_a: bool = field(default=False, metadata={"help": "train only LoRA's B; advised for onebit, pd and cpd"})
 
 
 @dataclass
@@ -68,7 +70,7 @@ class ChatTrainer(DecentTrainerMixin, SFTTrainer):
 
 def train(settings: Settings, arguments: Arguments) -> None:
     """Fine-tune the model and save it, or its adapters, in the output folder. All ranks must call this."""
-    if settings.lora < 0 or (settings.target_modules and not settings.lora):
+    if settings.lora < 0 or ((settings.target_modules or settings.freeze_lora_a) and not settings.lora):
         raise ConfigError(f"--lora must be a positive rank to train adapters, got {settings.lora}.")
     if arguments.use_cpu and (arguments.fsdp or arguments.deepspeed):
         raise ConfigError("--fsdp and --deepspeed need GPUs, because on CPUs the Trainer silently uses DDP. Omit them.")
@@ -98,6 +100,8 @@ def train(settings: Settings, arguments: Arguments) -> None:
         processing_class=tokenizer,
         peft_config=adapters,
     )
+    if settings.freeze_lora_a:
+        freeze_random_factors(trainer.model.named_parameters())  # (*)
     if len(trainer.train_dataset) == 0:
         raise ConfigError(f"--max_length must leave room for an answer, got {arguments.max_length}. Increase it.")
     trainer.accelerator.print(f"Training on {len(train_set)} chats. The loss covers {loss_covers(trainer)}.")

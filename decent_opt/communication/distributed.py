@@ -166,6 +166,7 @@ class DistributedTransport:
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> DistributedPending:
         # Post all receives before any send. Otherwise gloo serializes the two directions between a pair of ranks, which
         # halves the throughput.
+        began = time.perf_counter()
         works: list[tuple[int, dist.Work]] = []
         away = next((b.device for b in (*sends.values(), *receives.values()) if not b.is_cpu), None)
         if away is not None and _is_gloo(self.group, away):
@@ -184,7 +185,7 @@ class DistributedTransport:
             for peer, buffer in sends.items():
                 # A send to a dead peer fails here rather than in `wait`.
                 works.append((peer, self._guarded(partial(self._isend, buffer, peer), peer, round)))
-        return DistributedPending(self, works, dict(sends), dict(receives), round, away is None, away)
+        return DistributedPending(self, works, dict(sends), dict(receives), round, away is None, away, began)
 
     def _post_through_host(
         self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int
@@ -353,6 +354,8 @@ class DistributedPending:
     Attributes:
         fills: For each peer whose message is received in host memory, the accelerator buffer to copy it to.
         device: The accelerator whose stream waits for the messages, if the host does not.
+        post_seconds: The time since `began`, when posting started. If the peer is already waiting, gloo transfers
+            during those calls, and the wait alone would suggest a far higher bandwidth than the link has.
     """
 
     def __init__(
@@ -364,7 +367,10 @@ class DistributedPending:
         round: int,
         limited: bool = False,
         device: torch.device | None = None,
+        began: float | None = None,
     ) -> None:
+        # With NCCL, posting only launches kernels.
+        self.post_seconds = 0.0 if began is None or device is not None else time.perf_counter() - began
         self.device = device
         self.limited = limited
         self.fills: dict[int, Tensor] = {}
@@ -381,6 +387,7 @@ class DistributedPending:
         traffic = Traffic(
             sent={peer: buffer.nbytes for peer, buffer in self.sends.items()},
             received={peer: buffer.nbytes for peer, buffer in self.receives.items()},
+            overlapped_seconds=self.post_seconds if self.works else 0.0,
         )
         # Without a timeout here, gloo uses the one its group was created with. With NCCL, a timeout blocks the host.
         limit = [timedelta(seconds=self.transport.timeout)] if self.limited else []

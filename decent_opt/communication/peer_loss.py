@@ -179,12 +179,13 @@ class SurvivorsTransport(DistributedTransport):
         self._board = StatusBoard(dist.PrefixStore("board", store), rank)
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> DistributedPending:
+        began = time.perf_counter()
         works: list[tuple[int, dist.Work]] = []
         for peer, buffer in receives.items():
             works.append((peer, self._guarded(partial(self.group.recv, [buffer], peer, 0), peer, round)))
         for peer, buffer in sends.items():
             works.append((peer, self._guarded(partial(self.group.send, [buffer], peer, 0), peer, round)))
-        return DistributedPending(self, works, dict(sends), dict(receives), round)
+        return DistributedPending(self, works, dict(sends), dict(receives), round, began=began)
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
         for tensor in tensors:

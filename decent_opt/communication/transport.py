@@ -22,7 +22,7 @@ class Traffic:
     sent: dict[int, int] = field(default_factory=dict)  # peer -> bytes
     received: dict[int, int] = field(default_factory=dict)  # peer -> bytes
     wait_seconds: dict[int, float] = field(default_factory=dict)  # peer -> seconds until its message arrived
-    overlapped_seconds: float = 0.0  # further seconds that another thread has waited while training continued
+    overlapped_seconds: float = 0.0  # further seconds of the transfer: posting it, and the waits of another thread
 
     def include(self, other: Traffic) -> None:
         """Add the bytes and waiting times of another exchange."""

@@ -65,7 +65,7 @@ class Measurement:
 
     # -- counting ------------------------------------------------------------------------------------------------
 
-    def count_exchange(self, costs: Costs, transfer_seconds: float | None, is_round: bool, plain_scale: float) -> Costs:
+    def count_exchange(self, costs: Costs, transfer_seconds: float | None, is_round: bool) -> Costs:
         """Count an exchange for the bandwidth and the host, and return what it adds to a step. See `RunReport.add`."""
         if transfer_seconds is not None and self.steps >= UNTIMED_STEPS:
             self.bandwidth.add(costs.sent_bytes, transfer_seconds)
@@ -74,7 +74,7 @@ class Measurement:
         self._count_for_host(costs)
         costs.sent_bytes *= self.network.turns
         replaced = self.steps + 1 - self._covered_steps if is_round else 1
-        costs.plain_bytes = round(costs.plain_bytes * replaced * plain_scale)
+        costs.plain_bytes *= replaced
         self._covered_steps = self.steps + 1
         return costs
 
@@ -115,6 +115,12 @@ class Measurement:
             self.bandwidth.share()
         if self.host is not None:
             self.host.end_step(self._progress())
+
+    def count_plain_step(self, nbytes: int) -> None:
+        """Count a step that the engine took before the clock and the count of the host's traffic started."""
+        self.steps += 1
+        self._covered_steps += 1
+        self.total.include(Costs(steps=1, sent_bytes=nbytes, plain_bytes=nbytes))
 
     def skip_timing(self) -> None:
         """Leave the step in progress out of the timed steps."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from decent_opt.monitoring.activity import record_active
@@ -42,7 +42,9 @@ class Monitor:
         record_active()  # Every optimizer, hook and engine creates a monitor.
 
     def emit(self, record: RoundRecord) -> None:
-        """Add a record."""
+        """Add a record, after converting its baseline to the dtype in which the engine would reduce gradients."""
+        if self.report.plain_scale != 1:
+            record = replace(record, allreduce_bytes=round(record.allreduce_bytes * self.report.plain_scale))
         self.records.append(record)
         total = self.totals[record.kind]
         total.exchanges += 1

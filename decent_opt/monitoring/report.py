@@ -68,7 +68,8 @@ class RunReport:
         reason: Why the method was chosen, if the caller knows better than the class that communicates.
         info: The engine that would send the same tensors uncompressed.
         is_tunable: False if the caller knows that the 1-bit sync does not suit the optimizer.
-        plain_scale: The share of their bytes that the engine would send, if the script casts gradients to 16 bits.
+        plain_scale: The engine's bytes per byte of those tensors, if it reduces gradients in another dtype. The
+            `Monitor` applies it to each record.
         plain_sends_more: Whether the script would send far more than those bytes, as with torch's Muon on DTensors.
         is_sharded: Whether the model is sharded across hosts.
         sharding_options: The options that are set and need such a model.
@@ -203,7 +204,11 @@ class RunReport:
             is_round: Whether it replaces one all-reduce of `plain_bytes` for each step since the last exchange.
         """
         count_compiled_step()
-        self._include(self._measurement.count_exchange(costs, transfer_seconds, is_round, self.plain_scale))
+        self._include(self._measurement.count_exchange(costs, transfer_seconds, is_round))
+
+    def add_plain_step(self, nbytes: int) -> None:
+        """Count a step that ended before `connect`, in which the engine itself sent `nbytes`."""
+        self._measurement.count_plain_step(round(nbytes * self.plain_scale))
 
     def add_wait(self, seconds: float) -> None:
         """Count a wait for messages that are too small to say anything about the bandwidth."""

@@ -21,7 +21,8 @@ class RoundRecord:
         step: The number of completed optimizer steps, including the one that the exchange belongs to.
         round: The index of the round, starting at 0. It is -1 for gradients.
         bytes_sent, bytes_received: The bytes per peer. Collectives that do not distinguish peers use the key -1.
-        allreduce_bytes: What a ring all-reduce of the same tensors would have sent: 2 (n - 1) / n of their bytes.
+        allreduce_bytes: What a ring all-reduce of the same tensors would have sent: 2 (n - 1) / n of their bytes, in
+            the dtype in which the engine reduces gradients.
         encode_seconds, decode_seconds: The time to encode the outgoing messages, and to mix in the received ones.
         wait_seconds: The time spent waiting for each peer's message. With NCCL the host does not wait. The quantized
             all-reduce then repeats the device's times of a recent step, and other methods have launch times only.
@@ -32,7 +33,8 @@ class RoundRecord:
         error: For CPD-SGDM, ||x - xhat||^2 before the message was encoded, otherwise None.
         not_finite: The names of this worker's tensors that were infinite or NaN and that the exchange replaced.
         workers: The number of workers that took part, or 0 if it is unknown.
-        overlapped_seconds: The time that the messages took in addition to `wait_seconds`, while training continued.
+        overlapped_seconds: The time that the messages took in addition to `wait_seconds`, while they were being posted
+            or training continued.
         host_seconds: The time of the default method's exact collectives among the ranks of this host. It may overlap
             with compute and with the other times, and includes waiting for a slower rank of the host.
     """

@@ -33,7 +33,7 @@ from decent_opt.algorithms.presets import preset_of
 from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
 from decent_opt.buckets.collectives import broadcast_
-from decent_opt.communication import DistributedTransport, Transport, agreement
+from decent_opt.communication import DistributedTransport, Transport, agreement, ring_all_reduce_bytes
 from decent_opt.communication.survey import one_worker_per_host, survey
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
@@ -44,6 +44,7 @@ from decent_opt.monitoring.estimate import Method
 from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.initial_sync import digests
+from decent_opt.state.lora import warn_if_both_factors_train
 from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, PRESET, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
 from decent_opt.state.saved_options import record_options, saved_method
@@ -148,6 +149,8 @@ class Worker:
         if transport.rank == 0 and not self.alone:
             warn_about_bare_period(config, setup, self.replica)
             warn_about_options(self.replica, self.config, self.group[GAMMA])
+            if intra_node is None or intra_node.rank == 0:
+                warn_if_both_factors_train(self.replica.parameters().items())
         self.algorithm.on_load(fresh)
 
         self.elastic: ElasticGroup | None = None
@@ -322,6 +325,11 @@ class Worker:
         """Record an exact average of gradients that an integration started at `began` and has just finished."""
         self.algorithm.record("gradient", -1, exact_average_stats(sent, began), gradients)
 
+    def report_plain_step(self) -> None:
+        """Add a step to the report that the engine's own all-reduce completed before this worker was created."""
+        nbytes = sum(p.nbytes for p in self.replica.parameters().values() if p.requires_grad)
+        self._monitor.report.add_plain_step(ring_all_reduce_bytes(nbytes, self.transport.size))
+
     # -- exact averages; all are collective ----------------------------------------------------------------------
 
     def consensus_(self) -> None:
@@ -418,6 +426,8 @@ class Worker:
         """Continue with a new set of islands, from their exact average and with a new gamma. Collective among them."""
         if self.alone and self._in_warmup:
             self.local_step.end_learning()
+        if self.alone and transport.size > 1:  # An island starts alone, so its constructor has not warned.
+            warn_if_both_factors_train(self.replica.parameters().items())
         setup = self._setup_for(transport, self._options)
         if self.group[GAMMA] == self._default_gamma:
             self.group[GAMMA] = None  # the user has not edited it, and the new topology has its own

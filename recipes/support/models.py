@@ -17,6 +17,7 @@ from transformers import (
 )
 
 from decent_opt.errors import ConfigError
+from decent_opt.state.lora import freeze_random_factors
 
 
 def new_model(arch: str, layers: int, width: int, heads: int, context: int, tokenizer: Any) -> Any:
@@ -151,9 +152,7 @@ def with_adapters(model: Any, rank: int, task: str, targets: Sequence[str] | Non
         adapted = get_peft_model(model, config)
     except ValueError as error:
         raise ConfigError(f"peft cannot add LoRA to {type(model).__name__} ({shorten(str(error), 150)})") from None
-    for name, parameter in adapted.named_parameters():
-        if ".lora_A." in name:
-            parameter.requires_grad_(False)
+    freeze_random_factors(adapted.named_parameters())
     return adapted
 
 

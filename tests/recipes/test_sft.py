@@ -80,6 +80,23 @@ def test_lora_uses_the_default_method(ranks: RankPool, model: str, tmp_path: Pat
     assert 4 < last_log(tmp_path / "out", "decent/compression_ratio") < 8  # 4 bits, and the scales of short rows
 
 
+def count_lora_warnings(rank: int, folder: Path, flags: list[str]) -> int:
+    with mock.patch("decent_opt.state.lora.logger") as logger:
+        on_a_host(rank, "ab", folder, flags)
+    return int(logger.warning.call_count)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_lora_with_local_steps_warns_unless_a_is_frozen(model: str, tmp_path: Path) -> None:
+    given = flags(model, tmp_path, lora=4, decent_opt="pd", max_steps=2)
+    with RankPool(timeout=200) as pool:  # The other tests' ranks have enabled another method.
+        assert pool.run(count_lora_warnings, 2, (tmp_path, given)) == [1, 0]
+        assert pool.run(count_lora_warnings, 2, (tmp_path, [*given, "--freeze_lora_a"])) == [0, 0]
+    saved = load_file(tmp_path / "out" / "adapter_model.safetensors")
+    assert any("lora_A" in name for name in saved) and all(matrix.any() for matrix in saved.values())
+
+
 def sharded(rank: int, layout: str, folder: Path, flags: list[str], module: str = "decent_opt.recipes.sft") -> float:
     """Run the recipe with one host per rank, and return the fraction of a matrix that this rank holds."""
     sft = importlib.import_module(module)

@@ -51,9 +51,11 @@ class Outbox:
         """Wait for all messages. What the busiest queue took beyond this wait counts as overlapped."""
         began = time.perf_counter()
         traffic = Traffic()
+        busiest = 0.0
         while self._sends:
-            traffic.include(self._sends.popitem()[1].result())
-        busiest = max(traffic.wait_seconds.values(), default=0.0)
+            queue = self._sends.popitem()[1].result()
+            traffic.include(queue)
+            busiest = max(busiest, sum(queue.wait_seconds.values()) + queue.overlapped_seconds)
         while self._receives:
             traffic.include(self._receives.pop(0).wait())
         waited = time.perf_counter() - began

@@ -217,6 +217,14 @@ def report_replaced(ddp: DistributedDataParallel, hook: Hook, allreduce: Quantiz
         announcements.say(f"the {method} replaces {hook.name}")
 
 
+def plain_scale_of(ddp: DistributedDataParallel) -> float:
+    """Return the bytes that a model's own all-reduce sends per byte of its gradients."""
+    hook = hook_of(ddp)
+    if hook is not None and hook.is_mean_of(ddp) and not hook.keeps_dtype:
+        return share_in_16_bits(ddp.parameters())
+    return 1.0
+
+
 def warn_if_hook_is_lost(ddp: DistributedDataParallel) -> None:
     """Warn before DDP's synchronization is disabled, if the script's hook does more than average gradients."""
     hook = hook_of(ddp)

@@ -18,6 +18,7 @@ from typing import Any, cast
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from decent_opt.buckets.collectives import average_
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
@@ -35,6 +36,7 @@ from decent_opt.integrations._internal.deepspeed.private_api import (
 )
 from decent_opt.monitoring import RoundRecord
 from decent_opt.state.initial_sync import broadcast_differing_
+from decent_opt.state.lora import warn_if_both_factors_train
 from decent_opt.state.param_groups import DUE, ROUND
 from decent_opt.worker.local_step import Scaling
 from decent_opt.worker.worker import Worker
@@ -81,6 +83,13 @@ class DecentEngine(EngineExtension):
             self.monitor,
             dict(engine.module.named_buffers()),
         )
+        # Rounds mix the master weights, but DeepSpeed would send gradients, which usually have 16 bits.
+        weights = self._trained_masters()
+        if nbytes := sum(weight.nbytes for weight in weights):
+            numel = sum(weight.numel() for weight in weights)
+            self.monitor.report.plain_scale = numel * engine.communication_data_type.itemsize / nbytes
+        if masters.shares and engine.global_rank == 0 and not self.rounds.alone:  # The worker sees only flat shards.
+            warn_if_both_factors_train(engine.module.named_parameters())
         untrained = untrained_parameters(engine) if masters.shares else {}
         share_engine_edits(engine, identical=untrained.values() if config.sync_init else ())
         if config.sync_init and not self.rounds.alone:
@@ -163,7 +172,8 @@ class DecentEngine(EngineExtension):
         numel = sum(p.numel() for p in self.engine.module.parameters() if p.requires_grad)
         dtype: torch.dtype = self.engine.communication_data_type
         sent = ring_all_reduce_bytes(numel * dtype.itemsize, self.rounds.transport.size)
-        self.monitor.emit(RoundRecord("gradient", self.engine.global_steps, -1, {-1: sent}, {-1: sent}, sent))
+        unscaled = round(sent / self.monitor.report.plain_scale)  # The monitor expects the master weights' dtype.
+        self.monitor.emit(RoundRecord("gradient", self.engine.global_steps, -1, {-1: sent}, {-1: sent}, unscaled))
 
     def _average_gradients(self) -> None:
         """Average gradients across shard groups during the warm-up. ZeRO only averages them within a group."""
@@ -171,7 +181,10 @@ class DecentEngine(EngineExtension):
             start_time = time.perf_counter()
             gradients = self.masters.gradients()
             sent, _ = average_(self.rounds.transport, gradients, self.rounds.bucket_bytes)
-            self.rounds.record_gradient_average(sent, start_time, gradients)
+            self.rounds.record_gradient_average(sent, start_time, self._trained_masters())
+
+    def _trained_masters(self) -> list[Tensor]:
+        return [weight for weight in self.rounds.replica.parameters().values() if weight.requires_grad]
 
     def enter_loaded(self, state_dict: dict[str, Any] | None) -> None:
         """Restore decent-opt's state after DeepSpeed has loaded a checkpoint.

@@ -165,6 +165,19 @@ def fsdp_groups(model: nn.Module) -> list[FSDPParamGroup]:
     return groups
 
 
+def plain_scale_of(model: nn.Module) -> float:
+    """Return the bytes that HSDP's all-reduce sends per byte of the trained parameters, under their mixed precision."""
+    stored = 0
+    reduced = 0
+    for parameter in fsdp_parameters(fsdp_groups(model)):
+        weight = parameter.sharded_param
+        if weight.requires_grad and not is_ddp_ignored(weight):
+            dtype = parameter.mp_policy.reduce_dtype or parameter.mp_policy.param_dtype or weight.dtype
+            stored += weight.numel() * weight.dtype.itemsize
+            reduced += weight.numel() * dtype.itemsize
+    return reduced / stored if stored else 1.0
+
+
 def fsdp_parameters(groups: Iterable[FSDPParamGroup]) -> list[FSDPParam]:
     """Return FSDP2's record of each parameter in the groups."""
     return [parameter for group in groups for parameter in group.fsdp_params]

@@ -199,7 +199,8 @@ def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, k
     result = json.loads(printed)
     assert result["hooks"] == ["quantized_hook"]
     assert result["steps"] == 8
-    assert 5 < result["ratio"] < 8
+    plain_bits = 16 if kind == "half_hook" else 32
+    assert 4 < plain_bits / result["ratio"] < 6.4
     assert result["last"] < result["first"]
     if kind != "join":
         final_weights(tmp_path)

@@ -1,0 +1,44 @@
+"""What a DeepSpeed run with local steps says about itself, although its rounds see only float32 master weights."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Any
+from unittest import mock
+
+import pytest
+from torch import nn
+
+from decent_opt.testing import RankPool
+from tests.integrations.deepspeed import small_deepspeed as small
+from tests.integrations.deepspeed.small_deepspeed import Cell
+
+pytest.importorskip("deepspeed", reason="deepspeed is not installed")
+NUMEL = 6 * 8 + 8 * 2
+
+
+def train(rank: int, cell: Cell, more: dict[str, Any]) -> tuple[list[tuple[str, int]], int]:
+    model = nn.Sequential(OrderedDict(lora_A=nn.Linear(6, 8, bias=False), lora_B=nn.Linear(8, 2, bias=False)))
+    block = {"algorithm": "pd", "period": 1, "warmup_steps": 1} | ({"shard_group_size": 1} if cell.stage else {})
+    with mock.patch("decent_opt.state.lora.logger") as logger:
+        engine = small.engine_of(cell, small.settings(cell, block, **more), model)
+    list(small.train(engine, cell, rank, range(2)))
+    engine.decent.close()
+    baselines = [(record.kind, record.allreduce_bytes) for record in engine.decent.monitor.records]
+    return baselines, logger.warning.call_count
+
+
+@pytest.mark.parametrize(
+    ("cell", "more", "itemsize"),
+    [
+        (Cell(0, "bf16"), {}, 2),
+        (Cell(2, "bf16"), {}, 2),
+        (Cell(3, "bf16"), {}, 2),
+        (Cell(2, "bf16"), {"communication_data_type": "fp32"}, 4),
+        (Cell(0, "fp32"), {"communication_data_type": "bf16"}, 2),
+    ],
+    ids=str,
+)
+def test_baseline_and_lora_warning(deepspeed_ranks: RankPool, cell: Cell, more: dict[str, Any], itemsize: int) -> None:
+    baselines = [("gradient", itemsize * NUMEL), ("gossip", itemsize * NUMEL)]
+    assert deepspeed_ranks.run(train, 2, (cell, more)) == [(baselines, 1), (baselines, 0)]

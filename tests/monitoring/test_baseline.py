@@ -1,0 +1,66 @@
+"""The report counts every step, all of a transfer's time, and the bytes that the engine would really send."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+from unittest import mock
+
+import torch
+from torch import nn
+
+from decent_opt import RoundRecord, decentralize
+from decent_opt.communication import DistributedTransport
+from decent_opt.monitoring import Monitor
+from decent_opt.monitoring.measurement import Summary
+from decent_opt.testing import RankPool
+
+WIDTH = 8
+NUMEL = WIDTH * WIDTH
+SEND_SECONDS = 0.01
+
+
+def train(model: nn.Module, steps: int, after_plain_step: bool = False) -> Summary:
+    optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm="pd", period=2)
+    if after_plain_step:
+        optimizer.rounds.report_plain_step()
+    for _ in range(steps):
+        optimizer.step()
+    optimizer.close()
+    return optimizer.monitor.report._summary()
+
+
+def test_sinks_totals_and_report_share_the_baseline() -> None:
+    seen: list[RoundRecord] = []
+    monitor = Monitor([seen.append])
+    monitor.report.plain_scale = 0.5
+    monitor.emit(RoundRecord("gradient", 1, -1, {1: 50}, {1: 50}, 400))
+    assert seen[0].allreduce_bytes == monitor.totals["gradient"].allreduce_bytes == 200
+    assert monitor.report._measurement.step.plain_bytes == 200
+
+
+def after_a_plain_step(rank: int) -> Summary:
+    return train(nn.Linear(WIDTH, WIDTH, bias=False), 4, after_plain_step=True)
+
+
+def test_a_plain_first_step_counts(ranks: RankPool) -> None:
+    summary = ranks.run(after_a_plain_step, 2)[0]
+    assert (summary.steps, summary.plain_bytes) == (5, 5 * 4 * NUMEL)
+    assert summary.sent_bytes > 3 * 4 * NUMEL  # that step, and two rounds with headers
+
+
+def with_blocking_sends(rank: int) -> Summary:
+    isend = DistributedTransport._isend
+
+    def blocking(*args: Any) -> Any:
+        work = isend(*args)
+        time.sleep(SEND_SECONDS)
+        return work
+
+    with mock.patch.object(DistributedTransport, "_isend", blocking):
+        return train(nn.Linear(WIDTH, WIDTH, bias=False), 20)
+
+
+def test_bandwidth_includes_a_transfer_that_ends_while_it_is_posted(ranks: RankPool) -> None:
+    for summary in ranks.run(with_blocking_sends, 2):
+        assert summary.bits_per_second <= 8 * summary.sent_bytes / (10 * SEND_SECONDS)
