@@ -67,7 +67,7 @@ MODULES: dict[str, str] = {
     "checkpoint.source": "checkpoint.loading",
     "checkpoint_files": "checkpoint.files",
     "checkpoint_resized": "checkpoint.resized",
-    "cli.config_deepspeed": "cli.config",
+    "cli.config_deepspeed": "cli.config_files",
     "cli.doctor_checks": "cli.doctor.gpu_checks",
     "cli.doctor_cluster": "cli.doctor.cluster_checks",
     "cli.doctor_collectives": "cli.doctor.collective_benchmarks",

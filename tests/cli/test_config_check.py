@@ -68,8 +68,8 @@ def test_invalid_config_is_rejected(options: dict[str, Any], more: list[str], se
 def test_valid_config_passes_and_lists_unchecked_options(options: dict[str, Any], told: str, tmp_path: Path) -> None:
     result = checked(tmp_path, options)
     assert result.exit_code == 0, result.output
-    method, _, notes = result.stderr.partition(", because the options ask for it\n")
-    assert method.startswith("Method:")
+    method, layout, notes = result.stderr.split("\n", 2)
+    assert method.startswith("Method:") and layout.startswith("Layout:")
     assert told in notes and bool(told) == bool(notes)
 
 
@@ -111,7 +111,7 @@ def test_the_shipped_deepspeed_files_pass(file: Path) -> None:
     result = runner.invoke(app, ["config", "check", str(file)])
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout).items() >= json.loads(file.read_text("utf-8"))["decent_opt"].items()
-    assert 'Only its "decent_opt" block was checked' in result.stderr
+    assert result.stderr.count("because") == 1 and "Layout: DeepSpeed ZeRO-" in result.stderr
 
 
 def checked_deepspeed(folder: Path, rest: str) -> Result:
@@ -123,10 +123,12 @@ def checked_deepspeed(folder: Path, rest: str) -> Result:
 @pytest.mark.parametrize(
     ("rest", "option", "told"),
     [
-        ('// fewer\n"decent_opt": {"bits": 2, /* at most */}, # end\n}', ("bits", 2), '"decent_opt" block was'),
-        ('"decent_opt": "lossless"}', ("lossless", True), '"decent_opt" block was'),
-        ('"decent_opt_blocks": {"tau": 0.5}}', ("tau", 0.5), '"decent_opt_blocks" block was'),
-        ('"seed": 1}', ("report", True), 'It has no "decent_opt" block'),
+        ('// fewer\n"decent_opt": {"bits": 2, /* at most */}, # end\n}', ("bits", 2), "all-reduce"),
+        ('"decent_opt": "lossless"}', ("lossless", True), "all-reduce"),
+        ('"decent_opt_blocks": {"tau": 0.5}}', ("tau", 0.5), "m/n blocks"),
+        ('"seed": 1}', ("bits", 4), "it is the default"),
+        ('"decent_opt": "blocks", "zero_optimization": {"stage": 3}}', ("weight_share", 1), "sparse exchange"),
+        ('"decent_opt": "pd", "zero_optimization": {"stage": 3, "mics_shard_size": 2}}', ("period", 8), "per host"),
     ],
 )
 def test_deepspeed_files_are_read_as_deepspeed_does(rest: str, option: tuple, told: str, tmp_path: Path) -> None:
@@ -147,6 +149,8 @@ def test_deepspeed_files_are_read_as_deepspeed_does(rest: str, option: tuple, to
         ('"decent_opt": {"bits": 2, "bits": 3}}', "'bits' appears 2 times"),
         ('"decent_opt_blocks": {}, "zero_optimization": {"stage": 2}}', "stage must be 0"),
         ('"decent_opt": {"bits": 2}', "must be valid JSON"),
+        ('"decent_opt": {"estimator": "unbiased"}, "zero_optimization": {"stage": 3}}', 'must be "cyclic"'),
+        ('"decent_opt": "pd", "fp16": {"enabled": true}}', "fp16 must be disabled"),
         ("/* open", "must be valid JSON"),
     ],
 )
@@ -161,3 +165,50 @@ def test_only_comments_need_deepspeeds_parser(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setitem(sys.modules, "hjson", None)
     assert checked_deepspeed(tmp_path, '"decent_opt": {}}').exit_code == 0
     assert "install deepspeed or hjson" in checked_deepspeed(tmp_path, '"decent_opt": {},}').stderr
+
+
+@pytest.mark.parametrize("name", ["allreduce", "lossless", "sparse", "onebit", "pd", "cpd", "blocks"])
+def test_the_printed_options_are_few_and_select_the_same_run(name: str) -> None:
+    first = runner.invoke(app, ["config", "check", name])
+    assert len(json.loads(first.stdout)) <= 4
+    assert runner.invoke(app, ["config", "check", first.stdout]).output.startswith(first.output)
+
+
+FSDP2 = "FSDP\nfsdp_config: {fsdp_version: 2}"
+
+
+@pytest.mark.parametrize(
+    ("engine", "options", "status", "told"),
+    [
+        ("MULTI_GPU", "pd", 0, "Layout: DDP, one replica per rank"),
+        ("MULTI_GPU", "off", 0, "Method: none"),
+        ("MULTI_GPU", "{topology: hypercube}", 2, "topology hypercube must"),
+        ("MULTI_GPU\nnum_proceses: 2", "pd", 2, "num_proceses"),
+        ("NO", "pd", 0, "a single process"),
+        ("MEGATRON_LM", "", 0, "Method: none"),
+        ("MEGATRON_LM", "pd", 2, "distributed_type must be"),
+        ("FSDP", "blocks", 0, "Method: sparse exchange"),
+        ("FSDP", "pd", 2, "with FSDP1"),
+        (FSDP2, "{topology: hypercube}", 0, "Layout: FSDP2, one replica per host"),
+        (FSDP2, "{shard_group_size: 4}", 2, "divisor of the 6 ranks"),
+        (FSDP2 + "\nmixed_precision: fp16", "pd", 2, "mixed_precision must be"),
+        (FSDP2 + "\nparallelism_config: {parallelism_config_tp_size: 2}", "pd", 2, "only data parallelism"),
+        ("DEEPSPEED\ndeepspeed_config: {zero_stage: 3, offload_param_device: nvme}", "pd", 2, "got 'nvme'"),
+        ("DEEPSPEED\ndeepspeed_config: {gradient_accumulation_steps: 4}", "{micro_batches: 2}", 2, "steps (4)"),
+        ("DEEPSPEED\ndeepspeed_config: {deepspeed_config_file: ds.json}", "", 0, "Method: CPD-SGDM"),
+        ("DEEPSPEED\ndeepspeed_config: {deepspeed_config_file: ds.json}", "sparse", 0, "ZeRO-3, sharded as"),
+        ("DEEPSPEED\ndeepspeed_config: {deepspeed_config_file: no.json}", "pd", 2, "readable file, got no.json"),
+    ],
+)
+def test_accelerate_files(
+    engine: str, options: str, status: int, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("accelerate")
+    monkeypatch.chdir(tmp_path)
+    Path("ds.json").write_text('{"zero_optimization": {"stage": 3}, "decent_opt": "cpd"}', "utf-8")
+    text = f"num_machines: 2\nnum_processes: 6\ndistributed_type: {engine}\ndecent_opt: {options}\n"
+    Path("acc.yaml").write_text(text, "utf-8")
+    result = runner.invoke(app, ["config", "check", "acc.yaml"])
+    assert result.exit_code == status, result.output
+    assert told in result.stderr
+    assert not status or "acc.yaml" in result.stderr

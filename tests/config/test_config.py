@@ -653,10 +653,7 @@ def test_the_command_checks_a_file(tmp_path: Path) -> None:
     path = write(tmp_path, "a.yaml", "period: 4\ntopology: hypercube\n")
     result = runner.invoke(app, ["check", str(path), "--size", "4"])
     assert result.exit_code == 0, result.output
-    assert json.loads(result.stdout) == DecentConfig(period=4, topology="hypercube").model_dump(
-        exclude={"bits", "tau", "estimator", "lossless", "micro_batches", "cache_device", "cache_gb", "strict_cache"}
-        | {"cached_export", "timeout", "weight_share"}
-    )
+    assert json.loads(result.stdout) == {"algorithm": "pd", "period": 4, "topology": "hypercube"}
     result = runner.invoke(app, ["check", str(path), "--size", "6"])
     assert result.exit_code == 2 and result.stderr.startswith("decent-opt: topology hypercube must ")
     result = runner.invoke(app, ["check", str(path)])

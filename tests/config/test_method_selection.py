@@ -119,25 +119,25 @@ RESUMED_WITH_OPTIONS = """
 """
 
 # The decisions that integrations take before they create a worker. After "local", FSDP2 continues like `decentralize`,
-# so RMSprop can still get the all-reduce. `config check` is shown with the methods that it names.
+# so RMSprop can still get the all-reduce. `config check` names the launcher's method.
 FRAMEWORKS = """
     options              launcher   DeepSpeed  FSDP2,AdamW  FSDP2,RMSprop  FSDP2,Adafactor  check*
-    none                 allreduce  local      local        local          allreduce        allreduce/onebit/cpd
-    warmup_steps=0*      allreduce  local      local        local          allreduce        allreduce/onebit/cpd
-    warmup_steps=5       local      local      local        local          local            onebit/cpd
-    shard_state=False*   allreduce  local      local        local          allreduce        allreduce/onebit/cpd
-    sync_init=False      allreduce  local      local        local          local            allreduce/pd
+    none                 allreduce  local      local        local          allreduce        allreduce
+    warmup_steps=0*      allreduce  local      local        local          allreduce        allreduce
+    warmup_steps=5       local      local      local        local          local            onebit
+    shard_state=False*   allreduce  local      local        local          allreduce        allreduce
+    sync_init=False      allreduce  local      local        local          local            allreduce
     algorithm=allreduce  allreduce  allreduce  allreduce    allreduce      allreduce        allreduce
-    algorithm=onebit     local      local      local        local          local            onebit/cpd
+    algorithm=onebit     local      local      local        local          local            onebit
     algorithm=pd         local      local      local        local          local            pd
     algorithm=cpd        local      local      local        local          local            cpd
     bits=3               allreduce  allreduce  allreduce    allreduce      allreduce        allreduce
-    compressor=sign      local      local      local        local          local            onebit/cpd
+    compressor=sign      local      local      local        local          local            onebit
     compressor=int8      local      local      local        local          local            cpd
     period=4             local      local      local        local          local            pd
-    period=auto          local      local      local        local          local            onebit/cpd
-    outer_momentum=0*    allreduce  local      local        local          allreduce        allreduce/onebit/cpd
-    overlap_steps=0*     allreduce  local      local        local          allreduce        allreduce/onebit/cpd
+    period=auto          local      local      local        local          local            onebit
+    outer_momentum=0*    allreduce  local      local        local          allreduce        allreduce
+    overlap_steps=0*     allreduce  local      local        local          allreduce        allreduce
     algorithm=blocks*    blocks     blocks     blocks       blocks         blocks           blocks
     tau=0.5*             blocks     blocks     blocks       blocks         blocks           blocks
 """

@@ -83,6 +83,6 @@ def test_an_older_pickle_is_not_sparse() -> None:
 
 def test_config_check_spells_out_the_preset() -> None:
     result = CliRunner().invoke(app, ["config", "check", "sparse"])
-    assert json.JSONDecoder().raw_decode(result.stdout)[0].items() >= PRESET.items()
+    assert json.loads(result.stdout) == {"algorithm": "sparse", "tau": 0.5, "bits": 2, "weight_share": 0.1}
     assert "sparse exchange" in result.output
     assert "sparse" in DecentConfig.json_schema()["properties"]["algorithm"]["enum"]

@@ -24,7 +24,7 @@ def with_block(source: Source, settings: Mapping[str, Any]) -> Source:
     if settings.get(BLOCK) is not None:
         return Layers((*layers, _layer(BLOCK, settings[BLOCK])), has_shards)
     if BLOCKS in settings and not keeps_blocks(settings):
-        return Layers((*layers, _blocks_layer(settings)), has_shards)
+        return Layers((*layers, blocks_layer(settings)), has_shards)
     return Layers(layers, has_shards) if has_shards else source
 
 
@@ -48,10 +48,11 @@ def _blocks_under_launcher(settings: Mapping[str, Any]) -> DecentConfig | None:
     is_valid = BLOCK not in settings and isinstance(settings[BLOCKS], dict)  # Otherwise `check_blocks` raises.
     if not is_valid or not any(layer.priority < Priority.BLOCK for layer in process_layers()):
         return None
-    return merge(Layers((_blocks_layer(settings),)))
+    return merge(Layers((blocks_layer(settings),)))
 
 
-def _blocks_layer(settings: Mapping[str, Any]) -> Layer:
+def blocks_layer(settings: Mapping[str, Any]) -> Layer:
+    """Return a valid `decent_opt_blocks` block as a source of options."""
     shared = {name: value for name, value in settings[BLOCKS].items() if name in _SHARED_WITH_BLOCKS}
     return _layer(BLOCKS, {"algorithm": "blocks", **shared})
 

@@ -78,6 +78,16 @@ def check_settings(settings: dict[str, Any], model: Any, optimizer: Any, config:
         make_compressor(config.compressor)
 
 
+def check_own_layout(config: DecentConfig, accumulation_steps: int | None) -> None:
+    """Raise `ConfigError` for options that an engine in its own layout cannot follow. The steps may be unknown."""
+    check_buffers(config)
+    if accumulation_steps is not None and config.micro_batches not in (None, 1, accumulation_steps):
+        raise ConfigError(
+            f"micro_batches must be unset, 1 or DeepSpeed's gradient_accumulation_steps ({accumulation_steps}), got "
+            f"{config.micro_batches}."
+        )
+
+
 def check_buffers(config: DecentConfig) -> None:
     """Raise `ConfigError` if a method that averages gradients is asked to synchronize buffers."""
     if "buffers" in config.model_fields_set and config.buffers != "local":
@@ -125,15 +135,8 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
 
 def _replica_problems(settings: dict[str, Any], model: Any, config: DecentConfig) -> Iterator[str]:
     """Yield an error message for each setting that works only in an engine that keeps its own layout."""
-    from deepspeed.accelerator import get_accelerator
-    from deepspeed.moe.layer import MoE
-    from deepspeed.runtime.pipe.module import PipelineModule
-
-    if isinstance(model, PipelineModule):
-        yield (
-            "model must be unsharded or sharded by ZeRO, got a PipelineModule. For a model that does not fit on one "
-            "rank, use ZeRO stage 3 with shard_group_size."
-        )
+    if model is not None:  # `config check` has no model, and may run without DeepSpeed or the job's device.
+        yield from _model_problems(model)
     for path, allowed, reason in _SETTINGS:
         value = _lookup(settings, path)
         if value not in allowed and (config.has_rounds or path not in _ONLY_WITH_ROUNDS):
@@ -145,8 +148,26 @@ def _replica_problems(settings: dict[str, Any], model: Any, config: DecentConfig
                 "fp16 must be disabled with ZeRO stage 0, where DeepSpeed unscales gradients without having scaled the "
                 'loss. Set "bf16": {"enabled": true}, or use stage 1 with "shard_group_size": 1.'
             )
-        if not get_accelerator().is_fp16_supported():
+        if model is not None and not _supports_fp16():
             yield 'fp16 must be disabled on this device, which does not support it. Set "bf16": {"enabled": true}.'
+
+
+def _supports_fp16() -> bool:
+    from deepspeed.accelerator import get_accelerator
+
+    return bool(get_accelerator().is_fp16_supported())
+
+
+def _model_problems(model: Any) -> Iterator[str]:
+    """Yield an error message if the model cannot be divided into replicas."""
+    from deepspeed.moe.layer import MoE
+    from deepspeed.runtime.pipe.module import PipelineModule
+
+    if isinstance(model, PipelineModule):
+        yield (
+            "model must be unsharded or sharded by ZeRO, got a PipelineModule. For a model that does not fit on one "
+            "rank, use ZeRO stage 3 with shard_group_size."
+        )
     if isinstance(model, torch.nn.Module) and any(isinstance(module, MoE) for module in model.modules()):
         yield "model must be dense, got one with MoE layers, whose experts differ between ranks."
 

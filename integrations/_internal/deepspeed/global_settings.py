@@ -28,7 +28,7 @@ def without_cross_host_sharding(settings: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(zero, dict):
         return settings
     dropped = [name for name, off in _CROSS_HOST.items() if zero.get(name) not in off]
-    if dropped and dist.get_rank() == 0:
+    if dropped and (not dist.is_initialized() or dist.get_rank() == 0):
         _warn_of_dropped(", ".join(dropped))
     return {**settings, "zero_optimization": {name: value for name, value in zero.items() if name not in _CROSS_HOST}}
 

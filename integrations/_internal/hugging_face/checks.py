@@ -31,7 +31,13 @@ def check_accelerator(accelerator: Accelerator) -> None:
     """
     check_backend(accelerator)
     parallel = accelerator.parallelism_config
-    if parallel is not None and parallel.non_data_parallel_size > 1 and not keeps_sharding(accelerator):
+    if parallel is not None:
+        check_parallelism(parallel.non_data_parallel_size > 1, keeps_sharding(accelerator))
+
+
+def check_parallelism(has_model_parallelism: bool, keeps_layout: bool) -> None:
+    """Raise `ConfigError` if tensors or sequences are split although decent-opt forms the replicas."""
+    if has_model_parallelism and not keeps_layout:
         raise ConfigError(
             "parallelism_config must use only data parallelism when decent-opt forms the replicas, got tensor, context "
             f"or sequence parallelism. Remove tp_size, cp_size and sp_size, or {_USE_DEFAULT}."
@@ -43,20 +49,24 @@ def check_backend(accelerator: Accelerator) -> None:
     ACCELERATE.check(accelerator)
     if accelerator.num_processes > 1:
         PROCESS_GROUPS.check()
-    kind = accelerator.distributed_type
     if dist.is_initialized() and dist.get_world_size() != accelerator.num_processes:
         raise Unsupported(
             f"num_processes must be the number of launched processes, {dist.get_world_size()}, got "
             f"{accelerator.num_processes}, because Accelerate found no GPU. Set ACCELERATE_USE_CPU=true, or pass "
             "--use_cpu to a Trainer."
         )
-    if kind in (DistributedType.MEGATRON_LM, DistributedType.XLA):
-        raise Unsupported(
-            f"distributed_type must be DDP, FSDP or DeepSpeed, got {kind.value}. Use DDP with one process per GPU."
-        )
+    check_distributed_type(accelerator.distributed_type)
     if accelerator.mixed_precision == "fp8" and accelerator.fp8_backend == "MSAMP":  # Newer versions lack it.
         raise Unsupported(
             'The fp8 backend must be "TE" or "AO", got "MSAMP", which keeps gradients in a tensor type of its own.'
+        )
+
+
+def check_distributed_type(kind: DistributedType) -> None:
+    """Raise `Unsupported` for an engine of Accelerate whose gradients no method can exchange."""
+    if kind in (DistributedType.MEGATRON_LM, DistributedType.XLA):
+        raise Unsupported(
+            f"distributed_type must be DDP, FSDP or DeepSpeed, got {kind.value}. Use DDP with one process per GPU."
         )
 
 
@@ -68,9 +78,14 @@ def check_accelerator_for_local_steps(accelerator: Accelerator) -> None:
             f"comm_hook must not be set with local steps, which send no gradients, got {hook.value!r}. Remove it, or "
             'use algorithm="allreduce".'
         )
-    if accelerator.mixed_precision == "fp8":
+    check_precision_for_local_steps(accelerator.mixed_precision, accelerator.is_fsdp2)
+
+
+def check_precision_for_local_steps(mixed_precision: str | None, is_fsdp2: bool) -> None:
+    """Raise `ConfigError` for a value of Accelerate's `mixed_precision` that local steps do not support."""
+    if mixed_precision == "fp8":
         raise ConfigError('mixed_precision must not be "fp8" with local steps. Use "bf16" or algorithm="allreduce".')
-    if accelerator.is_fsdp2 and accelerator.mixed_precision == "fp16":
+    if is_fsdp2 and mixed_precision == "fp16":
         raise ConfigError(
             'mixed_precision must be "no" or "bf16" with FSDP2 and local steps, got "fp16". Use "bf16" or '
             'algorithm="allreduce".'

@@ -77,8 +77,8 @@ def test_a_command_may_begin_with_variables() -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("--compare --config onebit true", "--compare needs the quantized all-reduce without shard_group_size"),
-        ('--config {"shard_group_size":2} DECENT_OPT_COMPARE=1 true', "DECENT_OPT_COMPARE needs the quantized"),
+        ("--compare --config onebit true", "--compare needs the default method or sparse without shard_group_size"),
+        ('--config {"shard_group_size":2} DECENT_OPT_COMPARE=1 true', "DECENT_OPT_COMPARE needs the default"),
         ("DECENT_OPT_REQUIRE=maybe true", "DECENT_OPT_REQUIRE must be 1 or 0, got 'maybe'."),
         ("DECENT_OPT_DISABLE=2 true", "DECENT_OPT_DISABLE must be 1 or 0, got '2'."),
         ("--config of true", "and the launcher also takes off"),

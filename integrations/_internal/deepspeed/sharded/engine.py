@@ -9,9 +9,8 @@ from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.config.method_rules import JOB_OPTIONS
-from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import attach
-from decent_opt.integrations._internal.deepspeed.checks import check_buffers
+from decent_opt.integrations._internal.deepspeed.checks import check_own_layout
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
 from decent_opt.integrations._internal.deepspeed.sharded.adapter import ZeROAdapter
 from decent_opt.integrations._internal.deepspeed.sharded.checkpoint import wrap_checkpoints
@@ -32,7 +31,7 @@ class ShardedEngine(IdenticalReplicas):
         super().__init__(engine, config)
         self.requested = config
         self._attachment = attach(ZeROAdapter(engine, config), config, self.monitor)
-        _check_options(engine, config)
+        check_own_layout(config, None if engine.basic_optimizer is None else engine.gradient_accumulation_steps())
         if self._attachment.sharded.active:
             self.replacements.after(engine, "destroy", self._release)
         if engine.basic_optimizer is not None:
@@ -63,13 +62,3 @@ class ShardedEngine(IdenticalReplicas):
         """Free the memory. The collectives stay, because ranks may get here at different times and gather later."""
         self._attachment.sharded.clear()
         self.monitor.sinks.clear()  # The parameters would keep the engine alive through them.
-
-
-def _check_options(engine: Any, config: DecentConfig) -> None:
-    check_buffers(config)
-    steps = engine.gradient_accumulation_steps()
-    if engine.basic_optimizer is not None and config.micro_batches not in (None, 1, steps):
-        raise ConfigError(
-            f"micro_batches must be unset, 1 or DeepSpeed's gradient_accumulation_steps ({steps}), got "
-            f"{config.micro_batches}."
-        )
