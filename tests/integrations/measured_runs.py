@@ -33,9 +33,9 @@ def network(bits_per_gpu):
     """Pretend that gloo is NCCL, and that this rank's all-gathers have this speed."""
     time_all_gather = bandwidth_test._time_all_gather
 
-    def timed(*args):
-        time_all_gather(*args)
-        return 1.0, 1 / bits_per_gpu
+    def timed(link, nbytes, device):
+        time_all_gather(link, nbytes, device)
+        return float(nbytes > bandwidth_test._LATENCY_BYTES), 1 / bits_per_gpu  # no latency, and one size suffices
 
     with (
         mock.patch.object(fast_network, "_uses_nccl", return_value=True),

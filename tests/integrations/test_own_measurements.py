@@ -404,7 +404,7 @@ def measured(rank, bits_per_host):
 
     def all_gather(output, shard, group):
         sizes.append(output.nbytes)
-        clock.now += 1e-4 + 8 * (output.nbytes - shard.nbytes) / bits_per_host + (len(sizes) == 3)
+        clock.now += 1e-4 + 8 * (output.nbytes - shard.nbytes) / bits_per_host + (len(sizes) == 6)
 
     with (
         mock.patch.object(bandwidth_test, "time", SimpleNamespace(perf_counter=lambda: clock.now)),
