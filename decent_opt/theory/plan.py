@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import reduce
 
-from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
+from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
 from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.theory import host_memory, memory, message_sizes, overhead
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
@@ -146,6 +146,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     host_bytes = memory_per_host(job, method)
     known = _evidence(run, method)
     sends_per_micro_batch = method.sharded and job.accumulation > 1 and not job.uses_megatron
+    measured = _measured_bits_per_gpu(job, link, processor) if method.is_default else 0.0
     return Row(
         method=method,
         seconds=seconds,
@@ -160,14 +161,15 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         cache_bytes=job.gpus_per_host * cache.nbytes,
         pcie_seconds=pcie_seconds,
         micro_batch_wait=repeated - job.step if sends_per_micro_batch else 0.0,
-        steps_aside=method.is_default and _is_fast(job, link, processor),
+        steps_aside=measured >= FAST_BITS_PER_GPU,
+        compares=UNCERTAIN_BITS_PER_GPU <= measured < FAST_BITS_PER_GPU,
     )
 
 
-def _is_fast(job: Job, link: Link, processor: Processor) -> bool:
-    """Return whether the launcher would find NCCL's all-gather fast enough to step aside. It does not time gloo."""
+def _measured_bits_per_gpu(job: Job, link: Link, processor: Processor) -> float:
+    """Return the rate that the launcher would find for NCCL's all-gather, or 0 for gloo, which it does not time."""
     rate = min(link.all_reduce_rate or link.rate, link.inside)
-    return processor.is_gpu and 8 * rate / job.gpus_per_host >= FAST_BITS_PER_GPU
+    return 8 * rate / job.gpus_per_host if processor.is_gpu else 0.0
 
 
 def _pcie_seconds(processor: Processor, *uses: host_memory.HostUse) -> float:
@@ -326,7 +328,9 @@ def _inside_bytes(job: Job, method: Method) -> float:
     """Return the bytes per step that each GPU sends to the others of its host."""
     if method.mixes == "ranks":
         return 0.0
-    others = (job.gpus_per_host - 1) / job.gpus_per_host
+    # A plain ring over all ranks passes the other hosts' shards through each GPU too.
+    is_one_ring = method.baseline and method.mixes == "world" and job.gpus_per_host > 1
+    others = 1 - 1 / (job.workers if is_one_ring else job.gpus_per_host)
     if method.cached:
         return others * (job.all_gather_bytes + job.reductions * job.reduced_bytes)
     return others * (job.fsdp_bytes if method.sharded else 2 * job.gradient_bytes)

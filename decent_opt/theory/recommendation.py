@@ -40,6 +40,7 @@ class Row:
         micro_batch_wait: The seconds per step that the GPU waits for traffic that every micro-batch repeats.
         steps_aside: Whether it is the default on a network so fast that the launcher leaves the training plain. The
             estimates are those with compression.
+        compares: Whether it is the default on a network on which the launcher times both ways by itself.
     """
 
     method: Method
@@ -56,6 +57,7 @@ class Row:
     pcie_seconds: float = 0.0
     micro_batch_wait: float = 0.0
     steps_aside: bool = False
+    compares: bool = False
 
     @property
     def plain(self) -> bool:

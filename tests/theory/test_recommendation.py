@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
+from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
 from decent_opt.theory.methods import DDP
 from decent_opt.theory.plan import plan
-from decent_opt.theory.recommendation import Verdict, default_row, recommended, verdict
+from decent_opt.theory.recommendation import Verdict, default_row, own_baseline, recommended, verdict
 from decent_opt.theory.time import Job, Link, Processor
 
 JOB = Job(16, 1e9, 1.0, 8)
@@ -37,8 +37,22 @@ def test_a_difference_must_exceed_the_error(plain_seconds: float, default_second
 
 
 @pytest.mark.parametrize(
-    ("share", "processor", "steps_aside"), [(0.99, GPU, False), (1.0, GPU, True), (1.0, Processor(), False)]
+    ("bits", "processor", "compares", "steps_aside"),
+    [
+        (0.99 * UNCERTAIN_BITS_PER_GPU, GPU, False, False),
+        (UNCERTAIN_BITS_PER_GPU, GPU, True, False),
+        (0.99 * FAST_BITS_PER_GPU, GPU, True, False),
+        (FAST_BITS_PER_GPU, GPU, False, True),
+        (UNCERTAIN_BITS_PER_GPU, Processor(), False, False),
+        (FAST_BITS_PER_GPU, Processor(), False, False),
+    ],
 )
-def test_the_default_steps_aside_at_the_launchers_rate(share: float, processor: Processor, steps_aside: bool) -> None:
-    link = Link(share * FAST_BITS_PER_GPU / 8 * JOB.gpus_per_host, 0.0)
-    assert default_row(plan(JOB, link, processor)).steps_aside == steps_aside
+def test_the_ranges_are_the_launchers(bits: float, processor: Processor, compares: bool, steps_aside: bool) -> None:
+    default = default_row(plan(JOB, Link(bits / 8 * JOB.gpus_per_host, 0.0), processor))
+    assert (default.compares, default.steps_aside) == (compares, steps_aside)
+
+
+def test_a_plain_ring_passes_all_other_shards_over_pcie() -> None:
+    job = Job(8, 8e9, 1.0, 4, precision="bf16-mixed", engine="fsdp2")
+    rows = plan(job, Link.nominal(800e9, 1e-5, inside=12e9, rdma=True), GPU)
+    assert own_baseline(rows).seconds == pytest.approx(7 / 8 * job.fsdp_bytes / 12e9, rel=0.01)
