@@ -42,6 +42,13 @@ class LauncherState:
         self.reads: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # models that are averaged when read
         self.rendezvous: Any = None  # None with one worker, or if training continues after the loss of a peer
         self.has_used_own_replica = False
+        self.saves = 0  # the averages that saves of sharded models have caused
+
+        # local steps under FSDP2, in `launcher/fsdp_loops.py`
+        self.optimizers: WeakSet[Optimizer] = WeakSet()
+        self.pending_loops: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()
+        self.sharded_loops: WeakSet[Any] = WeakSet()
+        self.replica_transports: dict[Any, Any] = {}  # by mesh, to the ranks that hold the same shards
 
     def reset(self) -> None:
         """Forget the script, but not the patches."""

@@ -14,7 +14,7 @@ from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
-from decent_opt.config import DecentConfig, Source
+from decent_opt.config import Source
 from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
@@ -57,14 +57,11 @@ def decentralize_shards(
 ) -> Decentralized:
     """Put a `Decentralized` that steps this rank's shards inside a prepared optimizer, and return it. Collective."""
     # Imported lazily, so that runs without FSDP2 do not depend on its private classes.
+    from decent_opt.integrations._internal.fsdp.groups import without_layout
     from decent_opt.integrations.fsdp import decentralize
 
     mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
-    options = merge(config)
-    # The mesh already defines the layout, so drop the options that describe the same one.
-    same = ("auto", "host", mesh.size(1))
-    layout = {name for name in ("shard_group_size", "host_size") if getattr(options, name) in same}
-    others = DecentConfig(**{name: getattr(options, name) for name in options.model_fields_set - layout}).mark_merged()
+    others = without_layout(merge(config), mesh)
     base: torch.optim.Optimizer = optimizer.optimizer
     inner = decentralize(model, base, mesh=mesh, choose_method=False, config=others)
     optimizer.optimizer = inner

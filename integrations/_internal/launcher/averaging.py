@@ -5,12 +5,17 @@ A training loop does not announce that it is about to evaluate. Replicas are the
 * Barriers and the end of an epoch, which DDP also requires all ranks to reach after the same step.
 * The start of a pass over a distributed data loader, `model.eval()` and `model.state_dict()`, but only if all ranks get
   there (`rendezvous.py`). A rank that is alone continues with its own replica.
+
+Saves of plain FSDP2 scripts always average, because they would combine the shards of different replicas.
 """
 
 from __future__ import annotations
 
 import functools
 import logging
+import sys
+import threading
+import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -32,6 +37,7 @@ logger = logging.getLogger(__name__)
 # A script that calls `eval()` or `state_dict()` after fewer steps uses it for training, for example to update a moving
 # average. Averaging that often would send more than the rounds do.
 MIN_STEPS_BETWEEN_READS = 16
+SAVES_BEFORE_WARNING = 8
 
 
 class _Reads:
@@ -52,6 +58,10 @@ class _Reads:
     def count_step(self) -> None:
         """Record a step that has ended."""
         self._steps += 1
+        self.take_sample()
+
+    def take_sample(self) -> None:
+        """Record that the present weights are the trained ones."""
         self._after_step = self._sample()
 
     def wants_average(self, method: str) -> bool:
@@ -60,7 +70,11 @@ class _Reads:
             return False
         steps_between = self._steps - self._called_at[method]
         self._called_at[method] = self._steps
-        return steps_between >= MIN_STEPS_BETWEEN_READS and all(map(torch.equal, self._sample(), self._after_step))
+        return steps_between >= MIN_STEPS_BETWEEN_READS and not self.is_swapped()
+
+    def is_swapped(self) -> bool:
+        """Return whether the weights have changed since the last step."""
+        return not all(map(torch.equal, self._sample(), self._after_step))
 
     def _sample(self) -> list[Tensor]:
         return [p.detach().as_strided((min(p.numel(), 64),), (1,)).clone() for p in self._sampled]
@@ -96,6 +110,7 @@ def average_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
     reads = _Reads(rounds, methods)
     script.reads[model] = reads
     Replacements().after(rounds, "after_step", reads.count_step)
+    Replacements().after(rounds, "consensus_", reads.take_sample)
 
 
 def registered() -> list[Worker]:
@@ -114,10 +129,38 @@ def average_replicas() -> None:
     _average()
 
 
+def average_for_saving() -> bool:
+    """Average the replicas before shards are saved, and return whether all ranks are here for further collectives.
+
+    If the script has swapped in other weights, the method must not restart from them, so the caller averages those.
+    """
+    rendezvous = script.rendezvous
+    if not dist.is_initialized() or threading.current_thread() is not threading.main_thread():
+        return False
+    if rendezvous is None:
+        _average()
+        return True
+    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+    if any(name.startswith("torch.distributed.checkpoint.") for name in callers):
+        # These functions are collective. `all_arrive` could be misled by the collectives of an asynchronous save.
+        rendezvous.barrier()
+    elif not rendezvous.all_arrive(Point.SAVE):
+        _meet_if_all_arrive()  # The others may be waiting at a barrier.
+        return False
+    for rounds in registered():
+        rounds.wait_until_read()
+    is_swapped = any(reads.is_swapped() for reads in script.reads.values())
+    if _stepped() and not rendezvous.start_sum_(torch.tensor([float(is_swapped)], dtype=torch.float64))():
+        _count_save()
+        _average()
+    return True
+
+
 def patch_averaging_points() -> None:
     """Patch distributed data loaders, `dist.barrier` and the methods that read a model to average the replicas."""
     patch("torch.utils.data.DataLoader", __iter__=_average_if_distributed(DataLoader.__iter__))
     after_import("accelerate.data_loader", _patch_accelerate)
+    after_import("torch.distributed.checkpoint", _patch_checkpoint)
     barrier = dist.barrier
     train = nn.Module.train
     state_dict = nn.Module.state_dict
@@ -200,6 +243,33 @@ def _before_read(model: nn.Module, method: str) -> None:
         tensors = tuple(t for t in (*model.parameters(), *model.buffers()) if not t.is_inference())
         with torch.autograd._unsafe_preserve_version_counter(tensors):
             _meet_if_all_arrive()
+
+
+def _count_save() -> None:
+    script.saves += 1
+    steps = max(rounds.group[STEP] for rounds in registered())
+    if script.saves == SAVES_BEFORE_WARNING and steps < script.saves * MIN_STEPS_BETWEEN_READS and not dist.get_rank():
+        logger.warning(
+            "state_dict() has averaged the replicas %d times in %d steps, and sends the whole model each time. Save "
+            "less often, and update a moving average from parameters().",
+            script.saves,
+            steps,
+        )
+
+
+def _patch_checkpoint(module: Any) -> None:
+    """Average in `save` itself, whose DTensors may come from `named_parameters` or from an earlier `state_dict`."""
+
+    def averaging(save: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(save)
+        def average_and_save(*args: Any, **kwargs: Any) -> Any:
+            if script.replica_transports:
+                average_for_saving()
+            return save(*args, **kwargs)
+
+        return average_and_save
+
+    patch("torch.distributed.checkpoint", save=averaging(module.save), async_save=averaging(module.async_save))
 
 
 def _patch_accelerate(module: Any) -> None:

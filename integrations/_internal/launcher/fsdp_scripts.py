@@ -1,7 +1,8 @@
 """Run an unmodified FSDP2 script. Its collectives are replaced at the first forward pass, when it has its weights.
 
 By default the script's mesh is kept. With `shard_group_size` or another method, `fully_shard` gets a mesh of shard
-groups in place of a one-dimensional mesh of all ranks, and the script sees an ordinary HSDP model.
+groups in place of a one-dimensional mesh of all ranks, and the script sees an ordinary HSDP model. Methods with
+local steps continue in `fsdp_loops.py`.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.process import process
 
@@ -159,13 +161,15 @@ def _before_forward(state: Any, connect: Callable[..., None]) -> None:
     type(state)._lazy_init(state)
     model = state._modules[0]
     if becomes_root and not is_left_plain(model):
-        trains = torch.is_grad_enabled()
         # The first pass may be an evaluation.
         with torch.inference_mode(False), torch.no_grad(), plain_if_unsupported(model):
-            connect(model, trains=trains)
+            connect(model)
+    if torch.is_grad_enabled() and model in script.pending_loops:
+        with torch.no_grad():
+            script.pending_loops[model].before_training_pass(model)
 
 
-def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded", **_: object) -> None:
+def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded") -> None:
     """Replace the collectives on the script's mesh, unless an integration has. Collective over the model's ranks."""
     from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 
@@ -175,7 +179,7 @@ def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded"
             announce(attachment, type(model).__name__, f", {verb} by FSDP2")
 
 
-def _connect_replicated(model: nn.Module, **_: object) -> None:
+def _connect_replicated(model: nn.Module) -> None:
     """Replace the all-reduce of FSDP2's `replicate`. Collective over the model's ranks.
 
     Raises:
@@ -193,12 +197,8 @@ def _connect_replicated(model: nn.Module, **_: object) -> None:
         )
 
 
-def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
-    """Replace the all-reduce between the model's replicas, unless the script has called decent_opt itself. Collective.
-
-    Raises:
-        ConfigError: If the options select a method with local steps.
-    """
+def _connect(model: nn.Module, mesh: DeviceMesh) -> None:
+    """Replace the all-reduce between the model's replicas, unless the script has done so itself. Collective."""
     from decent_opt.integrations._internal.fsdp.allreduce import (
         groups_by_replicas,
         quantize_all_reduce,
@@ -216,14 +216,11 @@ def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
         _connect_as_sharded(model, announces=True)
     elif not config.has_rounds:
         allreduce = quantize_all_reduce(model, mesh=mesh, config=config)
-        allreduce.monitor.report.is_tunable = False  # Local steps are refused below.
+        allreduce.monitor.report.is_tunable = False  # The optimizer is unknown, and may not be able to step shards.
         what = f"{name} with FSDP2 in {mesh.size(0)} shard groups"
         tell_replaced(what, mesh.size(), [], config, monitor=allreduce.monitor)
         tell_if_state_is_unsaved(allreduce)
-    elif trains:  # After an evaluation, the script may still call `decentralize`.
-        raise ConfigError(
-            'algorithm must be "allreduce" or "blocks" for an unmodified FSDP2 script, whose clipping and checkpoints '
-            "need identical replicas, got options of a method with local steps. Remove them, or add to the script:"
-            "\n    from decent_opt.integrations.fsdp import decentralize"
-            "\n    optimizer = decentralize(model, optimizer)"
-        )
+    else:
+        from decent_opt.integrations._internal.launcher.fsdp_loops import PendingLoop
+
+        script.pending_loops[model] = PendingLoop(model, mesh)

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from decent_opt._patching import add_global_hook, once, patch_everywhere
+from decent_opt._patching import add_global_hook, once, patch, patch_everywhere
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
@@ -45,6 +45,14 @@ def patch_local_steps() -> None:
     patch_averaging_points()
     patch_scalars()
     add_global_hook(register_optimizer_step_post_hook, _after_step)
+    initialize = Optimizer.__init__
+
+    @functools.wraps(initialize)
+    def __init__(self: Optimizer, *args: Any, **kwargs: Any) -> None:
+        initialize(self, *args, **kwargs)
+        script.optimizers.add(self)  # `fsdp_loops.py` needs a model's optimizer before the first backward pass.
+
+    patch("torch.optim.Optimizer", __init__=__init__)
 
 
 class LauncherGossipState(GossipState):
@@ -103,8 +111,9 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     @functools.wraps(clip)
     def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
         parameters = clip_grad.listed(parameters)
-        for state in (state for model in script.ddp_models for _, state in model._comm_hooks):
-            if isinstance(state, LauncherGossipState) and clip_grad.estimates_mean(state.rounds, parameters):
+        hooks = (state for model in script.ddp_models for _, state in model._comm_hooks)
+        for state in (*(hook for hook in hooks if isinstance(hook, LauncherGossipState)), *script.sharded_loops):
+            if clip_grad.estimates_mean(state.rounds, parameters):
                 return clip_grad.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
         return clip(parameters, max_norm, *args, **kwargs)
 

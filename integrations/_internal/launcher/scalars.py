@@ -99,6 +99,12 @@ class _DeferredTensor(Tensor):
         deferred.compute = functools.cache(compute)
         return deferred
 
+    def full_tensor(self) -> Tensor:
+        """Return the norm. Under FSDP2, scripts expect a DTensor."""
+        return self
+
+    to_local = full_tensor
+
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         given = (args, kwargs or {})

@@ -110,12 +110,10 @@ def other_methods(rank: int) -> None:
         model(rank, 0).backward()
         optimizer.step()
         assert optimizer.consensus_distance() > 0  # the script's own choice stands
-        with configured("onebit"), pytest.raises(ConfigError, match="unmodified FSDP2 script"):
-            fsdp.fully_shard(Model())(rank, 0)
 
 
 @long
-def test_an_fsdp_script_must_call_decentralize_for_local_steps(deepspeed_ranks: RankPool) -> None:
+def test_an_fsdp_script_may_call_decentralize_itself(deepspeed_ranks: RankPool) -> None:
     deepspeed_ranks.run(other_methods, 4)
 
 
