@@ -4,8 +4,7 @@ While a bucket group starts its collectives, its module sees stand-ins for them 
 checks for NaN, overlap and the optimizer thus remain Megatron's own code, and so do the collectives of tensor, pipeline
 and expert parallelism.
 
-Megatron reduces gradients once per step, so nothing is held. Every rank has all weights of its model part, so their
-differences are decoded against the live buffer, as with ZeRO-1.
+Megatron reduces gradients once per step, so nothing is held. `weights.py` has the all-gathers.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from torch import Tensor
 from decent_opt._patching import replaced
 from decent_opt._private_api import MEGATRON, check_instance
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.sharded.collectives import Collectives
 from decent_opt.collectives.sharded.group import shard_group
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.config import DecentConfig
@@ -38,6 +36,7 @@ from decent_opt.integrations._internal.attachment import (
 )
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.megatron.buckets import Bucket
+from decent_opt.integrations._internal.megatron.weights import BucketWeights
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring.engine_info import EngineInfo
 
@@ -123,6 +122,7 @@ class MegatronAdapter(EngineAdapter):
         self._attachment = attachment
         if not attachment.has_collectives:
             return
+        self._weights = BucketWeights(attachment.sharded)
         replacements = attachment.replacements
         for index, group in enumerate(self._replicas):  # Experts have replicas of their own.
             allreduce = connect_replicas(group, attachment.config) if index else attachment.allreduce
@@ -169,7 +169,7 @@ class MegatronAdapter(EngineAdapter):
         with replaced(
             module,
             _coalescing_manager=coalescing,
-            dist_all_gather_func=stand_in(self._all_gather, module.dist_all_gather_func),
+            dist_all_gather_func=stand_in(self._weights.all_gather, module.dist_all_gather_func),
             dist_reduce_scatter_func=stand_in(self._reduce_scatter, module.dist_reduce_scatter_func),
             torch=_TorchProxy(DistributedProxy(all_reduce=stand_in(self._all_reduce, dist.all_reduce))),
         ):
@@ -187,13 +187,6 @@ class MegatronAdapter(EngineAdapter):
 
     # -- the collectives, which return what must be awaited ------------------------------------------------------
 
-    def _all_gather(self, bucket: Bucket, plain: Callable[[], Any], weights: Tensor, group: Any, **_: Any) -> Any:
-        if (collectives := self._attachment.sharded.over(group)) is None:
-            return plain()
-        # It waits for the host, so another stream would overlap nothing.
-        collectives.weights.refresh_(weights.detach(), [(bucket, len(weights) // collectives.group.size)])
-        return SideWork("Megatron's weights", weights.device, lambda: None)  # Megatron may wait on another stream.
-
     def _reduce_scatter(
         self, bucket: Bucket, plain: Callable[[], Any], shard: Tensor, op: Any, group: Any, **_: Any
     ) -> Any:
@@ -204,7 +197,7 @@ class MegatronAdapter(EngineAdapter):
 
         def reduce() -> None:
             collectives.gradients.reduce_(bucket.layout(size), bucket.gradients, shard, scale, hold=False)
-            _remember_weights(collectives, bucket)
+            self._weights.remember(collectives, bucket)
 
         return SideWork("Megatron's gradients", shard.device, reduce)
 
@@ -221,13 +214,6 @@ class MegatronAdapter(EngineAdapter):
                 gradients.mul_(allreduce.size)
 
         return SideWork("Megatron's gradients", gradients.device, reduce)
-
-
-def _remember_weights(collectives: Collectives, bucket: Bucket) -> None:
-    """Keep this rank's shard from before the optimizer's step, as the base of its difference."""
-    assert bucket.weights is not None
-    own = bucket.weights.detach().view(collectives.group.size, -1)[collectives.group.rank]
-    collectives.weights.remember(own, [(bucket, len(own))])
 
 
 def _shard_group_of(bucket_group: Any) -> dist.ProcessGroup | None:
