@@ -110,6 +110,7 @@ PROCESS_GROUPS = PrivateApi(
         "torch.distributed": ("ProcessGroup._device_types", "ProcessGroup._get_backend"),
         "torch.distributed.distributed_c10d": (
             "_abort_process_group",
+            "_coalescing_manager",
             "_get_default_store",
             "_new_process_group_helper",
             "_world.pg_group_ranks",

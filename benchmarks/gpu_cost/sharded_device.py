@@ -7,8 +7,9 @@ of the step, copies carry it along, and it serves as the checksum. The package t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from typing import Any
 
 import torch
@@ -108,11 +109,11 @@ class EchoTransport(StubTransport):
                     buffer.copy_(sends[peer])
         return self
 
-    def all_gather_(self, output: Tensor, own: Tensor) -> None:
-        self._launch("nccl all-gather", output, own)
+    def all_gather_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        self._launch("nccl all-gather", *chain(*pairs))
 
-    def reduce_scatter_(self, own: Tensor, whole: Tensor) -> None:
-        self._launch("nccl reduce-scatter", own, whole)
+    def reduce_scatter_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        self._launch("nccl reduce-scatter", *chain(*pairs))
 
     def gather(self, item: object) -> list[object]:
         self._device.transfers["round_trips"] += 1

@@ -11,7 +11,7 @@ import time
 import uuid
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -211,15 +211,15 @@ class DistributedTransport:
 
     # These three serve NCCL, whose calls do not block the host, so only the stream is watched.
 
-    def all_gather_(self, output: Tensor, own: Tensor) -> None:
-        """Fill a flat tensor with every rank's part. `own` may be this rank's place in it."""
-        self._guarded(partial(_all_gather, output, own, group=self.group), None, -1)
-        self._watch_stream(own.device, self.carries)
+    def all_gather_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        """For each (output, own), fill the flat output with every rank's part. `own` may be this rank's place in it."""
+        self._guarded(partial(self._coalesce, _all_gather, pairs), None, -1)
+        self._watch_stream(pairs[0][0].device, self.carries)
 
-    def reduce_scatter_(self, own: Tensor, whole: Tensor) -> None:
-        """Write the sum of this rank's part of a flat tensor to `own`, which may be that part."""
-        self._guarded(partial(_reduce_scatter, own, whole, group=self.group), None, -1)
-        self._watch_stream(own.device, self.carries)
+    def reduce_scatter_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        """For each (own, whole), write the sum of this rank's part of `whole` to `own`, which may be that part."""
+        self._guarded(partial(self._coalesce, _reduce_scatter, pairs), None, -1)
+        self._watch_stream(pairs[0][0].device, self.carries)
 
     def reduce_(self, tensor: Tensor, target: int) -> None:
         """Overwrite a tensor on the target rank with its sum."""
@@ -251,6 +251,12 @@ class DistributedTransport:
         self._group = self._board = None
         if self._drop is not None:
             self._drop.detach()
+
+    def _coalesce(self, collective: Callable[..., object], pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        """Run a collective on each output and input, in one launch."""
+        with dist.distributed_c10d._coalescing_manager(self.group) if len(pairs) > 1 else nullcontext():
+            for pair in pairs:
+                collective(*pair, group=self.group)
 
     def _irecv(self, buffer: Tensor, peer: int) -> dist.Work:
         return self.group.recv([buffer], peer, 0)  # the checks of `dist.irecv` would take longer than this

@@ -48,7 +48,7 @@ def test_waits_and_bytes_follow_from_the_design(layout: str, hosts: int, gathers
 def test_a_call_takes_one_native_collective_per_host() -> None:
     middle = count([ROOT, LAYER], "fsdp2", 3, steps=["fast"]).steps["fast"].parts[1]
     collectives = {name: launches for name, launches in middle.operations.items() if name.startswith("nccl")}
-    assert collectives == {"nccl all-gather": 3 * 3, "nccl reduce-scatter": 2 * 3}
+    assert collectives == {"nccl all-gather": 3 * 3, "nccl reduce-scatter": 2}
 
 
 @pytest.mark.parametrize(("layout", "hosts"), [("fsdp2", 4), ("zero3", 2)])

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from emulated_gpu.nccl import Communicator
 
-from decent_opt.collectives.sharded import messages
+from decent_opt.collectives.sharded import host, messages
 from decent_opt.communication import side_stream
 from decent_opt.communication.groups import HOST_CHANNELS
 from tests.gpu.frameworks import fsdp1, fsdp2, launched, on_hosts, relative_error, zero
@@ -107,7 +107,10 @@ def overlapping_work():
                     del pending[earlier]
         plain(work)
 
-    with mock.patch.multiple(side_stream.SideWork, __init__=start, wait=wait):
+    with (
+        mock.patch.multiple(side_stream.SideWork, __init__=start, wait=wait),
+        mock.patch.object(host, "STAGE_BYTES", 1),
+    ):
         with_calls(partial(launched, fsdp2, micro_batches=2))
     assert not pending
     return pairs

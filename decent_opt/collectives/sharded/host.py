@@ -5,11 +5,15 @@ and in further *turns* for every g-th after it if that host has more than our g 
 
 With NCCL, a turn of g equal, consecutive rows is one native collective. Any other turn takes a broadcast or a reduce
 per row. Neither sends point to point, for which NCCL needs large buffers per peer. gloo is faster with sends.
+
+The native collectives of several hosts' rows are coalesced into one launch. A large buffer takes several *stages*, so
+that copies and transfers can overlap with them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 import torch
 from torch import Tensor
@@ -20,9 +24,20 @@ from decent_opt.communication.transport import Transport, send_and_receive
 from decent_opt.compression.base import wide
 
 SEND_ELEMENTS = 2**23  # of a row in one exchange over gloo, which bounds the memory for the received terms
+STAGE_BYTES = 2**28  # take about 1 ms over NVLink, beside which a launch is negligible
 
 Bounds = Sequence[int]
 """Where each row begins in a flat buffer, and where the last one ends. It is a `range` if all rows are equally long."""
+
+
+def stages(hosts: Sequence[int], buffer: Tensor) -> list[Sequence[int]]:
+    """Cut a list of all hosts into the stages of a collective on this buffer.
+
+    Nothing but its size may decide, because NCCL's rounding depends on what it coalesces and a resumed run must agree.
+    """
+    count = min(len(hosts), 1 + buffer.nbytes // STAGE_BYTES)
+    bounds = (len(hosts) * stage // count for stage in range(count + 1))
+    return [hosts[start:stop] for start, stop in pairwise(bounds)]
 
 
 class Host:
@@ -41,31 +56,37 @@ class Host:
             self._turns = [[] for _ in hosts]
         self._scratch = Scratch()
 
-    def all_gather_(self, buffer: Tensor, bounds: Bounds, host: int) -> None:
-        """Copy each row of a host's owners from the rank that stands for it to the other ranks."""
+    def all_gather_(self, buffer: Tensor, bounds: Bounds, *hosts: int) -> None:
+        """Copy each row of these hosts' owners from the rank that stands for it to the other ranks."""
         nccl = self.nccl(buffer.device)
-        for turn in self._turns[host]:
+        blocks = []
+        for turn in (turn for host in hosts for turn in self._turns[host]):
             if nccl is None:
                 receives = turn.rows(buffer, bounds)
                 own = receives.pop(self._rank, buffer[:0])
                 send_and_receive(self._transport, dict.fromkeys(self._peers(), own), receives)
             elif turn.is_block and isinstance(bounds, range):
-                nccl.all_gather_(turn.block(buffer, bounds), turn.row(buffer, bounds, self._rank))
+                blocks.append((turn.block(buffer, bounds), turn.row(buffer, bounds, self._rank)))
             else:
                 for source, row in turn.rows(buffer, bounds).items():
                     nccl.broadcast_([row], source)
+        if nccl is not None and blocks:
+            nccl.all_gather_(blocks)
 
-    def reduce_scatter_(self, buffer: Tensor, bounds: Bounds, host: int) -> None:
-        """Sum each row of a host's owners on the rank that stands for it. The other rows are then undefined."""
+    def reduce_scatter_(self, buffer: Tensor, bounds: Bounds, *hosts: int) -> None:
+        """Sum each row of these hosts' owners on the rank that stands for it. The other rows are then undefined."""
         nccl = self.nccl(buffer.device)
-        for turn in self._turns[host]:
+        blocks = []
+        for turn in (turn for host in hosts for turn in self._turns[host]):
             if nccl is None:
                 self._sum_with_sends_(turn.rows(buffer, bounds))
             elif turn.is_block and isinstance(bounds, range):
-                nccl.reduce_scatter_(turn.row(buffer, bounds, self._rank), turn.block(buffer, bounds))
+                blocks.append((turn.row(buffer, bounds, self._rank), turn.block(buffer, bounds)))
             else:
                 for target, row in turn.rows(buffer, bounds).items():
                     nccl.reduce_(row, target)
+        if nccl is not None and blocks:
+            nccl.reduce_scatter_(blocks)
 
     def nccl(self, device: torch.device) -> DistributedTransport | None:
         """Return the transport if its native collectives serve this device."""

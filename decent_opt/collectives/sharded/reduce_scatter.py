@@ -28,6 +28,7 @@ from torch import Tensor
 
 from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.collectives.sharded.held import HeldSums
+from decent_opt.collectives.sharded.host import stages
 from decent_opt.collectives.sharded.layout import BufferLayout, LayoutCache
 from decent_opt.collectives.sharded.memory import MemoryPool
 from decent_opt.collectives.sharded.messages import Batch
@@ -90,17 +91,18 @@ class QuantizedReduceScatter:
             scale = 1
 
         # 1.
-        def sum_rows(host: int) -> None:
+        def sum_rows(hosts: Sequence[int]) -> None:
             if group.has_host_connections:
                 with self._meter.inside_host():
-                    group.host_gradients.reduce_scatter_(buffer, layout.bounds, host)
-            if host == group.host and scale == 1:
+                    group.host_gradients.reduce_scatter_(buffer, layout.bounds, *hosts)
+            if group.host in hosts and scale == 1:
                 output.copy_(layout.row(buffer, group.rank))
-            elif host == group.host:
+            elif group.host in hosts:
                 torch.mul(layout.row(buffer, group.rank), scale, out=output)
 
-        hosts = (*group.other_hosts, group.host)
-        sums = {host: SideWork("sums inside the host", device, partial(sum_rows, host)) for host in hosts}
+        sums: dict[int, SideWork] = {}
+        for hosts in stages((*group.other_hosts, group.host), buffer):
+            sums |= dict.fromkeys(hosts, SideWork("sums inside the host", device, partial(sum_rows, hosts)))
 
         def terms(batch: Batch) -> tuple[Tensor, float]:
             sums[group.host_of[batch.owner]].wait()
