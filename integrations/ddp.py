@@ -32,7 +32,11 @@ from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync, is_grad_sync_disabled
-from decent_opt.integrations._internal.ddp.script_hooks import register_quantized_hook, warn_if_hook_is_lost
+from decent_opt.integrations._internal.ddp.script_hooks import (
+    plain_scale_of,
+    register_quantized_hook,
+    warn_if_hook_is_lost,
+)
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together
@@ -162,6 +166,7 @@ def _take_over(model: nn.Module, optimizer: Decentralized, hosts: Hosts | None) 
             worker.leave_averaging_to_hook(reduced, model.join if hosts is None else None)
     elif hosts is None:
         warn_if_hook_is_lost(model)
+        optimizer.monitor.report.plain_scale = plain_scale_of(model)
         disable_grad_sync(model)
 
 

@@ -48,7 +48,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp.allreduce import check_for_allreduce, is_one_replica, quantize_all_reduce
 from decent_opt.integrations._internal.fsdp.export import export_weights
 from decent_opt.integrations._internal.fsdp.full_model import WholeModel, free_gathered
-from decent_opt.integrations._internal.fsdp.groups import mesh_of, shard_groups
+from decent_opt.integrations._internal.fsdp.groups import mesh_of, plain_scale_of, shard_groups
 from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
 from decent_opt.integrations._internal.fsdp.shards import ShardedModel
 from decent_opt.integrations._internal.fsdp.slices import check_same_slices
@@ -163,6 +163,7 @@ def decentralize(
         decentral.register_step_pre_hook(_refuse_scaling)
         decentral.after_change = partial(free_gathered, model)
     made[-1].monitor.report.info = HSDP
+    made[-1].monitor.report.plain_scale = plain_scale_of(model)
     wait_as_long_as(groups.intra_node, made[-1].rounds)
     watch(model, made[-1])
     return made if isinstance(optimizer, Sequence) else made[0]

@@ -146,6 +146,8 @@ def apply_all() -> None:
 
     if HAS_HOROVOD:
         importlib.import_module("decent_opt.integrations._internal.horovod.unnamed").patch_operations()
+    from decent_opt.collectives.sparse.hooks import _install_hooks
+
     apply_patches()
     patch_local_steps()
     load_on_every_host()
@@ -156,6 +158,9 @@ def apply_all() -> None:
     patch_muon()
     patch_fsdp1()
     _patch_all_gathers()
+    _install_hooks()
+    if HAS_HOROVOD:
+        importlib.import_module("decent_opt.integrations.horovod").patch_horovod_optimizer()
 
 
 def apply_and_revert() -> None:
@@ -193,8 +198,9 @@ def apply_and_revert() -> None:
         for owner, name in set().union(*permanent)
         if owner is not sys and hasattr(owner, name) and not name.startswith("register_optimizer")
     }
-    clip = torch.nn.utils.clip_grad_norm_
-    expected |= {(owner, "clip_grad_norm_") for owner, old in before.items() if old.get("clip_grad_norm_") is clip}
+    for home, name in (("torch.nn.utils", "clip_grad_norm_"), ("horovod.torch", "broadcast_optimizer_state")):
+        function = getattr(sys.modules.get(home), name, object())
+        expected |= {(owner, name) for owner, old in before.items() if old.get(name) is function}
     if not isinstance(vars(PreTrainedModel)["_load_pretrained_model"], staticmethod):  # transformers 4
         expected.remove((PreTrainedModel, "_load_pretrained_model"))
     for _ in range(2):

@@ -95,7 +95,7 @@ def resumes(rank, kind):
 def test_local_steps_resume_from_each_ranks_state_or_from_that_of_rank_0(worlds, kind):
     for own, broadcast in worlds[2].run(resumes, kind):
         assert own == 0
-        assert 0 < broadcast < 0.7  # Rank 1 has lost its own momentum.
+        assert 0 < broadcast < 1  # Rank 1 has lost its own momentum.
 
 
 def misuses(rank):

@@ -6,8 +6,12 @@ import time
 from typing import Any
 from unittest import mock
 
+import pytest
 import torch
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from decent_opt import RoundRecord, decentralize
 from decent_opt.communication import DistributedTransport
@@ -64,3 +68,34 @@ def with_blocking_sends(rank: int) -> Summary:
 def test_bandwidth_includes_a_transfer_that_ends_while_it_is_posted(ranks: RankPool) -> None:
     for summary in ranks.run(with_blocking_sends, 2):
         assert summary.bits_per_second <= 8 * summary.sent_bytes / (10 * SEND_SECONDS)
+
+
+def with_hook(rank: int, hook: str) -> int:
+    model = nn.parallel.DistributedDataParallel(nn.Linear(WIDTH, WIDTH, bias=False))
+    model.register_comm_hook(None, getattr(default_hooks, hook))
+    return train(model, 4).plain_bytes
+
+
+@pytest.mark.parametrize(("hook", "itemsize"), [("fp16_compress_hook", 2), ("allreduce_hook", 4)])
+def test_ddp_hook_is_the_baseline(ranks: RankPool, hook: str, itemsize: int) -> None:
+    assert ranks.run(with_hook, 2, (hook,))[0] == 4 * itemsize * NUMEL
+
+
+def with_policy(rank: int, dtype: torch.dtype, policy: MixedPrecisionPolicy) -> int:
+    model = nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype)
+    fully_shard(model, mesh=init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard")), mp_policy=policy)
+    return train(model, 4).plain_bytes
+
+
+@pytest.mark.parametrize(
+    ("dtype", "policy", "itemsize"),
+    [
+        (torch.float32, MixedPrecisionPolicy(torch.bfloat16), 2),
+        (torch.float32, MixedPrecisionPolicy(torch.bfloat16, torch.float32), 4),
+        (torch.bfloat16, MixedPrecisionPolicy(reduce_dtype=torch.float32), 4),
+    ],
+)
+def test_fsdp_reduce_dtype_is_the_baseline(
+    ranks: RankPool, dtype: torch.dtype, policy: MixedPrecisionPolicy, itemsize: int
+) -> None:
+    assert ranks.run(with_policy, 2, (dtype, policy))[0] == 4 * itemsize * NUMEL

@@ -85,6 +85,11 @@ def patch_ddp(parallel: Any) -> None:
                 gc.collect()
             original_lazy_init(self, *args, **kwargs)
             _register_hook(self)
+            is_resumed = any(trains(optimizer, self) for optimizer in script.resumed_optimizers)
+            if (is_resumed or not uses_allreduce()) and self.process_group.size() > 1:
+                from decent_opt.integrations._internal.launcher.loops import prepare_first_pass
+
+                prepare_first_pass(self)
 
     @functools.wraps(original_join_hook)
     def join_hook(self: DistributedDataParallel, **kwargs: Any) -> Any:
