@@ -86,6 +86,8 @@ class QuantizedState:
         self._allreduce: QuantizedAllReduce | None = self._connect(process_group)
         if model is not None:
             self._allreduce.index(model.parameters())
+        if isinstance(ddp, DistributedDataParallel):
+            self._allreduce.use_device(ddp.device)
         self._is_subgroup = dist.is_initialized() and self._allreduce.size < dist.get_world_size()
 
     @classmethod

@@ -47,7 +47,7 @@ GROUPS = {
 }
 INTEGRATION_LAYERS: list[set[str]] = [
     {"launcher_state"},
-    {"distributed", "divergence", "fallback", "replacements"},
+    {"distributed", "divergence", "duplicates", "fallback", "replacements"},
     {"attachment", "forward_passes"},
     {"ddp", "block_files"},
     {"fsdp", "fsdp1", "deepspeed", "horovod", "megatron"},

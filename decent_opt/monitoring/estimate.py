@@ -48,6 +48,10 @@ class Usage(Enum):
         keywords = ", ".join(f"{name}={json.dumps(value)}" for name, value in options.items())
         return self.value.format(keywords=keywords, json=json.dumps(options))
 
+    def spell_off(self) -> str:
+        """Return how a user of the launcher or of `enable` turns decent-opt off."""
+        return "decent-opt run --config off" if self is Usage.LAUNCHER else self.value.format(json="off")
+
 
 @dataclass(frozen=True)
 class Method:

@@ -426,6 +426,10 @@ class Attachment:
         if self._is_installed:
             return
         self._is_installed = True
+        for collectives in self.sharded.active:
+            collectives.group.use_device(self.device)
+        if self._allreduce is not None:
+            self._allreduce.use_device(self.device)
         self.adapter.install(self)
         self.adapter.follow_exchanges(self)
         if self.has_collectives:

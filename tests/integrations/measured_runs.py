@@ -16,12 +16,12 @@ RESUMES = [True] * 6 + [False] * 4 + [True]  # whether each step is compressed
 
 
 @contextmanager
-def comparing(driver, lossless=True, options=None, **schedule):
+def comparing(driver, lossless=True, options=None, flag="1", **schedule):
     """Yield a run with `--compare`, what it prints, and its clock, which only the test advances."""
     clock = SimpleNamespace(now=0.0)
     time = SimpleNamespace(perf_counter=lambda: clock.now)
     with (
-        mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"),
+        mock.patch.dict(os.environ, DECENT_OPT_COMPARE=flag),
         mock.patch.multiple(comparison, time=time, **SCHEDULE | schedule),
         launched(driver, **(options or ({"lossless": True} if lossless else {}))) as (run, output),
     ):

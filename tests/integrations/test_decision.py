@@ -15,6 +15,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 from decent_opt.communication import votes
+from decent_opt.config import DecentConfig
+from decent_opt.config.method import resolve_method
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
@@ -218,6 +220,35 @@ def test_the_slowest_group_decides_on_stepping_aside(own_ranks, engine, speeds):
     assert results == (is_slow,) * 4
     assert re.findall(r"reached (\S+) Gbit/s", "".join(printed)) == [f"{min(speeds) / 1e9:g}"]
     assert ("4-bit" in printed[0]) == is_slow
+
+
+def compares_unasked(rank, driver, speeds, plain_seconds, saved=None):
+    history = []
+    with network(speeds[rank % 2]), comparing(driver, lossless=False, flag="") as (run, _, clock):
+        for step in range(STEPS):
+            play(run, "l ")
+            attachment = attachment_of(run.model)
+            if saved and step == 0:
+                attachment.state.resume_with(resolve_method(DecentConfig(**saved)))
+            history.append(attachment.is_active)
+            clock.now += 1 if attachment.is_active else plain_seconds
+        assert_copies_are_equal(run)
+    return not all(history), history[-1]
+
+
+@pytest.mark.parametrize(
+    ("speeds", "plain_seconds", "saved", "compares", "compresses"),
+    [
+        ((90e9, 40e9), 1.05, None, True, False),
+        ((20e9, 40e9), 1.2, None, True, True),
+        ((1e9, 40e9), 0.5, None, False, True),
+        ((20e9, 40e9), 0.5, {"bits": 3}, False, True),
+    ],
+    ids=["a small gain", "a clear gain", "one slow group", "the method of a checkpoint"],
+)
+def test_all_groups_compare_in_the_middle_range(own_ranks, speeds, plain_seconds, saved, compares, compresses):
+    results = own_ranks.run(compares_unasked, 4, (OwnPeers(engine="FSDP2"), speeds, plain_seconds, saved))
+    assert results == [(compares, compresses)] * 4
 
 
 class WithTeacher(OwnPeers):

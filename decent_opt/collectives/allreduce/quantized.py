@@ -43,6 +43,7 @@ from decent_opt.communication import Traffic, Transport, agreement
 from decent_opt.communication.background import Background
 from decent_opt.communication.survey import survey
 from decent_opt.communication.two_levels import connect_two_levels
+from decent_opt.communication.warm_up import connect_sends
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
@@ -344,6 +345,13 @@ class QuantizedAllReduce:
                 baseline(self.monitor.report.engine),
             )
 
+    def use_device(self, device: torch.device) -> None:
+        """Make all connections for tensors on this device. The first call is collective."""
+        if device not in self._devices:
+            self._devices.add(device)
+            for level in self._levels:
+                connect_sends(level, device)
+
     def check_same(self, values: Mapping[str, str]) -> None:
         """Raise `Disagreement` on every rank unless all ranks make this call, with the same named values."""
         for level in self._levels:
@@ -382,10 +390,7 @@ class QuantizedAllReduce:
             with agreement(level) as fingerprint:
                 fingerprint["method"] = self.method
                 fingerprint["gradients to average"] = _describe(matrices, dtype)
-            if device.type != "cpu" and device not in self._devices:
-                # NCCL connects a group in its first call, which all ranks must make. Some may have nothing to send.
-                level.average_([torch.zeros(1, device=device)])
-        self._devices.add(device)
+        self.use_device(device)
         self.meter.time_on(device, self.transport)
 
     def _make_partitions(

@@ -28,6 +28,7 @@ from decent_opt.communication.groups import HOST_CHANNELS
 from decent_opt.communication.hosts import consecutive_ranks, find_hosts, ranks_by_name
 from decent_opt.communication.survey import survey
 from decent_opt.communication.transport import global_rank, send_and_receive
+from decent_opt.communication.warm_up import connect_collectives, connect_sends
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement, PeerLost
 
@@ -97,7 +98,7 @@ class ShardGroup:
         self._host_messages: dict[torch.device, Transport] = {}
         self._control_traffic = Traffic()
 
-    # Each connection costs GPU memory, so it is made at its first use, which is collective over its ranks. Weights and
+    # Each connection costs GPU memory, so a job that steps aside makes none. Creating one is collective. Weights and
     # gradients have separate ones, because frameworks run them on different streams.
 
     @cached_property
@@ -124,7 +125,7 @@ class ShardGroup:
         """Return the connection for Muon's sends inside this host, whose ranks are local ones."""
         if device not in self._host_messages:
             self._host_messages[device] = self._connect_host(carries="Muon's updates")
-            _warm_up(self._host_messages[device], device)
+            connect_sends(self._host_messages[device], device)
         return self._host_messages[device]
 
     @cached_property
@@ -138,11 +139,16 @@ class ShardGroup:
         return ranks[self.local_ranks.index(self.rank) % len(ranks)]
 
     def use_device(self, device: torch.device) -> None:
-        """Connect the hosts for tensors on this device. The first call is collective."""
-        if device not in self._devices:
-            self._devices.add(device)
-            _warm_up(self.weights, device)
-            _warm_up(self.gradients, device)
+        """Make all connections for tensors on this device. The first call is collective."""
+        if device in self._devices:
+            return
+        self._devices.add(device)
+        connect_sends(self.weights, device, self._remote_peers)
+        connect_sends(self.gradients, device, self._remote_peers)
+        if self.has_host_connections and device.type == "cuda":
+            for host in (self.host_weights, self.host_gradients):
+                if self.local_peers and (nccl := host.nccl(device)) is not None:
+                    connect_collectives(nccl, device)
 
     def staging(self, device: torch.device, sizes: Sequence[int]) -> list[Tensor]:
         """Return aligned uint8 buffers of these lengths, which are valid until the next call on this stream."""
@@ -276,12 +282,6 @@ def _expecting_access(control: Transport) -> Iterator[None]:
     control.wait_up_to(control.timeout * 2)
     control.carries = carries
     control.advice = None
-
-
-def _warm_up(transport: Transport, device: torch.device) -> None:
-    """Make NCCL connect, in a first call in which all ranks take part. Some may later have nothing to send."""
-    if device.type != "cpu" and transport.size > 1:
-        transport.average_([torch.zeros(1, device=device)])
 
 
 def _wrapping_sum(rows: Iterable[Sequence[int]]) -> list[int]:

@@ -163,7 +163,7 @@ class HeldSums:
         return piece.gradient.key, batch.owner, piece.matrix.offset, self._dtype_of(piece)
 
     def _dtype_of(self, piece: GradientPiece) -> torch.dtype:
-        return piece.gradient.accumulation_dtype if self._is_lossless else torch.bfloat16
+        return piece.gradient.accumulation_dtype if self._is_lossless or piece.gradient.is_exact else torch.bfloat16
 
 
 def _upload(total: Tensor, runs: _Runs, is_partial: bool) -> None:

@@ -30,12 +30,14 @@ class Gradient(NamedTuple):
         key: Identifies the parameter across micro-batches. It need not agree between ranks.
         sizes: For each rank, the number of elements that it owns. They are consecutive in a tensor of this `shape`.
         accumulation_dtype: The dtype in which the framework sums micro-batches.
+        is_exact: Whether it must be neither quantized nor rounded, because other groups keep equal copies.
     """
 
     key: Hashable
     shape: tuple[int, ...]
     sizes: tuple[int, ...]
     accumulation_dtype: torch.dtype
+    is_exact: bool = False
 
 
 class FlatPart(NamedTuple):
@@ -44,6 +46,7 @@ class FlatPart(NamedTuple):
     key: Hashable
     offset: int
     shape: tuple[int, ...]
+    is_exact: bool = False
 
     def clamp(self, element: int) -> int:
         """Return how many of its elements precede an element of the buffer."""
@@ -55,7 +58,8 @@ def matrices_of_parts(parts: Iterable[FlatPart], first: int, numel: int) -> dict
     matrices: dict[Matrix, Hashable] = {}
     for part in parts:
         start = part.clamp(first)
-        found = matrices_of_slice(part.shape, start, part.clamp(first + numel), part.offset + start - first)
+        shape = (math.prod(part.shape),) if part.is_exact else part.shape  # The all-reduce sends vectors exactly.
+        found = matrices_of_slice(shape, start, part.clamp(first + numel), part.offset + start - first)
         matrices |= dict.fromkeys(found, part.key)
     return matrices
 
@@ -110,7 +114,7 @@ class BufferLayout:
         for part in parts:
             cuts = (part.clamp(rank * width) for rank in range(ranks + 1))
             sizes = tuple(stop - start for start, stop in pairwise(cuts))
-            gradients.append(Gradient(part.key, part.shape, sizes, accumulation_dtype or dtype))
+            gradients.append(Gradient(part.key, part.shape, sizes, accumulation_dtype or dtype, part.is_exact))
         return cls(gradients, dtype, [width] * ranks, lambda owner: [max(0, p.offset - owner * width) for p in parts])
 
     def row(self, buffer: Tensor, owner: int) -> Tensor:

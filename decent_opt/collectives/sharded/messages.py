@@ -17,7 +17,7 @@ from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.compression import hadamard
 from decent_opt.compression.base import wide
 from decent_opt.compression.hadamard_reference import encoded_bytes
-from decent_opt.compression.tiles import TILE, Matrix, matrices_of_slice, tiles_of
+from decent_opt.compression.tiles import TILE, Matrix, Tile, matrices_of_slice, tiles_of
 
 PIECE_ELEMENTS = 2**23
 # A batch takes a few launches, and staging memory of about 10 bytes per element, or 30 if it is lossless.
@@ -60,11 +60,17 @@ class Batch:
 
         matrices = [turn.slice_of(matrix) for _, matrix in self.places()]
         self._has_gaps = self.numel > sum(matrix.numel for matrix in matrices)
-        tiles = [tile for matrix in matrices if _is_quantized(matrix, bits) for tile in tiles_of(matrix)]
-        self._layout = hadamard.MessageLayout(tiles, bits or max(hadamard.BITS), self._sum_dtype)
-        self._rest = _joined([matrix for matrix in matrices if not _is_quantized(matrix, bits)])
-        self._rest_sizes = [span.stop - span.start for span in self._rest]
         self._rest_dtype = dtype if bits is None else torch.bfloat16
+        tiles: list[Tile] = []
+        rest = []
+        for piece, matrix in zip(pieces, matrices, strict=True):
+            if _is_quantized(matrix, bits) or (piece.gradient.is_exact and dtype != self._rest_dtype):
+                tiles += tiles_of(matrix)  # Those of a vector are not quantized.
+            else:
+                rest.append(matrix)
+        self._layout = hadamard.MessageLayout(tiles, bits or max(hadamard.BITS), self._sum_dtype)
+        self._rest = _joined(rest)
+        self._rest_sizes = [span.stop - span.start for span in self._rest]
         self.nbytes = self._layout.nbytes + sum(self._rest_sizes) * self._rest_dtype.itemsize
 
     def places(self) -> Iterator[tuple[Hashable, Matrix]]:
@@ -98,7 +104,8 @@ def batches_of(layout: BufferLayout, owner: int, bits: int | None, turn: Turn = 
     groups: list[list[GradientPiece]] = []
     for gradient, offset in zip(layout.gradients, layout.offsets(owner), strict=True):
         first = sum(gradient.sizes[:owner])
-        for matrix in matrices_of_slice(gradient.shape, first, first + gradient.sizes[owner], 0):
+        shape = (sum(gradient.sizes),) if gradient.is_exact else gradient.shape
+        for matrix in matrices_of_slice(shape, first, first + gradient.sizes[owner], 0):
             for part in _bounded(matrix):
                 piece = GradientPiece(gradient, part, offset + part.offset)
                 if not groups or piece.stop - groups[-1][0].start > limit:

@@ -14,6 +14,7 @@ from decent_opt.collectives.sparse.method import Sparse
 from decent_opt.collectives.sparse.optimizers import check_optimizer
 from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, Spans, spans_in
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.duplicates import duplicates_of_engine
 from decent_opt.integrations._internal.replacements import Replacements
 
 
@@ -51,10 +52,11 @@ def _master_weights(engine: Any, tensors: Sequence[Tensor]) -> dict[Tensor, Span
     """Locate the parameters in the tensors that the optimizer updates."""
     zero = engine.optimizer
     found: dict[Tensor, Spans] = {}
+    duplicates = duplicates_of_engine(engine)
     if engine.zero_optimization_partition_weights():
         for master, group in zip(zero.fp32_partitioned_groups_flat, zero.fp16_groups, strict=True):
             ends = accumulate((parameter.partition_numel() for parameter in group), initial=0)
-            found[master] = [slice(*span) for span in pairwise(ends)]
+            found[master] = [slice(*span) for p, span in zip(group, pairwise(ends), strict=True) if p not in duplicates]
         return found
 
     stepped = {tensor for group in engine.basic_optimizer.param_groups for tensor in group["params"]}
@@ -62,11 +64,11 @@ def _master_weights(engine: Any, tensors: Sequence[Tensor]) -> dict[Tensor, Span
         return {}
     # Pipeline stages partition a tied weight differently, so its copies stay equal only if they step as usual.
     ties = engine.module.get_tied_weights_and_groups() if engine.pipeline_parallelism else []
-    tied = {weight for weight, _ in ties}
-    parameters = [parameter for parameter in engine.module.parameters() if parameter not in tied]
+    shared = duplicates.union(weight for weight, _ in ties)
+    parameters = [parameter for parameter in engine.module.parameters() if parameter not in shared]
     for master, flat in _flat_copies(zero):
         found[master] = spans_in(flat, parameters)
-    return {tensor: () if tensor in tied else ONE_PARAMETER for tensor in stepped} | found
+    return {tensor: () if tensor in shared else ONE_PARAMETER for tensor in stepped} | found
 
 
 def _flat_copies(zero: Any) -> list[tuple[Tensor, Tensor]]:

@@ -28,6 +28,7 @@ from decent_opt._private_api import FSDP_ALLREDUCE, FSDP_COLLECTIVES
 from decent_opt.collectives.sharded.collectives import Collectives
 from decent_opt.collectives.sharded.layout import LayoutCache
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, distinct_groups
+from decent_opt.integrations._internal.duplicates import duplicates_of_fsdp2
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp.collectives import (
     Arguments,
@@ -94,7 +95,8 @@ class FSDP2Adapter(EngineAdapter):
         self._is_in_callback = False
         self._is_finalizing = False
         self._is_completing = False
-        self._layout_of = LayoutCache(gradient_layout)
+        self._duplicates = duplicates_of_fsdp2(fsdp_parameters(self._groups))
+        self._layout_of = LayoutCache(partial(gradient_layout, self._duplicates))
         is_hybrid = replicas is not None and replicas.is_hybrid
         self.info = replace(HSDP if is_hybrid else EngineInfo("FSDP2"), supports_local_steps=supports_local_steps)
 
@@ -124,7 +126,7 @@ class FSDP2Adapter(EngineAdapter):
         adapt_muon(self._model, attachment, self._compresses_shards)
         if self._replicas is not None:
             FSDP_ALLREDUCE.check(*fsdp_parameters(self._replicas.groups))
-            self._replicas.install(attachment)
+            self._replicas.install(attachment, self._duplicates)
         if self._sharded.active:
             self._install_for_shards()
         elif self._replicas is None:
@@ -149,8 +151,8 @@ class FSDP2Adapter(EngineAdapter):
                 attachment.step_hooks.wrap(state, "wait_for_gradient_reduction", partial(self._end_exchange, None))
 
     def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
-        parameters = fsdp_parameters(self._groups)
-        sparse.weights.locate = lambda _: {parameter.sharded_param: [slice(None)] for parameter in parameters}
+        spans = {p: [] if p in self._duplicates else [slice(None)] for p in fsdp_parameters(self._groups)}
+        sparse.weights.locate = lambda _: {parameter.sharded_param: own for parameter, own in spans.items()}
 
     def _install_for_shards(self) -> None:
         replacements = self._attachment.replacements

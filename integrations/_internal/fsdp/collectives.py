@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import cache, partial
 from itertools import repeat
 from operator import attrgetter
@@ -83,14 +83,22 @@ def reduce_scatter(
     collectives.gradients.reduce_(layout_of(input_tensor.dtype), input_tensor, output_tensor, scale, hold, is_extra)
 
 
-def gradient_layout(parameters: tuple[FSDPParam, ...], ranks: int, dtype: torch.dtype) -> BufferLayout:
+def gradient_layout(
+    duplicates: Container[FSDPParam], parameters: tuple[FSDPParam, ...], ranks: int, dtype: torch.dtype
+) -> BufferLayout:
     """Return the layout of a buffer that has, for each rank in turn, the zero-padded shards of all parameters."""
     gradients = []
     for parameter in parameters:
         shape = parameter.padded_sharded_param_size
         accumulation_dtype = torch.promote_types(parameter.sharded_param.dtype, dtype)
         gradients.append(
-            Gradient(parameter, (ranks * shape[0], *shape[1:]), (shape.numel(),) * ranks, accumulation_dtype)
+            Gradient(
+                parameter,
+                (ranks * shape[0], *shape[1:]),
+                (shape.numel(),) * ranks,
+                accumulation_dtype,
+                parameter in duplicates,
+            )
         )
     return BufferLayout.packed(gradients, dtype)
 

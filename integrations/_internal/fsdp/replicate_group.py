@@ -12,7 +12,7 @@ depends on the version of torch, so we read both from the arguments of its `fore
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Any
 
@@ -64,8 +64,9 @@ class QuantizedReplicateGroup:
         """Whether there are several replicas, and each is sharded."""
         return self.size() > 1 and any(isinstance(group.mesh_info, FSDPMeshInfo) for group in self.groups)
 
-    def install(self, attachment: Attachment) -> None:
-        """Make FSDP2 all-reduce the gradients through this object."""
+    def install(self, attachment: Attachment, duplicates: Container[FSDPParam]) -> None:
+        """Make FSDP2 all-reduce the gradients through this object, and those of `duplicates` exactly."""
+        self._duplicates = duplicates
         self._allreduce = attachment.allreduce
         for info in self._infos:
             attachment.replacements.set(info, replicate_process_group=self)
@@ -81,7 +82,7 @@ class QuantizedReplicateGroup:
         if group is not self:  # A gradient hook may start another reduction inside ours.
             dist.all_reduce(buffer, group=group, op=op, **options)
             return
-        for run in _runs_of_matrices(parameters, buffer):
+        for run in _runs_of_matrices(parameters, buffer, self._duplicates):
             self._allreduce.average_flat_(buffer, list(run), list(run.values()))
         self._has_averaged = True
         if op == dist.ReduceOp.SUM:  # FSDP2 divides by itself in float16 or with a custom factor
@@ -104,7 +105,9 @@ class QuantizedReplicateGroup:
                 self.check.after_exchange()
 
 
-def _runs_of_matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[dict[Matrix, FSDPParam]]:
+def _runs_of_matrices(
+    parameters: Sequence[FSDPParam], buffer: Tensor, exact: Container[FSDPParam]
+) -> list[dict[Matrix, FSDPParam]]:
     """Locate the gradients in FSDP2's buffer, where each shard is padded to the size of the largest one.
 
     A parameter that each replica keeps to itself ends a run, so that only padding lies between a run's matrices.
@@ -112,7 +115,7 @@ def _runs_of_matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[d
     runs: list[dict[Matrix, FSDPParam]] = [{}]
     offset = 0
     for parameter in parameters:
-        shape = parameter.sharded_size
+        shape = torch.Size([parameter.sharded_size.numel()]) if parameter in exact else parameter.sharded_size
         if is_ddp_ignored(parameter.sharded_param):
             runs.append({})
         else:

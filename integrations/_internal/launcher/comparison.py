@@ -1,5 +1,7 @@
 """`--compare`: measure the step time with and without decent-opt, inside the user's own run.
 
+The launcher also compares by itself where the bandwidth cannot tell which is faster (`fast_network.py`).
+
     1. wait until the warm-up and the strict steps are over
     2. time some optimizer steps
     3. change to the framework's own collectives, which is harmless because they are exact
@@ -35,6 +37,7 @@ from decent_opt.monitoring.measurement import UNTIMED_STEPS
 TIMED_STEPS = 5  # of each kind
 _SETTLING_STEPS = 2  # after a change: the step in which it happens, and one that connects and allocates
 PLAIN_STEPS = _SETTLING_STEPS + TIMED_STEPS
+CLEAR_GAIN = 1.1  # Unasked, compression stays only if it beats the noise of five steps, because it is lossy.
 _STAYS_PLAIN = "compare stays plain"
 
 
@@ -52,6 +55,7 @@ class Comparison:
         polls: The way to the job's other ranks, if it has any. They are asked one step before their answer is needed.
         team: The models' ranks, or none if they are the whole job.
         has_other_ranks: Returns whether this rank also trains a model with other ranks.
+        is_automatic: Whether the bandwidth has called for it, instead of the user.
 
     Attributes:
         step: The current step, from 1.
@@ -59,7 +63,11 @@ class Comparison:
         is_done: Whether that is final.
     """
 
-    def __init__(self, polls: Polls | None, team: set[int], has_other_ranks: Callable[[], bool]) -> None:
+    def __init__(
+        self, polls: Polls | None, team: set[int], has_other_ranks: Callable[[], bool], is_automatic: bool = False
+    ) -> None:
+        self.is_automatic = is_automatic
+        self._name = "the comparison" if is_automatic else "--compare"
         self.step = 0
         self.is_plain = False
         self.is_done = False
@@ -108,7 +116,7 @@ class Comparison:
             self.is_done = True
             self.is_plain = False
             if self._prints:  # Each set of ranks has a comparison, and may meet the same obstacle.
-                line = f"--compare cannot measure this run, because {obstacle}; continuing with decent-opt"
+                line = f"{self._name} cannot measure this run, because {obstacle}; continuing with decent-opt"
                 announcements.say_once(line)
 
     def why_unfinished(self) -> str:
@@ -164,8 +172,8 @@ class Comparison:
             self._warm_up_steps = STRICT_STEPS + _SETTLING_STEPS
         self._warm_up_steps += attachment.config.warmup_steps
         self._say(
-            f"--compare: steps {self._pausing_step + 1} to {self._plain_steps.stop} will use {_baseline(attachment)}, "
-            "and may be slow"
+            f"{self._name}: steps {self._pausing_step + 1} to {self._plain_steps.stop} will use "
+            f"{_baseline(attachment)}, and may be slow"
         )
 
     def _pause(self, attachment: Attachment) -> None:
@@ -191,7 +199,7 @@ class Comparison:
         compressed = seconds[:TIMED_STEPS]
         plain = seconds[TIMED_STEPS:]
         self.is_done = True
-        self.is_plain = median(plain) <= median(compressed)
+        self.is_plain = median(plain) <= median(compressed) * (CLEAR_GAIN if self.is_automatic else 1)
         if self.is_plain and self._polls is not None:
             self._polls.answer(_STAYS_PLAIN, True)
         self._report(compressed, plain, attachment)
@@ -217,9 +225,16 @@ class Comparison:
         overlaps = min(plain) <= max(compressed) and min(compressed) <= max(plain)
         caveat = ", which is within the spread" if overlaps else ""
         winner = baseline if self.is_plain else "decent-opt"
-        self._say(f"--compare: with decent-opt, {_describe(compressed)}")
-        self._say(f"--compare: with {baseline}, {_describe(plain)}")
-        self._say(f"--compare: decent-opt is {speedup:.2f} times as fast{caveat}; continuing with {winner}")
+        self._say(f"{self._name}: with decent-opt, {_describe(compressed)}")
+        self._say(f"{self._name}: with {baseline}, {_describe(plain)}")
+        self._say(f"{self._name}: decent-opt is {speedup:.2f} times as fast{caveat}; continuing with {winner}")
+        if self.is_automatic:
+            usage = announcements.launcher_usage()
+            flag = usage.spell_off() if self.is_plain else usage.spell(algorithm="allreduce")
+            self._say(
+                f"compression stays on only for a gain of {CLEAR_GAIN - 1:.0%}. To fix this choice for "
+                f"reproducible runs, use {flag}."
+            )
         if (
             speedup > UNCERTAIN
         ):  # Otherwise the waits are for latency or a slower rank, and sending less would not help.

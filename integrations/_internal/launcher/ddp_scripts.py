@@ -149,6 +149,7 @@ def _connect(model: DistributedDataParallel) -> None:
     if team.is_plain and is_default_method():
         state.close()
     else:
+        state.allreduce.use_device(model.device)
         script.pending_hooks[model] = state
         watch_ddp(model.module, state.monitor.report)
 

@@ -3,7 +3,7 @@
     a model is unsupported    it falls back to the framework's collectives, and no other patch attaches it again
     a model is attached       its ranks measure their network, and step aside if it is fast
     its first exchange        if the job has other ranks too, all compress or none
-    each later exchange       `--compare` may pause or resume it
+    each later exchange       a comparison may pause or resume it: under `--compare`, or on a moderately fast network
 
 Tensor-parallel peers keep copies of some weights, which stay equal only if all peers treat their gradients alike. The
 engine may not know them, so they are reached through polls. By a model's first exchange, all ranks that have computed
@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
@@ -95,7 +96,7 @@ def report_unfinished_comparison() -> None:
     """Say at the end of the process if `--compare` has no result."""
     teams = [] if script.job is None else script.job.teams.values()
     comparisons = [team.comparison for team in teams if team.comparison is not None]
-    if comparisons and not any(comparison.is_done for comparison in comparisons):
+    if Switch.COMPARE.is_on and comparisons and not any(comparison.is_done for comparison in comparisons):
         print_rank0(max(comparisons, key=lambda comparison: comparison.step).why_unfinished())
 
 
@@ -182,6 +183,7 @@ class Team:
         self.is_plain = False
         self.comparison: Comparison | None = None
         self._job = job
+        self._ranks = set(ranks or ())
         self._is_whole_job = ranks is None
         self._polls = None if ranks is None else job.polls
         self._topic = f"start {job.trained_teams}"
@@ -191,7 +193,7 @@ class Team:
         self._has_trained = False
         self._exchanges = 0
         if Switch.COMPARE.is_on:
-            self.comparison = Comparison(self._polls, set(ranks or ()), lambda: job.trained_teams > 1)
+            self._compare(is_automatic=False)
 
     @property
     def attachments(self) -> list[Attachment]:
@@ -205,6 +207,8 @@ class Team:
             if self._bits is not None and fast_network.has_measured_all_ranks(attachment):
                 self._has_reported_bits = True
                 self.is_plain = fast_network.is_fast(self._bits)
+                if fast_network.is_uncertain(self._bits):
+                    self._compare(is_automatic=True)
                 if dist.get_rank() == 0:
                     fast_network.report(self._bits, attachment)
         if self._polls is not None and not self._has_trained:
@@ -221,6 +225,7 @@ class Team:
                 self.comparison.give_up(obstacle)
         self._members[attachment] = _Member(_may_stay_plain(attachment))
         attachment.observer = self
+        attachment.state.on_method_change = partial(self._keep_method, ref(attachment))
         self._apply(attachment)
 
     def begin_reduction(self, attachment: Attachment) -> None:
@@ -238,11 +243,21 @@ class Team:
 
     def end_exchange(self, attachment: Attachment) -> None:
         """Advance the comparison, and apply its decisions."""
-        if self.comparison is not None and attachment.config.keeps_sharding:
+        if self.comparison is not None and self._is_compared(attachment):
             self.comparison.end_exchange(attachment)
+            self.is_plain |= self.comparison.is_automatic and self.comparison.is_done and self.comparison.is_plain
             self._apply_to_all(attachment)
             self._exchanges += 1
             self._members[attachment].latest_exchange = self._exchanges
+
+    def _compare(self, is_automatic: bool) -> None:
+        self.comparison = Comparison(self._polls, self._ranks, lambda: self._job.trained_teams > 1, is_automatic)
+
+    def _is_compared(self, attachment: Attachment) -> bool:
+        """Return whether the comparison applies. An automatic one spares a method that was named."""
+        if self.comparison is not None and self.comparison.is_automatic:
+            return self._members[attachment].may_stay_plain
+        return attachment.config.keeps_sharding
 
     def _follow_job(self, attachment: Attachment, answers: dict[int, list[_Answer]]) -> None:
         """Train plain if other ranks cannot compress alike, or if the network of all of them is fast."""
@@ -252,7 +267,10 @@ class Team:
         may_fall_back = self._members[attachment].may_stay_plain and not Switch.REQUIRE.is_on
         is_plain = fast_network.is_fast(bits) or (obstacle is not None and may_fall_back)
         # The team's ranks have read different polls if they have trained different models before.
-        self.is_plain |= not attachment.max_over_ranks([not is_plain])[0]
+        compresses, is_certain = attachment.max_over_ranks([not is_plain, not fast_network.is_uncertain(bits)])
+        self.is_plain |= not compresses
+        if self.comparison is None and not is_certain:
+            self._compare(is_automatic=True)
         if self.is_plain and self.comparison is not None:
             self.comparison.is_done = True
         if dist.get_rank() != min((rank for rank, _ in compressing), default=0):
@@ -268,6 +286,13 @@ class Team:
         elif bits and not self._has_reported_bits:
             fast_network.report(bits, attachment)
 
+    def _keep_method(self, reference: ref[Attachment]) -> None:
+        """Treat the method of a checkpoint like one that the user has named. Collective."""
+        if (attachment := reference()) is not None and self._members[attachment].may_stay_plain:
+            self._members[attachment].may_stay_plain = False
+            if self.is_plain or not self._is_compared(attachment):
+                attachment.resume()
+
     def _apply_to_all(self, current: Attachment) -> None:
         """Apply the decisions at an event of one model. Others that train have events of their own."""
         self._apply(current)
@@ -282,10 +307,8 @@ class Team:
         member = self._members[attachment]
         comparison = self.comparison
         if self.is_plain and member.may_stay_plain:
-            member.may_stay_plain = False  # if a checkpoint names a method, which resumes it
             attachment.retire()
-            attachment.state.on_method_change = attachment.resume
-        elif comparison is None or attachment.is_retired or not attachment.config.keeps_sharding:
+        elif comparison is None or attachment.is_retired or not self._is_compared(attachment):
             return
         elif not comparison.is_plain:
             attachment.resume(check=False)

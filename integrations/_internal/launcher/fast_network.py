@@ -1,4 +1,4 @@
-"""Measure whether a model's network is so fast that compression cannot gain.
+"""Measure whether a model's network is so fast that compression cannot gain, or so slow that it must.
 
 Only NCCL is measured. gloo is limited by the CPU, so its speed says little about the network and varies with the load.
 """
@@ -9,7 +9,12 @@ import math
 
 import torch.distributed as dist
 
-from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, Link, measure_bits_per_gpu
+from decent_opt.communication.bandwidth_test import (
+    FAST_BITS_PER_GPU,
+    UNCERTAIN_BITS_PER_GPU,
+    Link,
+    measure_bits_per_gpu,
+)
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.job_sinks import write_event
@@ -31,6 +36,11 @@ def has_measured_all_ranks(attachment: Attachment) -> bool:
 def is_fast(bits: float) -> bool:
     """Return whether a model should keep its own collectives at this bandwidth per GPU."""
     return bits >= FAST_BITS_PER_GPU
+
+
+def is_uncertain(bits: float) -> bool:
+    """Return whether only a comparison can tell if compression gains. Plain steps are cheap at such a bandwidth."""
+    return UNCERTAIN_BITS_PER_GPU <= bits < FAST_BITS_PER_GPU
 
 
 def _uses_nccl(attachment: Attachment) -> bool:
@@ -67,7 +77,9 @@ def report(bits: float, attachment: Attachment) -> None:
             f"training with plain {attachment.adapter.info.name}, because {measured}, and compression is not expected "
             f"to gain above {threshold}. To compress anyway, use {remedy}; to measure the difference, use --compare."
         )
+    elif is_uncertain(bits):
+        line = f"{measured}, where compression may or may not gain, so the first steps will measure both"
     else:
-        line = f"{measured}; compression stays on below {threshold}"
+        line = f"{measured}; compression stays on below {UNCERTAIN_BITS_PER_GPU / 1e9:.3g} Gbit/s"
     if attachment.config.report and announcements.is_enabled():
         announcements.say(line)

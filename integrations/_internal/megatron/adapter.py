@@ -35,6 +35,7 @@ from decent_opt.integrations._internal.attachment import (
     distinct_groups,
 )
 from decent_opt.integrations._internal.distributed import DistributedProxy
+from decent_opt.integrations._internal.duplicates import unmarked_parameters
 from decent_opt.integrations._internal.megatron.buckets import Bucket
 from decent_opt.integrations._internal.megatron.weights import BucketWeights
 from decent_opt.integrations._internal.replacements import Replacements
@@ -90,7 +91,8 @@ class MegatronAdapter(EngineAdapter):
         for bucket_group in self._bucket_groups:
             check_instance("megatron", "bucket group", bucket_group, ("buckets", "start_grad_sync", "start_param_sync"))
         _check_settings(model, buffers)
-        self._buckets = {bucket: Bucket(buffer, bucket) for buffer in buffers for bucket in buffer.buckets}
+        duplicates = unmarked_parameters(model.parameters(), model.tp_group.size())
+        self._buckets = {bucket: Bucket(buffer, bucket, duplicates) for buffer in buffers for bucket in buffer.buckets}
         self._shard_groups = distinct_groups(filter(None, map(_shard_group_of, self._bucket_groups)))
         replicas = distinct_groups(filter(None, map(_replicas_of, self._bucket_groups)))
         self._replicas = [group for group in replicas if shard_group(group, config) is not None]
@@ -128,6 +130,7 @@ class MegatronAdapter(EngineAdapter):
             allreduce = connect_replicas(group, attachment.config) if index else attachment.allreduce
             self._allreduces[_ranks_of(group)] = allreduce
             if index:
+                allreduce.use_device(attachment.device)
                 replacements.on_undo(allreduce.close)
         for bucket_group in self._bucket_groups:
             buckets = [self._buckets[bucket] for bucket in bucket_group.buckets]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Container, Hashable
 from typing import Any, cast
 
 from torch import Tensor
@@ -17,12 +17,12 @@ class Bucket:
     It keeps none of its tensors, because some programs replace them when they offload the model.
     """
 
-    def __init__(self, buffer: Any, bucket: Any) -> None:
+    def __init__(self, buffer: Any, bucket: Any, duplicates: Container[Tensor]) -> None:
         self._bucket = bucket
         # The bucket's own `param_to_index` omits the padding between parameters in some versions.
         offsets = {parameter: buffer.param_index_map[parameter][0] - bucket.offset for parameter in bucket.params_list}
         ordered = sorted(offsets.items(), key=lambda item: item[1])
-        self._parts = [FlatPart((self, offset), offset, tuple(parameter.shape)) for parameter, offset in ordered]
+        self._parts = [FlatPart((self, offset), offset, tuple(p.shape), p in duplicates) for p, offset in ordered]
         self.keys = {parameter: (self, offset) for parameter, offset in ordered}
         self._layouts: dict[int, BufferLayout] = {}
 

@@ -12,6 +12,7 @@ from torch import Tensor
 from decent_opt.collectives.sparse.method import Sparse
 from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, Spans, spans_in
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.duplicates import unmarked_parameters
 from decent_opt.integrations._internal.megatron.buckets import Bucket
 from decent_opt.integrations._internal.replacements import Replacements
 
@@ -28,20 +29,21 @@ def prepare_model(model: Any, buckets: Iterable[Bucket], sparse: Sparse, hooks: 
     # Another pipeline stage has a copy, and may be spread differently over the hosts.
     tied = {parameter for parameter in keys if getattr(parameter, "shared_embedding", False)}
     sparse.dense_keys = {keys[parameter] for parameter in tied}
-    sparse.weights.locate = partial(_master_weights, list(keys), tied)
+    shared = tied | unmarked_parameters(model.parameters(), model.tp_group.size())
+    sparse.weights.locate = partial(_master_weights, list(keys), shared)
     hooks.after(model, "zero_grad_buffer", sparse.discard)
     hooks.after(model, "load_state_dict", sparse.restart)
 
 
-def _master_weights(parameters: list[Tensor], tied: set[Tensor], tensors: Sequence[Tensor]) -> dict[Tensor, Spans]:
+def _master_weights(parameters: list[Tensor], shared: set[Tensor], tensors: Sequence[Tensor]) -> dict[Tensor, Spans]:
     """Find the float32 copies of 16-bit parameters, and the views of the others."""
     found: dict[Tensor, Spans] = {}
     for parameter in parameters:
         if (master := getattr(parameter, "main_param", None)) is not None:
-            found[master] = () if parameter in tied else ONE_PARAMETER
+            found[master] = () if parameter in shared else ONE_PARAMETER
     storages = {parameter.untyped_storage().data_ptr() for parameter in parameters}
     for tensor in tensors:
         is_view = not hasattr(tensor, "to_local") and tensor.untyped_storage().data_ptr() in storages
         if is_view and tensor not in found:
-            found[tensor] = spans_in(tensor, (parameter for parameter in parameters if parameter not in tied))
+            found[tensor] = spans_in(tensor, (parameter for parameter in parameters if parameter not in shared))
     return found

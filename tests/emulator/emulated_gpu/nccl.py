@@ -55,6 +55,9 @@ class Operation(NamedTuple):
 
 
 class Communicator:
+    varies_order = False
+    """Whether the order of sums depends on the communicator's ranks, as NCCL's rings do."""
+
     def __init__(self, store: dist.Store, rank: int, size: int, options: Options) -> None:
         self.options = options
         self._store = store
@@ -102,20 +105,24 @@ class Communicator:
 
     def all_reduce(self, call: Operation) -> None:
         for tensor in call.outputs:
-            tensor.copy_(_reduced(self._from_all([tensor] * len(self._ranks)), call.reduction))
+            tensor.copy_(self._reduced(self._from_all([tensor] * len(self._ranks)), call.reduction))
 
     def reduce(self, call: Operation) -> None:
         parts = [torch.empty_like(output) for output in call.outputs * len(self._ranks)]
         self._exchange([(call.peer, call.inputs[0])], enumerate(parts))
         for output in call.outputs:
-            output.copy_(_reduced(parts, call.reduction))
+            output.copy_(self._reduced(parts, call.reduction))
 
     def reduce_scatter(self, call: Operation) -> None:
         for output, whole in zip(call.outputs, call.inputs, strict=True):
-            output.copy_(_reduced(self._from_all(self._rows(whole, output)), call.reduction).view(output.shape))
+            output.copy_(self._reduced(self._from_all(self._rows(whole, output)), call.reduction).view(output.shape))
 
     def reduce_scatter_list(self, call: Operation) -> None:
-        call.outputs[0].copy_(_reduced(self._from_all(call.inputs), call.reduction).view(call.outputs[0].shape))
+        call.outputs[0].copy_(self._reduced(self._from_all(call.inputs), call.reduction).view(call.outputs[0].shape))
+
+    def _reduced(self, parts: list[Tensor], reduction: ReduceOp) -> Tensor:
+        first = min(self.options.global_ranks_in_group, default=0) % len(parts) if self.varies_order else 0
+        return _reduced([*parts[first:], *parts[:first]], reduction)
 
     def _rows(self, whole: Tensor, part: Tensor) -> list[Tensor]:
         _require_contiguous([whole, part])
@@ -159,7 +166,7 @@ def install() -> None:
 
 
 def _reduced(parts: list[Tensor], reduction: ReduceOp) -> Tensor:
-    """Reduce in the order of the ranks. Like NCCL, round after each operation, so that float16 can overflow."""
+    """Reduce in the given order. Like NCCL, round after each operation, so that float16 can overflow."""
     if reduction.op == ReduceOp.PREMUL_SUM:
         factor = reduction.factor
         parts = [part * (native().alias_on_cpu(factor) if isinstance(factor, Tensor) else factor) for part in parts]

@@ -22,6 +22,7 @@ from decent_opt.collectives.sharded.collectives import Collectives
 from decent_opt.collectives.sharded.layout import BufferLayout, Gradient, LayoutCache
 from decent_opt.communication.rdma import nccl_may_use_rdma
 from decent_opt.integrations._internal.attachment import Attachment
+from decent_opt.integrations._internal.duplicates import duplicates_of_engine
 
 _PACKED_ELEMENTS = 2**25  # which bounds the copy of a bucket. A larger gradient needs none, unless it is cast.
 
@@ -52,6 +53,7 @@ class Stage2Gradients:
         self._sharded = attachment.sharded
         zero = self._zero
         self._positions = {id(p): position for own in zero.params_in_partition for position, p in enumerate(own)}
+        self._duplicates = duplicates_of_engine(engine)
         tied = engine.module.get_tied_weights_and_groups() if engine.pipeline_parallelism else []
         self._tied = {id(weight) for weight, _ in tied}
         # With offloading, DeepSpeed 0.18 cannot add a second gradient within a micro-batch.
@@ -122,7 +124,8 @@ class Stage2Gradients:
         for group, index, number in places:
             shape = zero.bit16_groups[group][index].shape
             sizes = self._sizes(group, number, shape.numel())
-            gradients.append(Gradient((group, index), tuple(shape), tuple(sizes), accumulation_dtype))
+            is_exact = zero.bit16_groups[group][index] in self._duplicates
+            gradients.append(Gradient((group, index), tuple(shape), tuple(sizes), accumulation_dtype, is_exact))
         rows: list[list[tuple[int, slice]]] = [[] for _ in gradients[0].sizes]
         for index, gradient in enumerate(gradients):
             for row, size, stop in zip(rows, gradient.sizes, accumulate(gradient.sizes), strict=True):

@@ -12,6 +12,7 @@ from decent_opt._private_api import ZERO3_GRADIENTS
 from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.collectives.sharded.layout import BufferLayout, Gradient, LayoutCache
 from decent_opt.integrations._internal.attachment import Attachment
+from decent_opt.integrations._internal.duplicates import duplicates_of_engine
 
 _REDUCE_SCATTER = "_DeepSpeedZeroOptimizer_Stage3__avg_scatter_grads"
 _REDUCE_BUCKET = "_DeepSpeedZeroOptimizer_Stage3__reduce_and_partition_ipg_grads"
@@ -31,6 +32,7 @@ class Stage3Gradients:
         self._sharded = attachment.sharded
         zero = self._zero
         self._parameters = {p.ds_id: p for group in zero.fp16_groups for p in group}
+        self._duplicates = duplicates_of_engine(engine)
         self._layout_of = LayoutCache(self._make_layout, itemgetter(0))
         replacements = attachment.replacements
         replacements.set(zero, reduce_scatter=True)  # The alternative, an all-reduce, gives each rank the same shard.
@@ -71,7 +73,8 @@ class Stage3Gradients:
             width = parameter.partition_numel()
             sizes = tuple(max(0, min(width, parameter.ds_numel - rank * width)) for rank in range(group.size))
             accumulation_dtype = torch.promote_types(self._zero.gradient_accumulation_dtype, parameter.dtype)
-            gradients.append(Gradient(parameter.ds_id, tuple(parameter.ds_shape), sizes, accumulation_dtype))
+            is_exact = parameter in self._duplicates
+            gradients.append(Gradient(parameter.ds_id, tuple(parameter.ds_shape), sizes, accumulation_dtype, is_exact))
         layout = BufferLayout.padded(gradients, dtype)
         return layout, layout.spans(group.rank)
 

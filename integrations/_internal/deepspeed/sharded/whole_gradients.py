@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.integrations._internal.duplicates import duplicates_of_engine
 
 
 @torch.no_grad()
@@ -19,12 +20,13 @@ def average_gradients(
     gradients: list[Any],
     elements_per_buffer: int,
 ) -> None:
-    """Run `_reduce_non_expert_gradients`, which keeps only the sparse gradients and those of tied weights."""
+    """Run `_reduce_non_expert_gradients`, which keeps only the sparse gradients and those of shared weights."""
     views = _views_of_flat_buffers(engine.optimizer, gradients)
     # Stages may be spread differently over the hosts, so quantization would let a tied weight's copies drift apart.
     ties = engine.module.get_tied_weights_and_groups() if engine.pipeline_parallelism else []
-    tied = (views.get(weight, weight.grad) for weight, _ in ties)
-    addresses = {gradient.data_ptr() for gradient in tied if gradient is not None and not gradient.is_sparse}
+    weights = duplicates_of_engine(engine).union(weight for weight, _ in ties)
+    shared = (views.get(weight, weight.grad) for weight in weights)
+    addresses = {gradient.data_ptr() for gradient in shared if gradient is not None and not gradient.is_sparse}
     exact = []
     quantized = []
     for gradient in list(views.values()) or gradients:
