@@ -13,9 +13,10 @@ def native_path():
     reductions = []
 
     def recording(plain):
-        def reduce(transport, tensor, other):
-            reductions.append((plain.__name__, tensor.numel(), tensor.dtype))
-            plain(transport, tensor, other)
+        def reduce(transport, data, *target):
+            tensors = [data] if target else [own for own, _ in data]
+            reductions.append((plain.__name__, *((tensor.numel(), tensor.dtype) for tensor in tensors)))
+            plain(transport, data, *target)
 
         return mock.patch.object(DistributedTransport, plain.__name__, reduce)
 
