@@ -218,11 +218,11 @@ class Kernels:
 
     def _for_chunks(self, name: str, *arguments: object) -> None:
         with gpu.on(self._device):
-            gpu.kernel(name)[self._per_chunk](self._segments, *arguments, BLOCK=CHUNK_BLOCK, num_warps=1)
+            gpu.kernel(name)[self._per_chunk](self._segments, *arguments, BLOCK=CHUNK_BLOCK, num_warps=1, **gpu.FUSED)
 
     def _for_bytes(self, name: str, *arguments: object, **constants: int) -> None:
         with gpu.on(self._device):
-            gpu.kernel(name)[self._per_byte](self._segments, *arguments, **constants, BLOCK=gpu.BLOCK)
+            gpu.kernel(name)[self._per_byte](self._segments, *arguments, **constants, BLOCK=gpu.BLOCK, **gpu.FUSED)
 
     def _where(self, pieces: Sequence[Tensor]) -> tuple[Tensor, int]:
         return _cuts(tuple(map(Tensor.numel, pieces)), self._device), len(pieces)

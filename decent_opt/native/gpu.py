@@ -30,6 +30,7 @@ BLOCK = 1024  # elements that a Triton program processes at a time
 STRETCH = 8 * BLOCK  # total elements that one Triton program processes
 AROUND = 2048  # the block of `correct_`, over which the rule for zeros averages; the same as in `mix.c`
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+FUSED = {"enable_fp_fusion": True}  # Triton 3.9 warns if a launch relies on this default.
 
 _FALLBACK = (
     "The Triton kernels are not used on %s. The torch operations that replace them need far more launches, which can "
@@ -151,7 +152,7 @@ def kernel(name: str) -> Any:
 def uniform_(seed: int, out: Tensor) -> None:
     """Fill `out`, of shape (counters, 4), with uniform random numbers. See `compression/philox.py`."""
     with on(out.device):
-        kernel("uniform")[(-(-len(out) // BLOCK),)](seed, len(out), out, BLOCK=BLOCK)
+        kernel("uniform")[(-(-len(out) // BLOCK),)](seed, len(out), out, BLOCK=BLOCK, **FUSED)
 
 
 def products(g: Sequence[Tensor], m: Sequence[Tensor]) -> Tensor:
@@ -164,7 +165,7 @@ def products(g: Sequence[Tensor], m: Sequence[Tensor]) -> Tensor:
     sums = partial.new_empty(len(g), 3)
     _launch("products", [g, m], partial)
     with on(sums.device):
-        kernel("totals")[(len(g),)](firsts, partial, sums, BLOCK=BLOCK)
+        kernel("totals")[(len(g),)](firsts, partial, sums, BLOCK=BLOCK, **FUSED)
     return sums
 
 
@@ -282,7 +283,7 @@ def _launch(
     stretches, _ = _stretches(tuple(map(Tensor.numel, operands[0])), pieces.device)
     if programs := stretches.shape[0]:
         with on(pieces.device):
-            kernel(name)[(programs,)](stretches, pieces, *arguments, BLOCK=block, num_warps=block // 128)
+            kernel(name)[(programs,)](stretches, pieces, *arguments, BLOCK=block, num_warps=block // 128, **FUSED)
 
 
 def _launch_slices(name: str, slices: Sequence[Slice], *arguments: object) -> None:

@@ -19,7 +19,8 @@ DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The dtypes of buffers that the kernels support."""
 
 _PROGRAM = 16 * 256  # elements that one program decodes or averages
-_OPTIONS = {"num_warps": 16, "num_stages": 1}
+_OPTIONS = {"num_warps": 16, "num_stages": 1, "enable_fp_fusion": True}
+_UNFUSED = _OPTIONS | {"enable_fp_fusion": False}  # Decoding must match the other implementations bit for bit.
 
 
 def encode(buffer: Tensor, table: Tensor, levels: Sequence[int], message: Tensor, sender: int) -> None:
@@ -34,7 +35,7 @@ def decode_mean(messages: Tensor, table: Tensor, levels: Sequence[int], buffer: 
     with gpu.on(buffer.device):
         _kernels().decode_mean[(len(table), 256 * 256 // _PROGRAM)](
             buffer, table, messages, senders, messages.stride(0), 1 / senders,
-            **_quantizer(levels), **_OPTIONS, enable_fp_fusion=False,
+            **_quantizer(levels), **_UNFUSED,
         )  # fmt: skip
     torch.autograd.graph.increment_version(buffer)
 

@@ -86,7 +86,7 @@ def test_more_blocks_than_a_chunk_are_located() -> None:
     table = sizes[sizes > 0].short().view(torch.uint8)
     body = torch.cat([table.new_tensor(list(bitmap)), random_bytes(int(sizes.sum())), table]).to(DEVICE)
     spans = body.new_empty((len(sizes), 2), dtype=torch.int64)
-    lossless_gpu._kernels().locate[(1,)](body, len(body), 2 * BLOCK * len(sizes), spans)
+    lossless_gpu._kernels().locate[(1,)](body, len(body), 2 * BLOCK * len(sizes), spans, **lossless_gpu._OPTIONS)
     assert torch.equal(spans.cpu(), torch.stack([len(bitmap) + sizes.cumsum(0) - sizes, sizes], 1))
 
 

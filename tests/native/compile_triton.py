@@ -90,6 +90,7 @@ def compile_all(case: str) -> list[Any]:
     run = JITFunction.run
 
     def compile_only(kernel: JITFunction, *args: Any, warmup: bool, **kwargs: Any) -> None:
+        assert "enable_fp_fusion" in kwargs, f"{kernel} relies on a default that Triton 3.9 warns about"
         compiled = run(kernel, *args, warmup=True, **kwargs)
         variants[compiled.hash] = compiled
 
