@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
-# Our cached weights reach a GPU over PCIe, at about 200 Gbit/s, and the codec and checksums take time too. The figure
+# Our cached weights reach a GPU over PCIe, at 110 to 250 Gbit/s, and the codec and checksums take time too. The figure
 # lies between two classes of hardware, so that noise, which only lowers a measurement, does not change the answer: a
 # GPU's share of 50 Gbit/s (400 for eight) can never reach it, and one of 100 Gbit/s reaches it at 60% of its line rate.
 FAST_BITS_PER_GPU = 60e9
@@ -87,11 +87,15 @@ def measure_bandwidth(
         if is_long_enough(seconds, seconds_per_bit):
             break
 
-    latency_share = latency / seconds
-    corrected = 1 / seconds_per_bit / (1 - min(latency_share, _MAX_LATENCY_SHARE))
+    corrected = seconds / seconds_per_bit / without_latency(seconds, latency)
     # No comparison checks the decision to step aside, so it needs a rate that was really reached.
     bits = max(reached, corrected) if corrected < FAST_BITS_PER_GPU else reached
-    return Bandwidth(bits, latency_share > _MAX_LATENCY_SHARE or bits < FAST_BITS_PER_GPU <= corrected)
+    return Bandwidth(bits, latency > _MAX_LATENCY_SHARE * seconds or bits < FAST_BITS_PER_GPU <= corrected)
+
+
+def without_latency(seconds: float, latency: float) -> float:
+    """Return the part of an exchange's time that the bandwidth accounts for."""
+    return seconds - min(latency, _MAX_LATENCY_SHARE * seconds)
 
 
 def _time_all_gather(link: Link, nbytes: int, device: torch.device) -> tuple[float, float]:

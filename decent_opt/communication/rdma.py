@@ -54,15 +54,11 @@ def rdma_ports(root: Path = Path("/")) -> list[Port]:
 
 
 def nccl_may_use_rdma(root: Path = Path("/")) -> bool:
-    """Return whether this host has an adapter that no variable turns off. gloo can then be much slower than NCCL.
+    """Return whether this process has an active port that no variable turns off. gloo can then be much slower.
 
     Unlike `rdma_obstacles`, this loads no library, so a training process can call it.
     """
-    net, _ = _setting("NCCL_NET", root)
-    if net.lower() == "socket":
-        return False
-    disabled, _ = _setting("NCCL_IB_DISABLE", root)  # EFA's plugin ignores it.
-    return any(port.kind == "EFA" or not _is_nonzero(disabled) for port in rdma_ports(root))
+    return any(not any(_obstacles(ports, root)) for ports in _ports_by_driver(root))
 
 
 def nccl_selects(value: str, name: str, port: str | None = None) -> bool:
@@ -77,29 +73,37 @@ def nccl_selects(value: str, name: str, port: str | None = None) -> bool:
 
 def rdma_obstacles(root: Path = Path("/")) -> list[str]:
     """Return why NCCL would use none of this host's adapters, each with its remedy. Without adapters there are none."""
+    by_driver = [[*_obstacles(ports, root), *_library_obstacles(ports, root)] for ports in _ports_by_driver(root)]
+    return list(dict.fromkeys(text for texts in by_driver for text in texts)) if all(by_driver) else []
+
+
+def _ports_by_driver(root: Path) -> list[list[Port]]:
+    """Return the ports of EFA and all others, as far as there are any."""
     ports = rdma_ports(root)
     efa = [port for port in ports if port.kind == "EFA"]
     verbs = [port for port in ports if port.kind != "EFA"]
-    by_kind = [list(_obstacles(own, root)) for own in (efa, verbs) if own]
-    return list(dict.fromkeys(text for texts in by_kind for text in texts)) if all(by_kind) else []
+    return [own for own in (efa, verbs) if own]
 
 
 def _obstacles(ports: list[Port], root: Path) -> Iterator[str]:
-    """Yield what keeps NCCL from using any of these ports, which are either all EFA or all not."""
+    """Yield the files and variables that keep NCCL from using any of these ports, which are all EFA or all not."""
     net, source = _setting("NCCL_NET", root)
     if net.lower() == "socket":
         yield f"NCCL_NET={net} is set in {source}. Remove it."
     active = [port for port in ports if port.state == "ACTIVE"]
     if not active:
         yield "No port is active. Check the cable, the switch and, with InfiniBand, the subnet manager."
-    if not any(os.access(device, os.R_OK | os.W_OK) for device in root.glob("dev/infiniband/uverbs*")):
+    if not _has_device_file(root):
         yield (
             "/dev/infiniband has no uverbs device that this process may open. Start a container with "
             "`--device /dev/infiniband --ulimit memlock=-1`, or request the RDMA resource in Kubernetes."
         )
-    if not _can_load("libibverbs.so.1"):
-        yield "libibverbs is not installed. Install rdma-core, or libibverbs1 and ibverbs-providers."
-    yield from _plugin_obstacles(root) if ports[0].kind == "EFA" else _verbs_obstacles(active, root)
+    if ports[0].kind != "EFA":
+        yield from _verbs_obstacles(active, root)
+        return
+    plugins, source = _setting("NCCL_NET_PLUGIN", root)
+    if plugins.lower() == "none":
+        yield f"EFA needs a plugin, but NCCL_NET_PLUGIN={plugins} is set in {source}. Remove it."
 
 
 def _verbs_obstacles(active: list[Port], root: Path) -> Iterator[str]:
@@ -111,14 +115,23 @@ def _verbs_obstacles(active: list[Port], root: Path) -> Iterator[str]:
         yield f"NCCL_IB_HCA={chosen} in {source} selects no active port. Set it to {active[0].adapter}, or remove it."
 
 
-def _plugin_obstacles(root: Path) -> Iterator[str]:
-    plugins, source = _setting("NCCL_NET_PLUGIN", root)
-    if plugins.lower() == "none":
-        yield f"EFA needs a plugin, but NCCL_NET_PLUGIN={plugins} is set in {source}. Remove it."
+def _library_obstacles(ports: list[Port], root: Path) -> Iterator[str]:
+    """Yield the libraries that NCCL lacks for these ports."""
+    listed = _listed_adapters()
+    active = [port.adapter for port in ports if port.state == "ACTIVE"]
+    if listed is None:
+        yield "libibverbs is not installed. Install rdma-core, or libibverbs1 and ibverbs-providers."
+    elif active and _has_device_file(root) and listed.isdisjoint(active):  # Without a device file, it lists nothing.
+        yield (
+            f"libibverbs does not list {active[0]}. Install its provider (ibverbs-providers on Debian and Ubuntu), "
+            "and give a container this adapter's device in /dev/infiniband."
+        )
+    plugins, _ = _setting("NCCL_NET_PLUGIN", root)
+    if ports[0].kind != "EFA" or plugins.lower() == "none":
         return
     # The variable holds file names or their suffixes.
     names = [name for plugin in plugins.split(",") if plugin for name in (plugin, f"libnccl-net-{plugin}.so")]
-    if not any(map(_can_load, [*names, "libnccl-net.so"])):
+    if not any(map(_load, [*names, "libnccl-net.so"])):
         yield (
             "EFA needs the plugin aws-ofi-nccl, which cannot be loaded. Install it, add its folder to LD_LIBRARY_PATH, "
             "and set NCCL_NET_PLUGIN=ofi if the file is named libnccl-net-ofi.so."
@@ -142,12 +155,31 @@ def _is_nonzero(value: str) -> bool:
     return value.isdecimal() and int(value) != 0
 
 
-def _can_load(library: str) -> bool:
+def _has_device_file(root: Path) -> bool:
+    return any(os.access(device, os.R_OK | os.W_OK) for device in root.glob("dev/infiniband/uverbs*"))
+
+
+def _listed_adapters() -> set[str] | None:
+    """Return the adapters for which libibverbs has a provider, or None if it is not installed."""
+    verbs = _load("libibverbs.so.1")
+    if verbs is None:
+        return None
+    verbs.ibv_get_device_list.restype = ctypes.POINTER(ctypes.c_void_p)
+    verbs.ibv_get_device_name.restype = ctypes.c_char_p
+    count = ctypes.c_int()
+    devices = verbs.ibv_get_device_list(ctypes.pointer(count))
+    if not devices:  # The kernel has no support for RDMA.
+        return set()
+    names = {os.fsdecode(verbs.ibv_get_device_name(ctypes.c_void_p(device))) for device in devices[: count.value]}
+    verbs.ibv_free_device_list(devices)
+    return names
+
+
+def _load(library: str) -> ctypes.CDLL | None:
     for path in (library, os.path.join(sys.prefix, "lib", library)):  # conda's NCCL also searches its environment
         with suppress(OSError):
-            ctypes.CDLL(path)
-            return True
-    return False
+            return ctypes.CDLL(path)
+    return None
 
 
 def _read(file: Path) -> str:

@@ -17,7 +17,7 @@ import torch
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.cli.doctor import cluster_checks, host_checks
 from decent_opt.collectives.sharded import memory
-from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
+from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU, Bandwidth
 from decent_opt.testing import RankPool
 
 ROOT = Path(__file__).parents[2]
@@ -31,6 +31,7 @@ def report_of(rank: int, nodes: str, versions: dict[str, str]) -> tuple[bool, st
         mock.patch.object(host_checks, "versions", return_value=host_checks.versions() | (versions if is_odd else {})),
         mock.patch.object(host_checks, "rdma_obstacles", return_value=["Plug it in."] * is_odd),
         mock.patch.object(cluster_checks, "LARGEST", 2**16),
+        mock.patch.object(cluster_checks.bandwidth_test, "_SIZES", (2**20,)),
         redirect_stdout(io.StringIO()) as output,
     ):
         return cluster_checks.report(torch.device("cpu")), output.getvalue()
@@ -61,13 +62,20 @@ def test_different_versions_of_this_package_fail(ranks: RankPool) -> None:
         (1e9, True, False, "the network is slow (1 Gbit/s per GPU)"),
         (1e9, True, True, "fix RDMA first"),
         (1e8, False, True, "the network is slow (100 Mbit/s per rank)"),
-        (0.99 * FAST_BITS_PER_GPU, True, False, "Measure it with `decent-opt run --compare"),
+        (0.99 * FAST_BITS_PER_GPU, True, False, "times plain and compressed steps"),
+        (UNCERTAIN_BITS_PER_GPU, True, False, "times plain and compressed steps"),
+        (0.99 * UNCERTAIN_BITS_PER_GPU, True, False, "Below 5 Gbit/s, `decent-opt run` always compresses"),
         (FAST_BITS_PER_GPU, True, False, "trains uncompressed unless you name a method"),
-        (FAST_BITS_PER_GPU, False, False, "Measure it with"),  # The launcher steps aside only with NCCL.
+        (FAST_BITS_PER_GPU, False, False, "With gloo, `decent-opt run` always compresses"),
     ],
 )
 def test_verdict(bits: float | None, has_nccl: bool, has_unused_rdma: bool, expected: str) -> None:
-    assert expected in cluster_checks.verdict(bits, has_nccl, has_unused_rdma, [])
+    assert expected in cluster_checks.verdict(bits and Bandwidth(bits), has_nccl, has_unused_rdma, [])
+
+
+def test_a_lower_bound_does_not_make_a_network_slow() -> None:
+    text = cluster_checks.verdict(Bandwidth(1e9, is_lower_bound=True), True, False, [])
+    assert text.startswith("with at least 1 Gbit/s per GPU, the gain depends")
 
 
 def test_the_reported_budget_is_that_of_the_cache() -> None:

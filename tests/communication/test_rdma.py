@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -17,8 +19,15 @@ def libraries(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> set[str]:
     for name in [name for name in os.environ if name.startswith("NCCL_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
-    found = {"libibverbs.so.1"}
-    monkeypatch.setattr(rdma, "_can_load", found.__contains__)
+    found = {"libibverbs.so.1", "provider"}
+
+    def get_device_list(count):
+        names = [port.adapter.encode() for port in rdma_ports(tmp_path) if "provider" in found]
+        count.contents.value = len(names)
+        return ctypes.cast((ctypes.c_char_p * (len(names) + 1))(*names), ctypes.POINTER(ctypes.c_void_p))
+
+    library = mock.Mock(ibv_get_device_list=get_device_list, ibv_get_device_name=mock.Mock(wraps=ctypes.string_at))
+    monkeypatch.setattr(rdma, "_load", lambda name: library if name in found else None)
     return found
 
 
@@ -60,6 +69,7 @@ def test_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, v
     add_adapter(tmp_path, "mlx5_1", state="1: DOWN")
     monkeypatch.setenv(name, value)
     assert [text.split()[0] for text in rdma_obstacles(tmp_path)] == [f"{name}={value}"] * is_obstacle
+    assert nccl_may_use_rdma(tmp_path) != is_obstacle
 
 
 def test_the_environment_overrides_the_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,6 +85,14 @@ def test_a_container_without_the_device_and_the_library(tmp_path: Path, librarie
     (tmp_path / "dev/infiniband/uverbs0").unlink()
     libraries.clear()
     assert [text.split()[0] for text in rdma_obstacles(tmp_path)] == ["/dev/infiniband", "libibverbs"]
+    assert not nccl_may_use_rdma(tmp_path)
+
+
+def test_libibverbs_without_a_provider(tmp_path: Path, libraries: set[str]) -> None:
+    add_adapter(tmp_path, "mlx5_0")
+    libraries.remove("provider")
+    (text,) = rdma_obstacles(tmp_path)
+    assert text.startswith("libibverbs does not list mlx5_0. Install its provider")
 
 
 def test_a_port_that_is_down(tmp_path: Path) -> None:
@@ -82,6 +100,7 @@ def test_a_port_that_is_down(tmp_path: Path) -> None:
     assert list(map(str, rdma_ports(tmp_path))) == ["mlx5_0 (InfiniBand, 200 Gb/sec, down)"]
     (text,) = rdma_obstacles(tmp_path)
     assert text.startswith("No port is active")
+    assert not nccl_may_use_rdma(tmp_path)
 
 
 def test_efa_needs_its_plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, libraries: set[str]) -> None:
@@ -104,6 +123,7 @@ def test_efa_needs_its_plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, l
         ("mlx5_core", "NCCL_IB_DISABLE=1", False),
         ("efa", "NCCL_IB_DISABLE=1", True),
         ("efa", "NCCL_NET=Socket", False),
+        ("efa", "NCCL_NET_PLUGIN=none", False),
     ],
 )
 def test_nccl_may_use_an_adapter_unless_a_variable_turns_it_off(
@@ -112,4 +132,5 @@ def test_nccl_may_use_an_adapter_unless_a_variable_turns_it_off(
     assert not nccl_may_use_rdma(tmp_path)
     add_adapter(tmp_path, "adapter0", driver=driver)
     (tmp_path / "etc/nccl.conf").write_text(f"{setting}\n", "ascii")
-    assert nccl_may_use_rdma(tmp_path) == expected
+    with mock.patch.object(rdma, "_load", side_effect=AssertionError):
+        assert nccl_may_use_rdma(tmp_path) == expected

@@ -21,10 +21,19 @@ import typer
 from decent_opt.cli.doctor import host_checks
 from decent_opt.cli.tables import rounded
 from decent_opt.communication import Transport, bandwidth_test, connect, host_groups
-from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, measure_bits_per_gpu, synchronize
+from decent_opt.communication.bandwidth_test import (
+    FAST_BITS_PER_GPU,
+    UNCERTAIN_BITS_PER_GPU,
+    Bandwidth,
+    measure_bandwidth,
+    synchronize,
+    without_latency,
+)
 from decent_opt.communication.hosts import host_name, ranks_by_name
+from decent_opt.communication.rdma import nccl_may_use_rdma
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.launcher.comparison import CLEAR_GAIN
 from decent_opt.theory.collectives import Group
 from decent_opt.theory.time import Link
 from decent_opt.topology import make_topology
@@ -76,22 +85,25 @@ def report(device: torch.device) -> bool:
         if problems:
             _print(transport, f"\nVerdict: these hosts cannot train together. {' '.join(problems)}")
         else:
-            bits = _measure(transport, list(hosts.values()), device) if len(hosts) > 1 else None
-            _print(transport, f"\nVerdict: {verdict(bits, has_nccl, any(unused_rdma.values()), different)}")
+            bandwidth = _measure(transport, list(hosts.values()), device) if len(hosts) > 1 else None
+            _print(transport, f"\nVerdict: {verdict(bandwidth, has_nccl, any(unused_rdma.values()), different)}")
         transport.gather(None)  # torchrun would end rank 0 as soon as another one fails.
     return not problems
 
 
-def verdict(bits_per_gpu: float | None, has_nccl: bool, has_unused_rdma: bool, different: Sequence[str]) -> str:
+def verdict(bandwidth: Bandwidth | None, has_nccl: bool, has_unused_rdma: bool, different: Sequence[str]) -> str:
     """Return what to do next.
 
     Args:
-        bits_per_gpu: The bandwidth between hosts, or None if there is only one.
+        bandwidth: The bandwidth between hosts, or None if there is only one.
         different: The software whose versions differ between hosts.
     """
-    if bits_per_gpu is None:
+    if bandwidth is None:
         return "all ranks are on one host, so no network was measured. Start this command on all hosts at once."
-    measured = f"{_rate(bits_per_gpu)} per {'GPU' if has_nccl else 'rank'}"
+    bits_per_gpu, is_lower_bound = bandwidth
+    measured = f"{'at least ' * is_lower_bound}{_rate(bits_per_gpu)} per {'GPU' if has_nccl else 'rank'}"
+    condition = f"Below {_rate(UNCERTAIN_BITS_PER_GPU)}" if has_nccl else "With gloo"
+    compresses = f"{condition}, `decent-opt run` always compresses; {_COMPARE} measures the gain."
     if has_nccl and bits_per_gpu >= FAST_BITS_PER_GPU:
         text = (
             f"the network is fast ({measured}), so you do not need decent-opt. From {_rate(FAST_BITS_PER_GPU)} on, "
@@ -99,29 +111,36 @@ def verdict(bits_per_gpu: float | None, has_nccl: bool, has_unused_rdma: bool, d
         )
     elif has_nccl and has_unused_rdma:
         text = (
-            f"fix RDMA first, as described at the top, and run this check again. The network gives only {measured} "
+            f"fix RDMA first, as described at the top, and run this check again. The network gives {measured} "
             f"now, and RDMA beats any compression. If you cannot fix it, try {_COMPARE}."
         )
-    elif bits_per_gpu < SLOW_BITS_PER_GPU:
-        text = f"the network is slow ({measured}), so decent-opt is likely to help. {_COMPARE} measures by how much."
+    elif has_nccl and bits_per_gpu >= UNCERTAIN_BITS_PER_GPU:
+        text = (
+            f"with {measured}, the gain depends on your model and batch size. From {_rate(UNCERTAIN_BITS_PER_GPU)} to "
+            f"{_rate(FAST_BITS_PER_GPU)}, `decent-opt run` times plain and compressed steps unless you name a method, "
+            f"and keeps compression only for a gain of at least {CLEAR_GAIN - 1:.0%}."
+        )
+    elif bits_per_gpu < SLOW_BITS_PER_GPU and not is_lower_bound:
+        text = f"the network is slow ({measured}), so decent-opt is likely to help. {compresses}"
     else:
-        text = f"at {measured}, the gain depends on your model and batch size. Measure it with {_COMPARE}."
+        text = f"with {measured}, the gain depends on your model and batch size. {compresses}"
     if different:
         text += f" The hosts differ in {', '.join(different)}; install the same versions on all."
     return text
 
 
-def _measure(transport: Transport, hosts: list[list[int]], device: torch.device) -> float:
-    """Print the measurements between hosts, and return the bits per second and GPU."""
+def _measure(transport: Transport, hosts: list[list[int]], device: torch.device) -> Bandwidth:
+    """Print the measurements between hosts, and return the bandwidth that the launcher would find."""
 
     def max_over_ranks(values: list[float]) -> list[float]:
         return [max(column) for column in zip(*cast("list[list[float]]", transport.gather(values)), strict=True)]
 
     own = next(ranks for ranks in hosts if transport.rank in ranks)
     world = bandwidth_test.Link(cast("dist.ProcessGroup", dist.group.WORLD), len(own))
-    bits = cast("float", measure_bits_per_gpu([world], device, max_over_ranks))
+    bandwidth = measure_bandwidth([world], device, max_over_ranks)
     size = max(map(len, hosts))
-    _row(transport, "all-gather", f"{_rate(bits * size)} per host, {_rate(bits)} per rank, over {dist.get_backend()}")
+    rates = f"{_rate(bandwidth.bits_per_gpu * size)} per host, {_rate(bandwidth.bits_per_gpu)} per rank"
+    _row(transport, "all-gather", f"{'at least ' * bandwidth.is_lower_bound}{rates}, over {dist.get_backend()}")
     # The remaining measurements pair ranks by their numbers.
     if all(ranks == list(range(index * size, (index + 1) * size)) for index, ranks in enumerate(hosts)):
         link = measure_link(transport, device, size)
@@ -129,7 +148,7 @@ def _measure(transport: Transport, hosts: list[list[int]], device: torch.device)
         _row(transport, "latency", f"{rounded(1e3 * link.latency)} ms")
         if size > 1:
             _row(transport, "inside a host", f"{_rate(8 * link.inside)} in an all-reduce")
-    return bits
+    return bandwidth
 
 
 def _compared(transport: Transport, hosts: Mapping[str, list[int]], own: Mapping[str, str]) -> dict[str, ByHost]:
@@ -245,10 +264,13 @@ def measure_link(transport: Transport, device: torch.device, ranks: int) -> Link
     nbytes = SMALLEST
     while (seconds := timed(exchange(nbytes))) < LONG_ENOUGH and nbytes < LARGEST:
         nbytes *= 4
-    rate = ranks * len(receivers) * nbytes / seconds
+    rate = ranks * len(receivers) * nbytes / without_latency(seconds, latency)
 
     numbers = torch.zeros(nbytes // 4, device=device)
-    all_reduce_rate = everyone.ring_share * nbytes / timed(lambda: dist.all_reduce(numbers))
+    seconds = timed(lambda: dist.all_reduce(numbers))
+    # Any all-reduce takes a round trip. gloo's latency says nothing about NCCL's if that uses RDMA.
+    round_trip = 0.0 if device.type != "cpu" and nccl_may_use_rdma() else 2 * latency
+    all_reduce_rate = everyone.ring_share * nbytes / without_latency(seconds, round_trip)
     inside = math.inf
     if ranks > 1:
         own = host_groups(ranks).intra_node
