@@ -158,7 +158,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         too_large=" and ".join(missing_resources(job, method, processor.memory, processor.host_memory)),
         sent_between=sent_between,
         host_bytes=host_bytes,
-        cache_bytes=job.gpus_per_host * cache.nbytes,
+        cache_bytes=_gpus_per_machine(job) * cache.nbytes,
         pcie_seconds=pcie_seconds,
         micro_batch_wait=repeated - job.step if sends_per_micro_batch else 0.0,
         steps_aside=measured >= FAST_BITS_PER_GPU,

@@ -43,9 +43,9 @@ FORWARD = 1 / 3
 # measured; half of the 600 GB/s memory bandwidth in an A10's data sheet, because a copy reads and writes.
 CPU_COPIES, GPU_COPIES = 5.3e9, 300e9
 
-# Bytes per second between a GPU and host memory in each direction, by the generation of its 16 PCIe lanes. Not
-# measured: half of the nominal rate, because the GPUs of a host copy at the same time.
-PCIE = {4: 15.75e9, 5: 31.5e9}
+# Bytes per second between a GPU and host memory in each direction, as measured for an H100 on AWS P5 (Hugging Face, The
+# Smol Training Playbook). The GPU's own PCIe generation says little, because the path to the CPU is narrower or shared.
+PCIE = 14.2e9
 
 # ZeRO-3 keeps this many parameters gathered for the backward pass: half of its default `stage3_max_reuse_distance`.
 ZERO3_REUSED = 5e8
@@ -261,7 +261,7 @@ class Processor:
     copies: float = GPU_COPIES
     crowd: float = 1.0
     memory: float = math.inf
-    pcie: float = PCIE[4]
+    pcie: float = PCIE
     host_memory: float = math.inf
 
     @property

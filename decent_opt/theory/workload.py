@@ -28,28 +28,26 @@ class Gpu:
         tflops: Dense bf16 TFLOP/s with float32 accumulation.
         bandwidth_gb: Memory bandwidth in GB/s.
         interconnect: What usually connects such GPUs inside a host.
-        pcie: The PCIe generation.
     """
 
     memory_gb: float
     tflops: float
     bandwidth_gb: float
     interconnect: str
-    pcie: int = 4
 
 
 GPU_MODELS = {
-    "b200": Gpu(180, 2250, 7700, "nvlink", pcie=5),
-    "h200": Gpu(141, 989, 4800, "nvlink", pcie=5),
-    "h100": Gpu(80, 989, 3350, "nvlink", pcie=5),
-    "h100-pcie": Gpu(80, 756, 2000, "pcie", pcie=5),
+    "b200": Gpu(180, 2250, 7700, "nvlink"),
+    "h200": Gpu(141, 989, 4800, "nvlink"),
+    "h100": Gpu(80, 989, 3350, "nvlink"),
+    "h100-pcie": Gpu(80, 756, 2000, "pcie"),
     "a100": Gpu(80, 312, 2039, "nvlink"),
     "a100-40gb": Gpu(40, 312, 1555, "nvlink"),
     "l40s": Gpu(45, 362, 864, "pcie"),  # sold as 48 GB, but has 46,068 MiB
     "a6000": Gpu(48, 155, 768, "pcie"),
     "a10": Gpu(24, 125, 600, "pcie"),
     "l4": Gpu(24, 121, 300, "pcie"),
-    "rtx5090": Gpu(32, 210, 1792, "pcie", pcie=5),
+    "rtx5090": Gpu(32, 210, 1792, "pcie"),
     "rtx4090": Gpu(24, 165, 1008, "pcie"),
     "rtx3090": Gpu(24, 71, 936, "pcie"),
 }

@@ -56,7 +56,7 @@ def asked(line: str) -> tuple[str, dict[str, Any]]:
     assert not re.search("common model|signs|allowed", text + everything)
     if found["command"] is not None:
         assert text.removeprefix(headline).splitlines()[1].strip() == found["command"].splitlines()[0]
-        assert ("--compare" in found["command"]) == (found["verdict"] == "undecided")
+        assert ("--compare" in found["command"]) == (found["verdict"] == "undecided" and not found["launcher_compares"])
         launched(found["command"])
     return text, found | {"by_name": {row["method"]: row for row in found["rows"]}}
 
@@ -129,7 +129,7 @@ def test_a_method_that_changes_the_training_shows_the_size_of_its_evidence(
 def test_a_gain_within_the_error_is_left_to_compare(line: str) -> None:
     text, found = asked(f"{line} --bandwidth 100gbit")
     assert re.match(r"The estimate cannot decide: .* 1\.\d+x .* plain HSDP, .* error of 30%", found["recommendation"])
-    assert found["command"].startswith("decent-opt run --compare ")
+    assert found["command"].startswith("decent-opt run ") and found["launcher_compares"]
     assert "time plain HSDP in a run of its own" in " ".join(text.split())
 
 
@@ -142,6 +142,36 @@ def test_the_plan_is_plain_where_the_launcher_steps_aside(network: str, steps_as
     _, found = asked(f"{LARGE} --engine zero3 --bandwidth {network}")
     headline = "Use plain ZeRO-3: `decent-opt run` steps aside from 60 Gbit/s per GPU"
     assert found["recommendation"].startswith(headline if steps_aside else "Use the default")
+
+
+@pytest.mark.parametrize(
+    ("network", "pattern"),
+    [
+        ("25gbit", "Below 5 Gbit/s per GPU, as here, `decent-opt run` compresses"),
+        ("100gbit", "From 5 to 60 Gbit/s .* compares by itself.* plain steps of the comparison take an estimated"),
+        ("3200gbit --inside pcie", "compares by itself"),
+    ],
+)
+def test_the_plan_says_what_the_launcher_does(network: str, pattern: str) -> None:
+    text, _ = asked(f"{LARGE} --engine zero3 --bandwidth {network}")
+    assert re.search(pattern, " ".join(text.split()))
+
+
+def test_the_advice_on_sparse_is_distinct_from_that_on_the_default() -> None:
+    line = f"{FINE_TUNING} --tokens 128K --bandwidth 1gbit"
+    text = " ".join(asked(line)[0].split())
+    assert "never recommended" not in text
+    place = re.search(r"The default was tested only .* `sparse` \(--row (\d+)\) waits less", text)[1]
+    text = " ".join(runner.invoke(app, ["plan", *line.split(), "--row", place]).output.split())
+    default_gb, sparse_gb = map(int, re.findall(r"cache_gb=(\d+)", text))
+    assert "for the cache and the carry" in text
+    assert sparse_gb >= default_gb + 1  # 2 bytes for each of a counterpart's 0.5B parameters
+
+
+def test_a_newer_gpu_is_not_assumed_to_reach_host_memory_faster() -> None:
+    h100, a100 = (asked(f"{FINE_TUNING} --gpu {gpu}")[1]["by_name"] for gpu in ("h100", "a100"))
+    default = "allreduce, 4 bits, host cache"
+    assert h100[default]["pcie_seconds_per_step"] == a100[default]["pcie_seconds_per_step"] > 0
 
 
 def test_any_row_has_a_command_or_says_why_not() -> None:
@@ -345,7 +375,7 @@ def test_the_quantized_all_reduce_is_written_for_the_launcher(more: list[str], p
 
 def test_an_extrapolated_loss_comes_with_the_advice_to_check_it() -> None:
     output = planned(**HOSTS, bandwidth="1gbit", workers=None, steps="50k").output
-    assert "compare it with `--config lossless` for 5000 steps" in output
+    assert "compare its loss with `--config lossless` for 5000 steps" in " ".join(output.split())
 
 
 def test_large_numbers_have_no_exponent() -> None:

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from decent_opt.cli.tables import in_bytes, rounded
-from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU
-from decent_opt.integrations._internal.launcher.comparison import PLAIN_STEPS
+from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
+from decent_opt.integrations._internal.launcher.comparison import CLEAR_GAIN, PLAIN_STEPS
 from decent_opt.theory import message_sizes
-from decent_opt.theory.host_memory import cache_budget
+from decent_opt.theory.host_memory import SLAB, cache_budget
 from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, SHARDED_DDP, Method, methods
 from decent_opt.theory.plan import memory_per_gpu, memory_per_host, missing_resources, split_micro_batches
 from decent_opt.theory.recommendation import (
@@ -164,7 +164,7 @@ def other_gain(rows: Sequence[Row], job: Job) -> str:
         )
     return (
         f"The default needs no other layout, and is an estimated {speedup(default, own)} as fast as "
-        f"{spoken(own.method, job)}. `decent-opt run --compare` measures only that gain, so time "
+        f"{spoken(own.method, job)}. A comparison measures only that gain, so time "
         f"{spoken(best_baseline(rows).method, job)} in a run of its own."
     )
 
@@ -196,14 +196,29 @@ def unit_warning(micro_batch_tokens: float) -> str:
     )
 
 
+def launcher_choice(rows: Sequence[Row]) -> str:
+    """Return what the launcher does with NCCL on this link, or "" if `answer` says so or the default cannot run."""
+    default = default_row(rows)
+    if default is None or default.too_large or default.steps_aside:
+        return ""
+    lowest = f"{UNCERTAIN_BITS_PER_GPU / 1e9:g}"
+    if not default.compares:
+        return f"Below {lowest} Gbit/s per GPU, as here, `decent-opt run` compresses by default."
+    return (
+        f"From {lowest} to {FAST_BITS_PER_GPU / 1e9:g} Gbit/s per GPU, as here, `decent-opt run` compares by itself "
+        f"unless you name a method, and compresses if that gains {CLEAR_GAIN - 1:.0%}."
+    )
+
+
 def comparison_cost(rows: Sequence[Row], job: Job) -> str:
-    """Return how long the plain steps of `--compare` take if the plan suggests it and they are slow, or else ""."""
-    own = own_baseline(rows)
-    seconds = PLAIN_STEPS * own.seconds
-    if seconds < SLOW_COMPARISON or not (verdict(rows) is Verdict.UNDECIDED or other_gain(rows, job)):
+    """Return how long the plain steps of a suggested or automatic comparison take if they are slow, or else ""."""
+    seconds = PLAIN_STEPS * own_baseline(rows).seconds
+    is_automatic = rows[0].compares
+    if seconds < SLOW_COMPARISON or not (is_automatic or verdict(rows) is Verdict.UNDECIDED or other_gain(rows, job)):
         return ""
     duration = f"{rounded(seconds / 60)} minutes" if seconds < 7200 else f"{rounded(seconds / 3600)} hours"
-    return f"The {PLAIN_STEPS} plain steps of --compare take an estimated {duration}."
+    cause = "the comparison" if is_automatic else "--compare"
+    return f"The {PLAIN_STEPS} plain steps of {cause} take an estimated {duration}."
 
 
 def other_layout(rows: Sequence[Row]) -> Row | None:
@@ -309,7 +324,7 @@ def comparison(best: Row, job: Job) -> str:
         return ""
     steps = max(1, job.steps // TRIAL)
     trial = "1 step" if steps == 1 else f"{steps} steps"
-    return f"Its loss was tested only on small jobs: first compare it with `--config lossless` for {trial}."
+    return f"The default was tested only on small jobs: compare its loss with `--config lossless` for {trial}."
 
 
 def host_costs(row: Row, job: Job) -> str:
@@ -318,9 +333,16 @@ def host_costs(row: Row, job: Job) -> str:
         return ""
     text = f"Each host needs {in_bytes(row.host_bytes)} of memory"
     if row.cache_bytes:
-        share = "for the cache" if row.cache_bytes == row.host_bytes else f"({in_bytes(row.cache_bytes)} for the cache)"
-        per_rank = math.ceil(cache_budget(row.cache_bytes / job.gpus_per_host) / 1e9)
-        text += f" {share}. Unless twice the cache is free, raise its limit with the option cache_gb={per_rank}"
+        use = "the cache"
+        if row.method.is_sparse:
+            use = "the cache and the carry" if row.method.caches_on_host else "the carry"
+        share = f"for {use}" if row.cache_bytes == row.host_bytes else f"({in_bytes(row.cache_bytes)} for {use})"
+        ranks = job.workers if job.single_host else job.gpus_per_host
+        budget = cache_budget(row.cache_bytes / ranks)
+        if row.method.is_sparse and row.method.caches_on_host:  # The carry has slabs of its own.
+            budget += SLAB
+        per_rank = math.ceil(budget / 1e9)
+        text += f" {share}. Unless twice that is free, set the option cache_gb={per_rank}"
     return f"{text}. PCIe copies take {rounded(row.pcie_seconds)} s per step." if row.pcie_seconds else f"{text}."
 
 
@@ -334,7 +356,7 @@ def faster_sparse(rows: Sequence[Row]) -> Row | None:
 def sparse_costs(row: Row) -> str:
     """Return what the tables omit about a row of `sparse`."""
     sent = " to ".join(dict.fromkeys(map(in_bytes, row.sent_between or [row.sent])))
-    return f"sparse sends {sent} and needs {in_bytes(row.host_bytes)} of host memory; for its loss, see docs/sparse.md."
+    return f"sparse sends {sent} per step; for its loss, see docs/sparse.md."
 
 
 def idle_warning(rows: Sequence[Row]) -> str:
@@ -345,11 +367,11 @@ def idle_warning(rows: Sequence[Row]) -> str:
     if row.micro_batch_wait > row.seconds * (1 - row.trains) / 2:
         cause = "in every micro-batch. Raise --micro-batch if memory allows"
     else:
-        sparse = faster_sparse(rows)
-        other = (
-            "a faster network" if sparse is None else f"`sparse` (--row {rows.index(sparse) + 1} prints its command)"
-        )
-        cause = f"once per step. Use more tokens per step through gradient accumulation, or {other}"
+        cause = "once per step. Use more tokens per step through gradient accumulation"
+        if (sparse := faster_sparse(rows)) is None:
+            cause += ", or a faster network"
+        else:
+            cause += f". `sparse` (--row {rows.index(sparse) + 1}) waits less, but changes the training"
     return f"Warning: the GPUs would idle {min(0.99, 1 - row.trains):.0%} of the time, mostly waiting {cause}."
 
 

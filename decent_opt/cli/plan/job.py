@@ -25,7 +25,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.theory.plan import micro_batches
 from decent_opt.theory.plan import plan as ranked
 from decent_opt.theory.recommendation import default_row
-from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, PCIE, SOCKETS, Job, Link, Processor
+from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, SOCKETS, Job, Link, Processor
 from decent_opt.theory.workload import UTILIZATION, Gpu, ModelShape
 
 ONE_MACHINE = 126e9  # bits per second each way between GPUs on 16 lanes of PCIe 3.0; NVLink has more
@@ -261,8 +261,7 @@ def _processor(card: Gpu | None, memory: str | None, on_gpu: bool) -> Processor:
         return Processor(CPU_COPIES)
     copies = GPU_COPIES if card is None else 1e9 * card.bandwidth_gb / 2  # a copy reads and writes
     default = 80e9 if card is None else 1e9 * card.memory_gb
-    pcie = Processor.pcie if card is None else PCIE[card.pcie]
-    return Processor(copies, memory=default if memory is None else ask.MEMORY.read(memory), pcie=pcie)
+    return Processor(copies, memory=default if memory is None else ask.MEMORY.read(memory))
 
 
 def _links(latency: str | None, inside: str, rdma: bool, on_gpu: bool) -> Callable[[float], Link]:

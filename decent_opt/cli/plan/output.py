@@ -24,6 +24,7 @@ from decent_opt.cli.plan.advice import (
     faster_sparse,
     host_costs,
     idle_warning,
+    launcher_choice,
     micro_batch_caveat,
     other_gain,
     other_layout,
@@ -77,11 +78,11 @@ def show(
     _say(answer(rows, job))
     if (line := _recommended_command(rows, job)) is not None:
         typer.echo(textwrap.indent(line, "  "))
-        _say(other_gain(rows, job), comparison_cost(rows, job), micro_batch_caveat(rows, job))
-        _say(setup(best.method, job), host_costs(best, job))
+        choice = launcher_choice(rows) if math.isfinite(memory) else ""  # CPUs use gloo, which is not measured.
+        _say(other_gain(rows, job), micro_batch_caveat(rows, job), choice, comparison_cost(rows, job))
+        _say(setup(best.method, job), host_costs(best, job), comparison(best, job))
         _say(tradeoff(rows))
         _say(idle_warning(rows))
-        _say(comparison(best, job))
     _say(ways_to_fit(rows, job, memory, host_memory))
     typer.echo(f"\n{wrapped(_describe(job, memory))}")
     _print(ranking(rows, show_all))
@@ -100,7 +101,7 @@ def show_command(row: Row, rows: Sequence[Row], job: Job) -> None:
         return
     typer.echo(f"{method.name}:\n{textwrap.indent(line, '  ')}")
     _say(setup(method, job), f"It would fit only with {row.too_large}." if row.too_large else "")
-    _say(sparse_costs(row) if method.is_sparse else "")
+    _say(sparse_costs(row) if method.is_sparse else "", "" if row is rows[0] else host_costs(row, job))
 
 
 def _command_of(row: Row, rows: Sequence[Row], job: Job) -> str | None:
@@ -112,7 +113,9 @@ def _command_of(row: Row, rows: Sequence[Row], job: Job) -> str | None:
 
 def _recommended_command(rows: Sequence[Row], job: Job) -> str | None:
     found = verdict(rows)
-    return None if found is Verdict.NOTHING_FITS else command(rows[0].method, job, compare=found is Verdict.UNDECIDED)
+    if found is Verdict.NOTHING_FITS:
+        return None
+    return command(rows[0].method, job, compare=found is Verdict.UNDECIDED and not rows[0].compares)
 
 
 def _legend(rows: Sequence[Row], job: Job) -> list[str]:
@@ -144,7 +147,7 @@ def _show_changes(rows: Sequence[Row], job: Job, show_all: bool) -> None:
     wanted = changing_rows(rows, job, show_all)
     if not wanted:
         return
-    typer.echo("\nMethods that change the training (never recommended; their loss was tested only on small models):")
+    typer.echo("\nMethods that change the training (tested only on small models, so check the loss on yours):")
     _print(changes(rows, wanted, job))
     _say(
         "Each row shows its largest test, and its tests' range of final cross-entropy minus DDP's.",
@@ -205,6 +208,7 @@ def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
         "answer": rows[0].method.name,
         "recommendation": answer(rows, job),
         "verdict": verdict(rows).value,
+        "launcher_compares": any(row.compares for row in rows),
         "error": ERROR,
         "command": _recommended_command(rows, job),
         "baseline": best_baseline(rows).method.name,
