@@ -17,7 +17,7 @@ from typing import NoReturn
 from decent_opt.errors import Unsupported
 
 TESTED = {
-    "torch": ("2.9.1", "2.13.0", "2.16.0"),
+    "torch": ("2.8.0", "2.13.0", "2.16.0"),
     "transformers": ("4.57.6", "5.27.1"),
     "accelerate": ("1.10.1", "1.16.0"),
     "deepspeed": ("0.18.4", "0.19.8", "0.20.3", "0.20.4"),
@@ -116,6 +116,7 @@ PROCESS_GROUPS = PrivateApi(
             "_world.pg_group_ranks",
             "_world.pg_map",
             "BackendConfig.get_device_backend_map",
+            "ProcessGroup.set_timeout or _set_pg_timeout",
         ),
         "torch._C._distributed_c10d": ("Backend.Options._timeout",),
     },
@@ -150,7 +151,7 @@ BUFFERS = PrivateApi("synchronizing buffers", {"torch.nn": ("Module()._non_persi
 
 BLOCKS = PrivateApi("m/n blocks", {"torch": (*_foreach("add_ div_ lerp_ mul_ sub_"), "Tensor._version")})
 
-# `RankPool` clears the cache of DTensor's shardings. torch 2.9 has no function for this.
+# `RankPool` clears the cache of DTensor's shardings. torch 2.8 and 2.9 have no function for this.
 DTENSOR_CACHE = PrivateApi(
     "RankPool",
     {"torch.distributed.tensor": ("debug._clear_sharding_prop_cache or DTensor._op_dispatcher.sharding_propagator",)},
@@ -225,6 +226,7 @@ FSDP_COLLECTIVES = PrivateApi(
     "FSDP2 across hosts",
     {
         "torch": ("Tensor._post_accumulate_grad_hooks",),
+        f"{_FULLY_SHARD}._fsdp_collectives": ("dist",),
         f"{_FULLY_SHARD}._fsdp_param": (
             "FSDPParam._sharded_local_tensor",
             *_members("FSDPParam()", "_sharded_param_data padded_sharded_param_size sharded_state"),

@@ -319,5 +319,5 @@ def _clear_dtensor_cache() -> None:
     DTENSOR_CACHE.check()
     if hasattr(debug, "_clear_sharding_prop_cache"):
         debug._clear_sharding_prop_cache()
-    else:  # torch 2.9
+    else:  # torch 2.8 and 2.9
         DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache.cache_clear()

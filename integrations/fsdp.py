@@ -49,7 +49,7 @@ from decent_opt.integrations._internal.fsdp.allreduce import check_for_allreduce
 from decent_opt.integrations._internal.fsdp.export import export_weights
 from decent_opt.integrations._internal.fsdp.full_model import WholeModel, free_gathered
 from decent_opt.integrations._internal.fsdp.groups import mesh_of, plain_scale_of, shard_groups
-from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
+from decent_opt.integrations._internal.fsdp.muon import is_torchs_muon, orthogonalize_whole
 from decent_opt.integrations._internal.fsdp.shards import ShardedModel
 from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.islands import VARIABLE, decentralize_shards
@@ -149,7 +149,7 @@ def decentralize(
             shards = ShardedModel(model)
             for base in bases:
                 shards.take_over(base)
-                if isinstance(base, torch.optim.Muon):
+                if is_torchs_muon(base):
                     orthogonalize_whole(base)
         check_same_slices(model, groups.inter_node, transport)
     own: dict[str, Any] = {"model": shards, "process_group": groups, "config": config, **options}
@@ -175,7 +175,7 @@ def check_optimizer(optimizer: Any) -> None:
     Raises:
         ConfigError: If the optimizer cannot step shards. The message says what to use instead.
     """
-    if isinstance(optimizer, torch.optim.Muon):
+    if is_torchs_muon(optimizer):
         return
     name = type(optimizer).__name__
     if isinstance(optimizer, Decentralized):
@@ -210,7 +210,7 @@ def _gradient_method(
         settings = DecentConfig.load(settings, algorithm="allreduce")
         return ResolvedMethod("allreduce", settings, "the model is sharded over all ranks")
     optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
-    names = {type(one).__name__ for one in optimizers if not isinstance(one, torch.optim.Muon)}
+    names = {type(one).__name__ for one in optimizers if not is_torchs_muon(one)}
     entry_point = EntryPoint.DECENTRALIZE if choose_method and names & _BY_MATRIX else EntryPoint.OTHER
     method = resolve_method(settings, entry_point, OptimizerTraits("other", "this optimizer under FSDP2"))
     return None if method.config.has_rounds else method

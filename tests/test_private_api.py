@@ -28,6 +28,7 @@ from decent_opt.integrations.fsdp import quantize_all_reduce
 from decent_opt.testing import RankPool
 from tests.helpers.megatron_import import import_megatron
 from tests.helpers.sources import sources
+from tests.helpers.torch_features import HAS_MUON, muon_or_sgd
 
 APIS = {name: api for name, api in vars(_private_api).items() if isinstance(api, PrivateApi)}
 EXEMPT = {
@@ -133,6 +134,8 @@ def test_the_installed_versions_have_all_declared_attributes(name: str) -> None:
         pytest.skip("the package is not installed")
     if name == "ZERO3_MUON" and importlib.import_module("deepspeed").__version__.startswith(("0.18.", "0.19.")):
         pytest.skip("needs a newer DeepSpeed")
+    if name == "FSDP_MUON" and not HAS_MUON:
+        pytest.skip("torch 2.8 has no Muon")
     if name == "MEGATRON":
         import_megatron()
     APIS[name].check()
@@ -214,7 +217,7 @@ def start_horovod() -> None:
 def start_muon() -> None:
     from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
 
-    orthogonalize_whole(torch.optim.Muon([torch.ones(2, 2, requires_grad=True)]))
+    orthogonalize_whole(muon_or_sgd([torch.ones(2, 2, requires_grad=True)]))
 
 
 FSDP_IMPORT = importing("integrations._internal.fsdp.private_api")

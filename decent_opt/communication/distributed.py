@@ -26,6 +26,7 @@ from decent_opt.communication.groups import (
     broken,
     end_dropped_groups,
     end_group,
+    global_ranks,
     new_group,
     note_drop,
     patience,
@@ -118,7 +119,7 @@ class DistributedTransport:
         self.timeout = patience(timeout)
         self.carries = carries
         self._failed = False
-        self.in_world = dist.get_process_group_ranks(process_group) if members is None else list(members)
+        self.in_world = global_ranks(process_group) if members is None else list(members)
         self.progress, self._board, self._group, self.message_thread = (0, 0), None, None, MessageThread()
         self.rank = self.in_world.index(dist.get_rank())
         self._watcher = Watcher(dist.get_rank(), self.in_world, warn_after)

@@ -79,7 +79,7 @@ def new_group(
     Raises:
         PeerLost: If a member does not arrive in time.
     """
-    members = dist.get_process_group_ranks(process_group) if members is None else list(members)
+    members = global_ranks(process_group) if members is None else list(members)
     place = members.index(dist.get_rank())
     store = torch_groups._get_default_store()
     address = rendezvous_address()
@@ -101,6 +101,11 @@ def new_group(
     return group
 
 
+def global_ranks(process_group: dist.ProcessGroup | None) -> list[int]:
+    """Return the global ranks of a group. None is the world, which early pre-releases of torch 2.8 do not accept."""
+    return dist.get_process_group_ranks(process_group or dist.group.WORLD)
+
+
 def patience(timeout: float) -> float:
     """Return the timeout that applies while a group is being created."""
     return max(timeout, PATIENCE)
@@ -108,8 +113,12 @@ def patience(timeout: float) -> float:
 
 def set_time_limit(group: dist.ProcessGroup, seconds: float) -> None:
     """Set this rank's timeout for subsequent calls on a group."""
+    limit = timedelta(seconds=seconds)
     try:
-        group.set_timeout(timedelta(seconds=seconds))
+        if hasattr(group, "set_timeout"):
+            group.set_timeout(limit)
+        else:  # In torch 2.8, this changes only NCCL. The collectives of gloo keep their first timeout.
+            torch_groups._set_pg_timeout(limit, group)
     except RuntimeError as error:  # Only some backends implement it, gloo and NCCL among them.
         logger.warning("The timeout of a process group could not be set to %g s and is unchanged: %s", seconds, error)
 

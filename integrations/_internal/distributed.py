@@ -18,13 +18,18 @@ from decent_opt.errors import ConfigError
 
 
 class DistributedProxy:
-    """Stands in for `torch.distributed` in one of a framework's modules, with some functions replaced."""
+    """Stands in for `torch.distributed` in one of a framework's modules, with some functions replaced.
 
-    def __init__(self, **functions: Callable[..., object]) -> None:
+    Args:
+        base: Provides all other attributes. It may be another proxy.
+    """
+
+    def __init__(self, base: object = dist, /, **functions: Callable[..., object]) -> None:
+        self._base = base
         vars(self).update(functions)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(dist, name)
+        return getattr(self._base, name)
 
 
 def connected(process_group: dist.ProcessGroup | None = None, *, cpu_only: bool = False) -> closing[Transport]:

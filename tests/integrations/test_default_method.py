@@ -16,6 +16,7 @@ from decent_opt.integrations import fsdp
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.optim.default_method import reason_for_allreduce
 from decent_opt.testing import run_ranks
+from tests.helpers.torch_features import needs_muon
 from tests.integrations.ddp.small_ddp import batch, flat, net, train
 from tests.integrations.fsdp import small_fsdp
 from tests.optim.small_model import assert_identical
@@ -44,7 +45,7 @@ def muon_and_adam_groups():
         (lambda: [optim.SGD(matrix(), momentum=0.9)], 8, False),
         (lambda: [optim.SGD(matrix(), momentum=0.9)], 9, True),
         (lambda: [optim.SGD(matrix())], 2, True),
-        (lambda: [optim.Muon(matrix()), optim.AdamW(matrix())], 2, True),
+        pytest.param(lambda: [optim.Muon(matrix()), optim.AdamW(matrix())], 2, True, marks=needs_muon),
         (lambda: [optim.SGD(matrix(), momentum=0.9), optim.AdamW(matrix())], 2, True),
         (lambda: [optim.Adafactor(matrix())], 2, True),
         (lambda: [optim.RMSprop(matrix(), momentum=0.9)], 2, True),

@@ -36,7 +36,7 @@ from decent_opt.testing import run_ranks
 
 # Distribution -> the oldest version that this package is tested with, as in pyproject.toml.
 REQUIRED: dict[str, tuple[int, ...]] = {
-    "torch": (2, 9),
+    "torch": (2, 8),
     "numpy": (1, 26),
     "networkx": (3, 0),
     "pydantic": (2, 7),
@@ -52,7 +52,8 @@ FRAMEWORKS = {
 }
 CACHE_SHARE = 0.5  # of the available host memory, which is the default of `cache_gb`
 _CACHE_BYTES = 4  # per parameter and host, for the weights and the held gradients in bf16
-_OPTIONAL = ("triton", "transformers", "accelerate", "deepspeed", "horovod")
+# NVIDIA's images and torch's nightly builds install Triton as pytorch-triton.
+_OPTIONAL = ("triton", "pytorch-triton", "transformers", "accelerate", "deepspeed", "horovod")
 
 
 @dataclass(frozen=True)

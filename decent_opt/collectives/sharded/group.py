@@ -293,7 +293,7 @@ def shard_group(process_group: dist.ProcessGroup | None, config: DecentConfig) -
 
     The first call for these ranks is collective over them. Other ranks take no part, and may never build the model.
     """
-    members = tuple(dist.get_process_group_ranks(process_group))
+    members = tuple(dist.get_process_group_ranks(process_group or dist.group.WORLD))
     timeout = config.explicit_timeout or time_limit(process_group) or config.timeout
     known = _groups.setdefault(dist.group.WORLD, {})
     key = members, dist.get_backend(process_group), config.host_size, timeout

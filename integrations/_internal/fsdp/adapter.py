@@ -32,11 +32,12 @@ from decent_opt.integrations._internal.duplicates import duplicates_of_fsdp2
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp.collectives import (
     Arguments,
-    Communication,
     all_gather,
+    call_with_collective,
+    divide_factor_of,
     gradient_layout,
     has_hooks,
-    is_torchs_own,
+    is_custom,
     reduce_scatter,
 )
 from decent_opt.integrations._internal.fsdp.grad_access import GradientWatch
@@ -171,7 +172,7 @@ class FSDP2Adapter(EngineAdapter):
         """Run `foreach_all_gather`. The whole input is one segment, because extensions may pack anything into it."""
         if (collectives := self._collectives_for(arguments, "group", "all_gather_comm")) is not None:
             gather = partial(all_gather, collectives, arguments["fsdp_params"])
-            arguments["all_gather_comm"] = Communication(arguments["all_gather_comm"], gather)
+            return call_with_collective(partial(_call, original), arguments, "all_gather_comm", gather)
         return original(**arguments)
 
     def reduce(self, original: Callable[..., Any], arguments: Arguments) -> Any:
@@ -204,13 +205,13 @@ class FSDP2Adapter(EngineAdapter):
         if not (self._attachment.is_active and self._sharded.active) or arguments[group] is None:
             return None
         collectives = self._sharded.over(arguments[group])
-        return collectives if collectives is not None and is_torchs_own(arguments[communication].__class__) else None
+        return None if collectives is None or is_custom(arguments, communication) else collectives
 
     def _reduce_shards(self, reduce: Callable[[Arguments], Any], collectives: Collectives, arguments: Arguments) -> Any:
         parameters = arguments["fsdp_params"]
-        factor = arguments["gradient_divide_factor"]
+        factor = divide_factor_of(arguments)
         earlier = [self._incomplete[p].arguments for p in parameters if p in self._incomplete]
-        if any(call["gradient_divide_factor"] != factor for call in earlier):
+        if any(divide_factor_of(call) != factor for call in earlier):
             self.flush()  # FSDP2 may divide after the collective, and would apply the new factor to the held part.
         self._forget(self._incomplete.keys() & parameters)
 
@@ -220,7 +221,7 @@ class FSDP2Adapter(EngineAdapter):
         gradients = [(gradient.shape, gradient.dtype) for gradient in arguments["unsharded_grads"]] if hold else []
         layout_of = partial(self._layout_of, tuple(parameters), collectives.group.size)
         scatter = partial(reduce_scatter, collectives, layout_of, factor, hold, self._is_completing)
-        result = reduce(arguments | {"reduce_scatter_comm": Communication(arguments["reduce_scatter_comm"], scatter)})
+        result = call_with_collective(reduce, arguments, "reduce_scatter_comm", scatter)
 
         if not hold:
             self._attachment.accumulation_advice.count_exchange(parameters[0])

@@ -12,15 +12,24 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
+from decent_opt._patching import replaced
 from decent_opt.collectives.sharded.collectives import Collectives
 from decent_opt.collectives.sharded.fast_path import Sources
 from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
+from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.fsdp.private_api import FSDPParam
 
 logger = logging.getLogger(__name__)
 
 Arguments = dict[str, Any]
+
+# torch 2.8 has no `Comm` objects. It calls these functions of `dist`, whose buffers have these names.
+_DIRECT_CALLS = {
+    "all_gather_comm": ("all_gather_into_tensor", "output_tensor", "input_tensor"),
+    "reduce_scatter_comm": ("reduce_scatter_tensor", "output", "input"),
+}
 
 
 class Communication:
@@ -32,6 +41,35 @@ class Communication:
 
     def __call__(self, **arguments: Any) -> None:
         self._run(**arguments)
+
+
+def call_with_collective(
+    function: Callable[[Arguments], Any], arguments: Arguments, communication: str, run: Callable[..., None]
+) -> Any:
+    """Call `foreach_all_gather` or `foreach_reduce` with `run` in place of the `Comm` argument of this name."""
+    if communication in arguments:
+        return function(arguments | {communication: Communication(arguments[communication], run)})
+    name, output_name, input_name = _DIRECT_CALLS[communication]
+    has_run = False
+
+    def collective(**options: Any) -> Any:
+        nonlocal has_run
+        if has_run:  # A gradient hook has started another reduction inside ours.
+            return getattr(dist, name)(**options)
+        has_run = True
+        return run(output_tensor=options.pop(output_name), input_tensor=options.pop(input_name), **options)
+
+    with replaced(_fsdp_collectives, dist=DistributedProxy(**{name: collective})):
+        return function(arguments)
+
+
+def divide_factor_of(arguments: Arguments) -> float | None:
+    """Return the script's own divisor of the gradients, if the arguments of `foreach_reduce` have one."""
+    if "gradient_divide_factor" in arguments:
+        return arguments["gradient_divide_factor"]
+    # Early pre-releases of torch 2.8 pass a PREMUL_SUM, whose factor can only be read from its pickled state.
+    op = arguments["reduce_scatter_reduce_op"]
+    return None if op is None else 1 / op.__getstate__()[1]
 
 
 def all_gather(
@@ -112,9 +150,14 @@ def is_torchs_own(communication: type) -> bool:
     return is_own
 
 
+def is_custom(arguments: Arguments, communication: str) -> bool:
+    """Return whether the script has set its own `Comm` for this argument, which older versions of torch lack."""
+    return communication in arguments and not is_torchs_own(arguments[communication].__class__)
+
+
 def has_custom_all_reduce(arguments: Arguments) -> bool:
     """Return whether the arguments of `foreach_reduce` include a script's own all-reduce (`set_custom_all_reduce`)."""
-    return "all_reduce_comm" in arguments and not is_torchs_own(arguments["all_reduce_comm"].__class__)
+    return is_custom(arguments, "all_reduce_comm")
 
 
 def has_hooks(arguments: Arguments) -> bool:

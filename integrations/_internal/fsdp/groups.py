@@ -94,7 +94,7 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
     shards = fsdp_parameters(fsdp_groups(model))
     FSDP_LOCAL_STEPS.check(*shards)
     _disable_hsdp_all_reduce(model)
-    if torch.__version__ < "2.11":
+    if torch.__version__ < "2.11":  # This includes its pre-releases, which may lack the fix.
         for shard in shards:
             shard.reset_sharded_param = partial(_reset_if_moved, shard)  # type: ignore[method-assign]
     group = mesh.get_group(intra_node[0]) if len(intra_node) == 1 else mesh[tuple(intra_node)]._flatten().get_group()
@@ -281,7 +281,7 @@ def _no_common_dimension_error(names: tuple[str, ...], copies_over: dict[str, se
 def _reset_if_moved(parameter: Any) -> None:
     """Call FSDP2's `reset_sharded_param` only for a shard that has new memory, as newer versions of torch do.
 
-    torch 2.9 reallocates every padded shard in the first forward pass, so the optimizer would update a stale copy.
+    Older ones reallocate every padded shard in the first forward pass, so the optimizer would update a stale copy.
     """
     current = getattr(parameter._module_info.module, parameter._module_info.param_name)
     address = parameter._sharded_param_data.untyped_storage().data_ptr()

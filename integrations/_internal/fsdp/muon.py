@@ -21,7 +21,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
-from torch.optim import Muon
+from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
 from decent_opt._patching import once, patch
@@ -40,8 +40,15 @@ logger = logging.getLogger(__name__)
 _parameters: WeakSet[FSDPParam] = WeakSet()
 
 
+def is_torchs_muon(optimizer: object) -> bool:
+    """Return whether an optimizer is a `torch.optim.Muon`, which torch 2.8 does not have."""
+    return isinstance(optimizer, getattr(torch.optim, "Muon", ()))
+
+
 def adapt_muon(model: nn.Module, attachment: Attachment, compresses_shards: bool) -> None:
     """Apply the patch to a model's DTensors, in present and future optimizers. This does not communicate."""
+    if not hasattr(torch.optim, "Muon"):
+        return
     parameters = fsdp_parameters(fsdp_groups(model))
     is_inside_host = compresses_shards and not attachment.has_collectives
     # With unequal hosts, a tensor-parallel peer's shard group may span hosts although this rank's does not.
@@ -60,7 +67,7 @@ def adapt_muon(model: nn.Module, attachment: Attachment, compresses_shards: bool
         patch_muon()
 
 
-def orthogonalize_whole(muon: Muon) -> None:
+def orthogonalize_whole(muon: Optimizer) -> None:
     """Prepare a Muon of `Shard`s for local steps. Its step is collective among the ranks of a replica."""
     FSDP_MUON.check()
     patch_muon()
@@ -124,7 +131,7 @@ def _step(
             momentum.div_(momentum.norm().clamp(min=options["eps"]))
 
 
-def _sit_out(muon: Muon) -> None:
+def _sit_out(muon: Optimizer) -> None:
     """Skip the step but join its exchanges, since the replica's other ranks wait for this one's shards and results."""
     for group in muon.param_groups:
         shards = [p for p in group["params"] if isinstance(p, Shard) and p.grad is not None]

@@ -93,7 +93,7 @@ class QuantizedReplicateGroup:
         if has_custom_all_reduce(arguments):  # The script's code needs the real process group.
             return reduce(**arguments | {"all_reduce_group": self.process_group})
         all_reduce = partial(self.all_reduce, arguments["fsdp_params"])
-        with replaced(_fsdp_collectives, dist=DistributedProxy(all_reduce=all_reduce)):
+        with replaced(_fsdp_collectives, dist=DistributedProxy(_fsdp_collectives.dist, all_reduce=all_reduce)):
             return reduce(**arguments)
 
     def end_backward(self) -> None:

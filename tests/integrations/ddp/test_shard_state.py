@@ -20,6 +20,7 @@ from decent_opt.state.optimizer_state import OF_BUCKETS
 from decent_opt.testing import RankPool, seeded
 from decent_opt.theory import memory
 from tests.helpers.combinations import quick
+from tests.helpers.torch_features import needs_muon
 from tests.integrations.ddp.host_training import flat, loss_of
 from tests.integrations.hugging_face.host_runs import AUTO, accelerated, run, same, trained
 
@@ -266,7 +267,9 @@ def otherwise(rank: int, does: str) -> Tensor:
     return flat(network)
 
 
-@pytest.mark.parametrize("does", ["bfloat16", "overflow", "closure", "overlap", "Muon", "LocalAdamW"])
+@pytest.mark.parametrize(
+    "does", ["bfloat16", "overflow", "closure", "overlap", pytest.param("Muon", marks=needs_muon), "LocalAdamW"]
+)
 def test_the_ranks_of_a_host_stay_equal(ranks: RankPool, does: str) -> None:
     found = ranks.run(otherwise, 4, (does,))
     assert torch.equal(found[0], found[1]) and torch.equal(found[2], found[3]) and found[0].isfinite().all()

@@ -29,6 +29,7 @@ from decent_opt.config.layers import Layer, Priority, export_layers
 from decent_opt.integrations.fsdp import decentralize, quantize_all_reduce
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
+from tests.helpers.torch_features import muon_or_sgd
 from tests.integrations.fsdp.small_fsdp import two_by_two
 
 VOCABULARY = 301  # odd, so that the last shard is padded
@@ -353,7 +354,7 @@ def train(rank: int, method: str) -> tuple[list[Tensor], float]:
     model = shard(Model(), shared_mesh())
     matrices = [block.up.weight for block in model.blocks]
     others = [p for p in model.parameters() if all(p is not matrix for matrix in matrices)]
-    optimizers: Any = [torch.optim.Muon(matrices, lr=0.01, ns_steps=2), torch.optim.AdamW(others, lr=0.01)]
+    optimizers: Any = [muon_or_sgd(matrices, lr=0.01, ns_steps=2), torch.optim.AdamW(others, lr=0.01)]
     if method == "allreduce":
         optimizers = decentralize(model, optimizers, algorithm="allreduce")
     scheduler = torch.optim.lr_scheduler.StepLR(optimizers[1], 3, 0.5)

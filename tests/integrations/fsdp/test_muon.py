@@ -15,8 +15,11 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.testing import RankPool
+from tests.helpers.torch_features import needs_muon
 from tests.integrations.fsdp.small_fsdp import Net, loss_of, rows, sharded, whole
 from tests.integrations.fsdp.tensor_parallel import Mlp, in_three_dimensions
+
+pytestmark = needs_muon
 
 
 def both(model: nn.Module, **of_muon: Any) -> list[torch.optim.Optimizer]:

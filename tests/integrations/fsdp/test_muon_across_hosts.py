@@ -23,6 +23,9 @@ from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 from tests.helpers.combinations import quick
 from tests.helpers.reports import fresh_reports
+from tests.helpers.torch_features import needs_muon
+
+pytestmark = needs_muon
 
 ODD = (12, 21, 8, 2, 16, 12)  # uneven and empty shards
 EVEN = (16, 32, 16, 32, 16)

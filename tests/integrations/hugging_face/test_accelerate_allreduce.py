@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from decent_opt import ConfigError, QuantizedState, quantized_hook
 from decent_opt.integrations.accelerate import averaged, decentralized, prepare
 from decent_opt.testing import RankPool, seeded
+from tests.helpers.torch_features import muon_or_sgd
 from tests.integrations.hugging_face.environment import flat, launched
 
 STEPS = 4
@@ -40,7 +41,7 @@ def train(rank: int, folder: str, by_hand: bool, resume: str | None) -> dict[str
         accelerator.trackers = [object()]
         accelerator.log = lambda values, step: logs.update({step: values})
         model = wide_net()
-        muon = torch.optim.Muon([p for p in model.parameters() if p.ndim == 2], lr=0.01)
+        muon = muon_or_sgd([p for p in model.parameters() if p.ndim == 2], lr=0.01)
         adamw = torch.optim.AdamW([p for p in model.parameters() if p.ndim == 1], lr=0.01)
         if by_hand:
             model, *optimizers = accelerator.prepare(model, muon, adamw)

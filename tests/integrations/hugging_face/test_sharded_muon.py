@@ -8,11 +8,12 @@ from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
 from decent_opt.integrations._internal.fsdp import muon
 from tests.helpers.own_layout import assert_same_on_all_ranks, launcher
+from tests.helpers.torch_features import needs_muon
 from tests.integrations.hugging_face import sharded_trainer as small
 from tests.integrations.hugging_face.sharded_accelerators import accelerator_of
 from tests.integrations.hugging_face.small_trainer import NEW
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not NEW, reason="FSDP2 needs transformers 5")]
+pytestmark = [pytest.mark.long, needs_muon, pytest.mark.skipif(not NEW, reason="FSDP2 needs transformers 5")]
 
 
 def muon_of(model):

@@ -20,6 +20,7 @@ from decent_opt import ConfigError, Decentralized, Disagreement, QuantizedState,
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.integrations.transformers import DecentTrainer
 from decent_opt.testing import RankPool
+from tests.helpers.torch_features import muon_or_sgd
 from tests.integrations.hugging_face.environment import flat, launched, on_hosts
 from tests.integrations.hugging_face.small_trainer import NEW, Texts, arguments, gpt2
 
@@ -146,7 +147,7 @@ def with_own_optimizers(rank: int, folder: str) -> None:
             if self.optimizer is None:
                 parameters = list(self.model.parameters())
                 self.optimizer = torch.optim.AdamW([p for p in parameters if p.ndim != 2])
-                muon = torch.optim.Muon([p for p in parameters if p.ndim == 2])
+                muon = muon_or_sgd([p for p in parameters if p.ndim == 2])
                 self.optimizer.register_step_post_hook(lambda *_: muon.step())
             return self.optimizer
 

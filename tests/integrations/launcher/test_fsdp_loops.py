@@ -25,6 +25,7 @@ from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.testing import RankPool
+from tests.helpers.torch_features import MUON
 from tests.integrations.fsdp.small_fsdp import Net, loss_of, rows, whole
 
 pytestmark = pytest.mark.timeout(300)
@@ -232,7 +233,7 @@ def growing_optimizer(rank: int, kind: Any) -> None:
 
 
 @long
-@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Muon])
+@pytest.mark.parametrize("kind", [torch.optim.SGD, MUON])
 def test_rounds_include_a_new_parameter_group(ranks: RankPool, kind: Any) -> None:
     ranks.run(growing_optimizer, 4, (kind,))
 

@@ -5,13 +5,13 @@ from functools import partial
 import pytest
 import torch
 from torch.distributed import fsdp
-from torch.distributed._composable import replicate_with_fsdp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import ConfigError
 from tests.helpers.own_layout import compare_updates, launcher
+from tests.helpers.torch_features import needs_replicate
 from tests.integrations.deepspeed.training import Model
 
 pytestmark = pytest.mark.timeout(300)
@@ -23,6 +23,8 @@ def mesh_of(replicas):
 
 
 def replicate(module):
+    from torch.distributed._composable import replicate_with_fsdp
+
     mesh = mesh_of(4)
     options = {"device_mesh": mesh} if torch.__version__ < "2.10" else {"mesh": mesh["replicate"]}
     return replicate_with_fsdp.replicate(module, **options)
@@ -66,7 +68,12 @@ def compare(rank, build):
 
 
 @pytest.mark.parametrize(
-    "build", [replicated, pytest.param(parts_with_other_replicas, marks=long), pytest.param(ddp_per_stage, marks=long)]
+    "build",
+    [
+        pytest.param(replicated, marks=needs_replicate),
+        pytest.param(parts_with_other_replicas, marks=long),
+        pytest.param(ddp_per_stage, marks=long),
+    ],
 )
 def test_the_update_matches_the_plain_script(deepspeed_ranks, build):
     deepspeed_ranks.run(compare, 4, (build,))
@@ -77,5 +84,6 @@ def with_local_steps(rank):
         script(rank, replicated)
 
 
+@needs_replicate
 def test_replicate_needs_the_default_method(deepspeed_ranks):
     deepspeed_ranks.run(with_local_steps, 4)

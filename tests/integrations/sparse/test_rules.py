@@ -13,6 +13,7 @@ from torch.distributed import fsdp
 from decent_opt import ConfigError, decentralize
 from decent_opt.collectives.sparse import method
 from decent_opt.compression.public_copy import PROBE, Segment, publish_
+from tests.helpers.torch_features import MUON
 from tests.integrations.engines import mesh_of
 from tests.integrations.sparse.prescribed import ADAMW, SGD, SIDE, Prescribed, Run, gradient_of, local, sparse
 
@@ -374,7 +375,7 @@ def keeps_two_bytes(rank, make_optimizer, options):
         assert sum(tensor.untyped_storage().nbytes() for tensor in state) == 2 * before.numel() + 4 * PROBE
 
 
-@pytest.mark.parametrize("make_optimizer", [SGD, torch.optim.Adam, torch.optim.Muon], ids=["SGD", "Adam", "Muon"])
+@pytest.mark.parametrize("make_optimizer", [SGD, torch.optim.Adam, MUON], ids=["SGD", "Adam", "Muon"])
 @pytest.mark.parametrize("options", [{}, {"algorithm": "allreduce", "weight_share": 0.1}], ids=["preset", "weights"])
 def test_a_tenth_of_the_weights_moves_and_only_the_residual_outlasts_the_step(own_ranks, make_optimizer, options):
     own_ranks.run(keeps_two_bytes, 2, (make_optimizer, options))
