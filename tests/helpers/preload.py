@@ -50,6 +50,7 @@ def start_fork_server(modules: list[str]) -> None:
 
 def _preload(modules: list[str]) -> None:
     gc.disable()  # Collections would take a fifth of the time and find almost nothing.
+    import_module("tests.helpers.gloo_average").repair_reduce_scatter()
     for module in modules:
         # An optional package may be missing or broken. The tests that need it report that when they import it.
         with suppress(Exception):
