@@ -94,6 +94,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.nn.Module", "train state_dict", "Average the replicas before evaluation and saving."),
         ("torch.distributed", "barrier", "Average the replicas at barriers."),
         ("torch.distributed.checkpoint", "save async_save", "Average FSDP2's replicas before their shards are saved."),
+        ("torch.distributed.checkpoint.state_dict_saver", "save async_save", "Cover another import path."),
         ("torch.optim.Optimizer", "__init__", "Find an FSDP2 model's optimizer before its first step."),
         ("torch.utils.data.DataLoader", "__iter__", "Average the replicas at epoch boundaries."),
         ("accelerate.data_loader.DataLoaderShard", "__iter__", "Average the replicas at epoch boundaries."),

@@ -347,7 +347,6 @@ LAUNCHER_DDP = PrivateApi(
             "DistributedDataParallel._lazy_init",
             "DistributedDataParallel._register_builtin_comm_hook",
             "DistributedDataParallel()._comm_hooks",
-            "DistributedDataParallel()._join_config",
         ),
         "torch.autograd": ("Variable._execution_engine",),
     },

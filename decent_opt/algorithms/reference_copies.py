@@ -54,8 +54,8 @@ class CopyReport(NamedTuple):
 class ReferenceCopies:
     """Tracks whether the reference copies of all workers are consistent with each other.
 
-    They are not if the state was saved with another mixing matrix or by PD-SGDM, or if the workers started from
-    different parameters. The next round is then an exact average, which restarts the copies.
+    They are not if the state was saved with another mixing matrix or by PD-SGDM, if all workers have loaded the same
+    state, or if they started from different parameters. The next round is then an exact average, which restarts them.
     """
 
     def __init__(self, replica: Replica, config: DecentConfig, transports: Transports) -> None:
@@ -94,7 +94,7 @@ class ReferenceCopies:
         self._confirmed = verified
         self._first_checksum = None
 
-    def are_usable(self, transport: Transport) -> bool:
+    def are_usable(self, transport: Transport, has_consensus_terms: bool = False) -> bool:
         """Return whether all ranks can keep their copies. Collective in the first two rounds after a start or load."""
         if not self._confirmed:
             # All ranks must decide alike, even if only one of them has loaded a state that does not fit.
@@ -107,6 +107,8 @@ class ReferenceCopies:
             self._confirmed = True
             if self._valid and any(report.fresh for report in reports):
                 self._first_checksum = HostCopy(self._checksum())
+            elif self._valid and has_consensus_terms and transport.size > 1:
+                self._valid = not self._have_loaded_one_state(transport)
         elif self._first_checksum is not None:
             checksums = transport.gather(int(self._first_checksum.read()))
             self._first_checksum = None
@@ -140,6 +142,13 @@ class ReferenceCopies:
         for name in names:
             restore_from_copies_(self._optimizer, trainable[name], self_weight)
         return names
+
+    def _have_loaded_one_state(self, transport: Transport) -> bool:
+        """Return whether all workers have one worker's consensus terms, which would move their average for good."""
+        terms = (state[CONSENSUS_TERM] for state in self._optimizer.state.values() if CONSENSUS_TERM in state)
+        total = float(sum(term.sum().to(self._replica.device) for term in terms))
+        is_shared = len(set(transport.gather(total))) == 1 and total != 0  # The workers' own terms sum to zero.
+        return is_shared if self._shard_owners is None else any(self._shard_owners.gather(is_shared))
 
     def _checksum(self) -> Tensor:
         device = self._replica.device

@@ -26,6 +26,7 @@ class LauncherState:
         # models
         self.ddp_models: WeakSet[DistributedDataParallel] = WeakSet()
         self.pending_hooks: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # their states
+        self.first_gradients: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # until a step
         self.hooked_models: WeakSet[DistributedDataParallel] = WeakSet()
         self.has_trained: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # FSDP1 roots after a forward pass
         self.export_choices: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()

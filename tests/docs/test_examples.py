@@ -61,3 +61,17 @@ def test_an_example_runs_as_it_stands(with_hook, engine, method, tmp_path):
     example.write(tmp_path)
     expected = sorted(loss for loss, _ in with_hook(method))
     assert printed_losses(run(example.command, tmp_path)) == pytest.approx(expected, abs=2e-5)
+
+
+@pytest.mark.parametrize(
+    ("line", "addition"),
+    [
+        ("    loss.backward()\n", "    torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)\n"),
+        ("DistributedDataParallel(model)\n", "if dist.get_rank() == 0:\n    ddp(torch.ones(64))\n"),
+    ],
+    ids=["clipping", "a forward pass on one rank"],
+)
+def test_the_launcher_also_matches_the_hook_in_other_scripts(own_ranks, line, addition):
+    script = examples_of("ddp")["pd"].script.replace(line, line + addition)
+    found = own_ranks.run(outcome_of, 2, (re.sub(r".*hook.*\n", "", script), {"algorithm": "pd"}))
+    torch.testing.assert_close(found, own_ranks.run(outcome_of, 2, (script,)), atol=1e-5, rtol=0)

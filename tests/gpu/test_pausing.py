@@ -82,7 +82,7 @@ def late_connections(driver):
     run_calls = Communicator.run
 
     def record(communicator, calls, is_batch):
-        if communicator.options.group_name not in frameworks_groups:
+        if communicator.options.group_name.startswith("decent"):
             rings = {"broadcast": "all_gather", "reduce": "reduce_scatter"}  # They share those connections.
             used.update(
                 (communicator, rings.get(name, name), name in ("send", "recv") and peer)
@@ -91,8 +91,6 @@ def late_connections(driver):
         run_calls(communicator, calls, is_batch)
 
     driver = driver.but(device="cuda")
-    driver.start()
-    frameworks_groups = set(dist.distributed_c10d._world.pg_names.values())
     with mock.patch.object(Communicator, "run", record), launched(driver, algorithm="allreduce") as (run, _):
         with torch.no_grad() if isinstance(driver, Ddp) else nullcontext():
             run.loss(0)

@@ -98,6 +98,32 @@ def test_local_steps_resume_from_each_ranks_state_or_from_that_of_rank_0(worlds,
         assert 0 < broadcast < 1  # Rank 1 has lost its own momentum.
 
 
+def resumes_without_consensus(rank):
+    saved = None
+    for _ in range(2):
+        model = net()
+        optimizer = hvd.DistributedOptimizer(sgd(model), compression=CPDSGDMCompression(period=2))
+        if saved and rank == 0:
+            model.load_state_dict(saved[0])
+            optimizer.load_state_dict(saved[1])
+        if rank == 0:
+            optimizer.param_groups[0]["lr"] = 1e-9 if saved else 0.03
+        hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+        hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+        assert optimizer.param_groups[0]["lr"] == (1e-9 if saved else 0.03)
+        start = flat(model)
+        for step in range(9):
+            optimizer.zero_grad()
+            backward(model, rank, step)
+            optimizer.step()
+        saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+    return (flat(model) - start).norm()
+
+
+def test_the_consensus_terms_of_rank_0_do_not_move_all_replicas(worlds):
+    assert max(worlds[2].run(resumes_without_consensus)) < 1e-5
+
+
 def misuses(rank):
     def wrap(compression, **arguments):
         return hvd.DistributedOptimizer(sgd(net()), compression=compression, **arguments)

@@ -222,7 +222,7 @@ def test_the_slowest_group_decides_on_stepping_aside(own_ranks, engine, speeds):
     assert ("4-bit" in printed[0]) == is_slow
 
 
-def compares_unasked(rank, driver, speeds, plain_seconds, saved=None):
+def compares_unasked(rank, driver, speeds, plain_seconds, saved=None, seconds=1):
     history = []
     with network(speeds[rank % 2]), comparing(driver, lossless=False, flag="") as (run, _, clock):
         for step in range(STEPS):
@@ -231,7 +231,7 @@ def compares_unasked(rank, driver, speeds, plain_seconds, saved=None):
             if saved and step == 0:
                 attachment.state.resume_with(resolve_method(DecentConfig(**saved)))
             history.append(attachment.is_active)
-            clock.now += 1 if attachment.is_active else plain_seconds
+            clock.now += seconds if attachment.is_active else plain_seconds
         assert_copies_are_equal(run)
     return not all(history), history[-1]
 
@@ -249,6 +249,11 @@ def compares_unasked(rank, driver, speeds, plain_seconds, saved=None):
 def test_all_groups_compare_in_the_middle_range(own_ranks, speeds, plain_seconds, saved, compares, compresses):
     results = own_ranks.run(compares_unasked, 4, (OwnPeers(engine="FSDP2"), speeds, plain_seconds, saved))
     assert results == [(compares, compresses)] * 4
+
+
+def test_plain_steps_are_not_timed_if_their_transfers_alone_would_be_much_slower(own_ranks):
+    arguments = OwnPeers(engine="FSDP2"), (20e9, 40e9), 1, None, 1e-6  # Their 100 kB take 40 microseconds.
+    assert own_ranks.run(compares_unasked, 4, arguments) == [(False, True)] * 4
 
 
 class WithTeacher(OwnPeers):

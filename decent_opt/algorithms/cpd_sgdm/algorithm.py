@@ -175,7 +175,8 @@ class CPDSGDMAlgorithm(Algorithm):
         self._tuner.restart()
 
     def needs_exact_average(self, round: int) -> bool:
-        return not self._copies.are_usable(self.transport) or super().needs_exact_average(round)
+        are_usable = self._copies.are_usable(self.transport, has_consensus_terms=True)
+        return not are_usable or super().needs_exact_average(round)
 
     def uninitialized(self, tensors: dict[str, Tensor]) -> list[str]:
         return self._copies.missing(tensors)

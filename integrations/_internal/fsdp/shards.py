@@ -103,5 +103,6 @@ def check_parameters(optimizer: torch.optim.Optimizer, parameters: Iterable[Tens
             if id(parameter) not in known:
                 raise Unsupported(
                     f"optimizer must hold only the model's parameters, but parameter {position} of group {index} is "
-                    "not one of them. Create the optimizer from model.parameters() after fully_shard."
+                    "not one of them. Create the optimizer from model.parameters() after fully_shard. To train "
+                    "several modules with it, call fully_shard on a common parent too."
                 )

@@ -29,6 +29,7 @@ from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.monitoring.estimate import Usage
 from decent_opt.optim import Decentralized
+from decent_opt.state.param_groups import without_ours
 
 
 class MethodCompression:
@@ -110,6 +111,16 @@ class LocalStepsOptimizer(Decentralized):
         """Store the number. Any number of passes works."""
         self.backward_passes_per_step = passes
 
+    def broadcast_state(self, root_rank: int) -> None:
+        """Take the root's hyperparameters, and also its state unless each rank has its own of that step. Collective."""
+        if self.rounds.transport.size < hvd.size():
+            raise ConfigError("process_set must have all ranks for hvd.broadcast_optimizer_state, got only some.")
+        if len(set(hvd.allgather_object((self.decent_step, bool(self.state))))) > 1:
+            self.load_state_dict(hvd.broadcast_object(self.state_dict(), root_rank))
+        own = [without_ours(group) | {"params": None} for group in self.param_groups]
+        for group, options in zip(self.param_groups, hvd.broadcast_object(own, root_rank), strict=True):
+            group.update(options, params=group["params"])
+
 
 @once
 def patch_horovod_optimizer() -> None:
@@ -123,6 +134,9 @@ def patch_horovod_optimizer() -> None:
         method = _method_of(given.get("compression"))
         if method is None or isinstance(method, SparseCompression) or not given["process_set"].included():
             return object.__new__(cls)
+        for group in given["params"]:  # Horovod drops a state that was loaded earlier, so its counters must go too.
+            for key in group.keys() - without_ours(group).keys():
+                del group[key]
         return _with_local_steps(cls.__base__(given["params"]), method, given)
 
     @wraps(original_init)
@@ -133,11 +147,10 @@ def patch_horovod_optimizer() -> None:
 
     @wraps(original_broadcast)
     def broadcast_optimizer_state(optimizer: Any, root_rank: int, *args: Any, **kwargs: Any) -> None:
-        if not isinstance(optimizer, LocalStepsOptimizer):
+        if isinstance(optimizer, LocalStepsOptimizer):  # Horovod would take a step on the ranks without a state.
+            optimizer.broadcast_state(root_rank)
+        else:
             original_broadcast(optimizer, root_rank, *args, **kwargs)
-        # Horovod would step on the ranks without a state. If all have one, each needs its own.
-        elif len(set(hvd.allgather_object((optimizer.decent_step, bool(optimizer.state))))) > 1:
-            optimizer.load_state_dict(hvd.broadcast_object(optimizer.state_dict(), root_rank))
 
     patch("horovod.torch.optimizer._DistributedOptimizer", __new__=new, __init__=init)
     patch_everywhere("horovod.torch", "broadcast_optimizer_state", broadcast_optimizer_state)

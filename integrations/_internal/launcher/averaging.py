@@ -16,7 +16,7 @@ import logging
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -26,9 +26,13 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from decent_opt._compile import untraced
 from decent_opt._patching import after_import, patch
+from decent_opt.buckets.collectives import average_
+from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations._internal.replacements import Replacements
+from decent_opt.state.initial_sync import differing
 from decent_opt.state.param_groups import STEP, WARMUP
 from decent_opt.worker.worker import Worker
 
@@ -262,14 +266,36 @@ def _patch_checkpoint(module: Any) -> None:
 
     def averaging(save: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(save)
-        def average_and_save(*args: Any, **kwargs: Any) -> Any:
-            if script.replica_transports:
-                average_for_saving()
-            return save(*args, **kwargs)
+        def average_and_save(state_dict: Any, *args: Any, **kwargs: Any) -> Any:
+            # `async_save` calls `save` again on its thread, where nothing is averaged.
+            if script.replica_transports and average_for_saving():
+                _average_shards(dict(_named_leaves(state_dict)))
+            return save(state_dict, *args, **kwargs)
 
         return average_and_save
 
-    patch("torch.distributed.checkpoint", save=averaging(module.save), async_save=averaging(module.async_save))
+    functions = {"save": averaging(module.save), "async_save": averaging(module.async_save)}
+    patch("torch.distributed.checkpoint", **functions)
+    patch("torch.distributed.checkpoint.state_dict_saver", **functions)
+
+
+@torch.no_grad()
+def _average_shards(named: dict[str, Any]) -> None:
+    """Average the DTensors that still differ between replicas, such as weights that the script has edited."""
+    for mesh, transport in script.replica_transports.items():
+        on_mesh = {name: value for name, value in named.items() if getattr(value, "device_mesh", None) == mesh}
+        shards = {name: value.to_local() for name, value in on_mesh.items() if value.placements[0].is_replicate()}
+        shared = set(shards).intersection(*transport.gather(list(shards)))  # A script may save others per rank.
+        names = differing(transport, {name: shards[name] for name in sorted(shared)})
+        average_(transport, [shards[name] for name in names], bytes_of_buckets(launcher_options()))
+
+
+def _named_leaves(value: object, name: str = "") -> Iterator[tuple[str, object]]:
+    if not isinstance(value, Mapping | list | tuple):
+        yield name, value
+        return
+    for key, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
+        yield from _named_leaves(inner, f"{name}.{key}")
 
 
 def _patch_accelerate(module: Any) -> None:

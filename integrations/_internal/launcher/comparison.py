@@ -38,6 +38,7 @@ TIMED_STEPS = 5  # of each kind
 _SETTLING_STEPS = 2  # after a change: the step in which it happens, and one that connects and allocates
 PLAIN_STEPS = _SETTLING_STEPS + TIMED_STEPS
 CLEAR_GAIN = 1.1  # Unasked, compression stays only if it beats the noise of five steps, because it is lossy.
+_CERTAIN_GAIN = 3  # If the plain transfers alone take this many compressed steps, timing them would only waste time.
 _STAYS_PLAIN = "compare stays plain"
 
 
@@ -55,7 +56,7 @@ class Comparison:
         polls: The way to the job's other ranks, if it has any. They are asked one step before their answer is needed.
         team: The models' ranks, or none if they are the whole job.
         has_other_ranks: Returns whether this rank also trains a model with other ranks.
-        is_automatic: Whether the bandwidth has called for it, instead of the user.
+        bits_per_gpu: The bandwidth, if that has called for the comparison instead of the user.
 
     Attributes:
         step: The current step, from 1.
@@ -64,10 +65,11 @@ class Comparison:
     """
 
     def __init__(
-        self, polls: Polls | None, team: set[int], has_other_ranks: Callable[[], bool], is_automatic: bool = False
+        self, polls: Polls | None, team: set[int], has_other_ranks: Callable[[], bool], bits_per_gpu: float = 0.0
     ) -> None:
-        self.is_automatic = is_automatic
-        self._name = "the comparison" if is_automatic else "--compare"
+        self.is_automatic = bits_per_gpu > 0
+        self._bits_per_gpu = bits_per_gpu
+        self._name = "the comparison" if self.is_automatic else "--compare"
         self.step = 0
         self.is_plain = False
         self.is_done = False
@@ -152,7 +154,8 @@ class Comparison:
         elif self.step == 2:
             self._start(attachment)
         elif self.step == self._pausing_step - 1:
-            self._answer("pause", [self._has_other_ranks(), self._exchanges, -self._exchanges])
+            gain = self._minimum_gain(attachment)
+            self._answer("pause", [self._has_other_ranks(), self._exchanges, -self._exchanges, -gain])
         elif self.step == self._pausing_step:
             self._pause(attachment)
         elif self.step == self._plain_steps.stop - 1:
@@ -177,7 +180,7 @@ class Comparison:
         )
 
     def _pause(self, attachment: Attachment) -> None:
-        (has_other_ranks, most_exchanges, minus_fewest), ranks = self._maximum("pause", attachment)
+        (has_other_ranks, most_exchanges, minus_fewest, minus_gain), ranks = self._maximum("pause", attachment)
         is_apart = self._polls is not None and (ranks != self._ranks or dist.get_rank() not in ranks)
         is_apart |= most_exchanges != -minus_fewest
         self._ranks = ranks
@@ -185,8 +188,23 @@ class Comparison:
             self.give_up("its models train on different sets of ranks")
         elif attachment.max_over_ranks([is_apart])[0]:
             self.give_up("its data-parallel groups do not take their steps together")
+        elif -minus_gain >= _CERTAIN_GAIN:
+            self.is_done = True
+            self._say(
+                f"{self._name} ends early: the transfers of {_baseline(attachment)} alone would take "
+                f"{-minus_gain:.1f} times as long as a step does now; continuing with decent-opt"
+            )
+            self._say_flag()
         else:
             self.is_plain = True
+
+    def _minimum_gain(self, attachment: Attachment) -> float:
+        """Return the plain engine's transfer time over the compressed step time, or 0 if the user wants both timed."""
+        seconds = median(self._began[step + 1] - self._began[step] for step in self._compressed_steps)
+        if not (self.is_automatic and seconds):
+            return 0.0
+        plain_bytes = attachment.monitor.totals["gradient"].allreduce_bytes / attachment.steps.number
+        return 8 * plain_bytes / self._bits_per_gpu / seconds
 
     def _conclude(self, attachment: Attachment) -> None:
         (has_changed,), _ = self._maximum("change", attachment)
@@ -228,17 +246,18 @@ class Comparison:
         self._say(f"{self._name}: with decent-opt, {_describe(compressed)}")
         self._say(f"{self._name}: with {baseline}, {_describe(plain)}")
         self._say(f"{self._name}: decent-opt is {speedup:.2f} times as fast{caveat}; continuing with {winner}")
-        if self.is_automatic:
-            usage = announcements.launcher_usage()
-            flag = usage.spell_off() if self.is_plain else usage.spell(algorithm="allreduce")
-            self._say(
-                f"compression stays on only for a gain of {CLEAR_GAIN - 1:.0%}. To fix this choice for "
-                f"reproducible runs, use {flag}."
-            )
+        self._say_flag()
         if (
             speedup > UNCERTAIN
         ):  # Otherwise the waits are for latency or a slower rank, and sending less would not help.
             attachment.monitor.report.advise_if_mostly_waiting()
+
+    def _say_flag(self) -> None:
+        if self.is_automatic:
+            usage = announcements.launcher_usage()
+            flag = usage.spell_off() if self.is_plain else usage.spell(algorithm="allreduce")
+            rule = f"compression stays on only for a gain of {CLEAR_GAIN - 1:.0%}"
+            self._say(f"{rule}. To fix this choice for reproducible runs, use {flag}.")
 
     @property
     def _prints(self) -> bool:

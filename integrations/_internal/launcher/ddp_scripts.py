@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import gc
 from typing import Any
+from weakref import finalize
 
 import torch
 from torch import nn
@@ -42,6 +43,7 @@ from decent_opt.integrations._internal.launcher.decision import (
     may_stay_plain,
     plain_if_unsupported,
 )
+from decent_opt.integrations._internal.launcher.first_gradients import FirstGradients
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     print_rank0,
@@ -85,11 +87,7 @@ def patch_ddp(parallel: Any) -> None:
                 gc.collect()
             original_lazy_init(self, *args, **kwargs)
             _register_hook(self)
-            is_resumed = any(trains(optimizer, self) for optimizer in script.resumed_optimizers)
-            if (is_resumed or not uses_allreduce()) and self.process_group.size() > 1:
-                from decent_opt.integrations._internal.launcher.loops import prepare_first_pass
-
-                prepare_first_pass(self)
+            _record_first_gradients(self)
 
     @functools.wraps(original_join_hook)
     def join_hook(self: DistributedDataParallel, **kwargs: Any) -> Any:
@@ -190,6 +188,16 @@ def _register_hook(model: DistributedDataParallel) -> None:
     tell_if_state_is_unsaved(state.allreduce)
     if "buffers" in attachment.config.model_fields_set:
         print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")
+
+
+def _record_first_gradients(model: DistributedDataParallel) -> None:
+    """Keep the local gradients of a model that the launcher may give local steps."""
+    if model._comm_hooks or model.process_group.size() == 1 or is_grad_sync_disabled(model):
+        return
+    if any(trains(optimizer, model) for optimizer in script.resumed_optimizers) or not uses_allreduce():
+        first = FirstGradients(model.module)
+        script.first_gradients[model] = first
+        finalize(model, first.close)
 
 
 def ddp_around(module: nn.Module) -> DistributedDataParallel | None:

@@ -193,7 +193,7 @@ class Team:
         self._has_trained = False
         self._exchanges = 0
         if Switch.COMPARE.is_on:
-            self._compare(is_automatic=False)
+            self._compare()
 
     @property
     def attachments(self) -> list[Attachment]:
@@ -208,7 +208,7 @@ class Team:
                 self._has_reported_bits = True
                 self.is_plain = fast_network.is_fast(self._bits)
                 if fast_network.is_uncertain(self._bits):
-                    self._compare(is_automatic=True)
+                    self._compare(self._bits)
                 if dist.get_rank() == 0:
                     fast_network.report(self._bits, attachment)
         if self._polls is not None and not self._has_trained:
@@ -250,8 +250,8 @@ class Team:
             self._exchanges += 1
             self._members[attachment].latest_exchange = self._exchanges
 
-    def _compare(self, is_automatic: bool) -> None:
-        self.comparison = Comparison(self._polls, self._ranks, lambda: self._job.trained_teams > 1, is_automatic)
+    def _compare(self, bits_per_gpu: float = 0.0) -> None:
+        self.comparison = Comparison(self._polls, self._ranks, lambda: self._job.trained_teams > 1, bits_per_gpu)
 
     def _is_compared(self, attachment: Attachment) -> bool:
         """Return whether the comparison applies. An automatic one spares a method that was named."""
@@ -270,7 +270,7 @@ class Team:
         compresses, is_certain = attachment.max_over_ranks([not is_plain, not fast_network.is_uncertain(bits)])
         self.is_plain |= not compresses
         if self.comparison is None and not is_certain:
-            self._compare(is_automatic=True)
+            self._compare(bits)
         if self.is_plain and self.comparison is not None:
             self.comparison.is_done = True
         if dist.get_rank() != min((rank for rank, _ in compressing), default=0):

@@ -1,21 +1,19 @@
 """Run a plain DistributedDataParallel loop with a method that takes local steps.
 
-Hooks are added to the script's own model and optimizer. Local steps begin at the end of the first backward pass, which
-all ranks run together. With `host_size`, or if the optimizer does not exist yet, DDP averages the gradients of the
-first step, and they begin after it. The quantized all-reduce needs none of this; see `ddp_scripts.py`.
+Hooks are added to the script's own model and optimizer. The pair is detected at the optimizer's first step, when the
+model, the optimizer and the other workers are certain to exist. DDP has already averaged the gradients of that step,
+which `first_gradients.py` undoes. The quantized all-reduce needs none of this; see `ddp_scripts.py`.
 """
 
 from __future__ import annotations
 
 import functools
-import gc
-import os
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
-from weakref import proxy, ref
+from weakref import proxy
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -25,12 +23,8 @@ from decent_opt._compile import untraced
 from decent_opt._patching import add_global_hook, once, patch, patch_everywhere
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import merge
-from decent_opt.config.switches import MEET
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
-from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
-from decent_opt.integrations._internal.ddp.script_hooks import hook_of
 from decent_opt.integrations._internal.launcher.averaging import (
     average_before,
     patch_averaging_points,
@@ -41,8 +35,6 @@ from decent_opt.integrations._internal.launcher.scalars import patch_scalars, wi
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.ddp import GossipState, disable_grad_sync, gossip_hook
 from decent_opt.monitoring.optimizer_steps import trains
-from decent_opt.monitoring.process import process
-from decent_opt.state.param_groups import STEP
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker import clip_grad
 
@@ -61,7 +53,7 @@ def patch_local_steps() -> None:
     @functools.wraps(initialize)
     def __init__(self: Optimizer, *args: Any, **kwargs: Any) -> None:
         initialize(self, *args, **kwargs)
-        script.optimizers.add(self)  # Local steps need a model's optimizer before the first backward pass.
+        script.optimizers.add(self)  # `fsdp_loops.py` needs a model's optimizer before the first backward pass.
 
     patch("torch.optim.Optimizer", __init__=__init__)
 
@@ -87,11 +79,7 @@ class LauncherGossipState(GossipState):
         finally:
             model.find_unused_parameters = find_unused
         # The garbage collector cannot see a cycle through DDP's C++ reducer, so only DDP's own list holds this state.
-        if model._comm_hooks:
-            first_pass: Any = model._comm_hooks[-1][1]
-            first_pass.state = proxy(self)
-        else:
-            model.register_comm_hook(proxy(self), gossip_hook)
+        model.register_comm_hook(proxy(self), gossip_hook)
         model._comm_hooks[-1] = (gossip_hook, self)
         self._guard = None if self._hosts is None else DriftGuard(model, self.rounds)
         suggest_hosts(model, self.rounds)
@@ -130,64 +118,33 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
         for state in (*(hook for hook in hooks if isinstance(hook, LauncherGossipState)), *script.sharded_loops):
             if clip_grad.estimates_mean(state.rounds, parameters):
                 return clip_grad.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
-        return clip(parameters, max_norm, *args, **kwargs)
+        with ExitStack() as stack:
+            for first in script.first_gradients.values():
+                stack.enter_context(first.clipping(parameters, lambda local: clip(local, max_norm, *args, **kwargs)))
+            return clip(parameters, max_norm, *args, **kwargs)
 
     return clip_grad_norm_
 
 
-class _FirstPass:
-    """Serves as DDP's hook until its `state` exists. A forward pass is too early, as one rank may run it alone."""
-
-    def __init__(self, optimizer: Optimizer, model: DistributedDataParallel, is_warming_up: bool) -> None:
-        self.state: GossipState | None = None
-        self._optimizer = ref(optimizer)
-        self._model = ref(model)
-        self._is_warming_up = is_warming_up
-
-    @untraced
-    def run(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-        if self.state is not None:
-            return gossip_hook(self.state, bucket)
-        model: Any = self._model()
-        optimizer = self._optimizer()
-        if optimizer in script.inspected_optimizers:  # This pass runs in its step's closure, after its pre-hooks.
-            optimizer = None
-        if optimizer is not None and bucket.index() == 0:
-            torch.autograd.Variable._execution_engine.queue_callback(functools.partial(_start, optimizer, model))
-        if optimizer is None or self._is_warming_up:
-            return all_reduced(bucket.buffer(), model.process_group, model.process_group.size())
-        future: torch.futures.Future[Tensor] = torch.futures.Future()
-        future.set_result(bucket.buffer())
-        return future
-
-
-def _run_first_pass(first_pass, bucket):  # type: ignore[no-untyped-def]  # DDP rejects annotations that are strings.
-    return first_pass.run(bucket)
-
-
-def prepare_first_pass(model: DistributedDataParallel) -> None:
-    """Let local steps begin with the first step, if the script is an ordinary loop. This does not communicate."""
-    config = resolve(None, {})
-    if not isinstance(config, DecentConfig) or config.host_size not in (None, 1) or MEET in os.environ:
-        return
-    is_served = any(trains(optimizer, model) for optimizer in process.served_optimizers)
-    if is_served or hook_of(model) is not None or is_grad_sync_disabled(model) or model._join_config.enable:
-        return
-    gc.collect()  # Some ranks may not have freed a discarded optimizer yet.
-    optimizers = [one for one in {*script.optimizers, *script.resumed_optimizers} if trains(one, model)]
-    if len(optimizers) == 1 and optimizers[0] not in script.inspected_optimizers and not needs_closure(optimizers[0]):
-        is_warming_up = optimizers[0].param_groups[0].get(STEP, 0) < config.warmup_steps
-        model.register_comm_hook(_FirstPass(optimizers[0], model, is_warming_up), _run_first_pass)
+def begin_first_step(optimizer: Optimizer, model: DistributedDataParallel, has_closure: bool) -> None:
+    """Start local steps with this step, or after it if its gradients are not known or belong to a host. Collective."""
+    first = script.first_gradients.get(model)
+    has_hosts = getattr(resolve(None, {}), "host_size", None) not in (None, 1)
+    if first is None or not first.has_backward or has_closure or has_hosts:
+        script.in_first_step[optimizer] = model
+    elif not _start(optimizer, model).rounds.averages_gradients:  # torch runs the optimizer's new hooks next.
+        first.restore()
 
 
 def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    for ddp in [ddp for ddp in script.first_gradients if trains(optimizer, ddp)]:
+        script.first_gradients.pop(ddp).close()
     if (model := script.in_first_step.pop(optimizer, None)) is not None:
         _start(optimizer, model).rounds.report_plain_step()
 
 
 @untraced
 def _start(optimizer: Optimizer, model: DistributedDataParallel) -> LauncherGossipState:
-    script.inspected_optimizers.add(optimizer)
     state = LauncherGossipState(optimizer, model)
     register_for_averaging(state)
     average_before(model.module, state.rounds, "eval", "state_dict")
@@ -224,7 +181,7 @@ def check_loop(model: DistributedDataParallel, optimizer: Optimizer, lines_to_ad
             "\n    from decent_opt.integrations.ddp import decentralize"
             "\n    first, second = decentralize(model, [first, second])"
         )
-    if model._comm_hooks and model._comm_hooks[0][0] is not _run_first_pass:
+    if model._comm_hooks:
         hook = model._comm_hooks[0][0]
         raise ConfigError(
             "The model must not have a communication hook with local steps, which send no gradients, got "

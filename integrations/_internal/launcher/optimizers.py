@@ -91,7 +91,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
     if not (loops.has_own_gossip_hook(model) or has_allreduce(model)):
         loops.patch_local_steps()
         loops.check_loop(model, optimizer, partial(lines_to_add, optimizer))
-        script.in_first_step[optimizer] = model
+        loops.begin_first_step(optimizer, model, has_closure=closure is not None)
 
 
 def _report_unserved(optimizer: Optimizer) -> None:

@@ -213,6 +213,21 @@ def other_saves(rank: int, folder: Path) -> None:
         assert_close(whole(model), mean)
 
 
+def saves_after_an_edit(rank: int, folder: Path) -> None:
+    with launched(rank, PD | {"period": 100}):
+        model, optimizer = build()
+        train(model, optimizer, range(1))
+        with torch.no_grad():
+            model.first.weight.mul_(0.5)
+        expected = mean_of_replicas(whole(model))
+        dcp.state_dict_saver.save({"model": dict(model.named_parameters())}, checkpoint_id=folder)
+        assert_close(whole(model), expected)
+
+
+def test_weights_that_the_script_has_edited_are_saved_as_their_average(ranks: RankPool, tmp_path: Path) -> None:
+    ranks.run(saves_after_an_edit, 4, (tmp_path,))
+
+
 def test_other_ways_to_save_see_the_average(ranks: RankPool, tmp_path: Path) -> None:
     ranks.run(other_saves, 4, (tmp_path,))
 
