@@ -161,6 +161,11 @@ class QuantizedState:
 
 def quantized_hook(state: QuantizedState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Average a bucket of gradients with the quantized all-reduce, overlapped with the rest of the backward pass."""
+    return average_bucket(state, bucket, may_defer=False)  # A script's wrapper may wait for each future.
+
+
+def average_bucket(state: QuantizedState, bucket: dist.GradBucket, may_defer: bool) -> torch.futures.Future[Tensor]:
+    """Run `quantized_hook`. With `may_defer`, the future may complete only in the call for the last bucket."""
     if isinstance(cast(object, bucket), tuple):  # a gradient and its parameter
         raise ConfigError('optimize_ddp must not be "python_reducer" with quantized_hook, which needs DDP\'s buckets.')
     allreduce = state.allreduce
@@ -174,7 +179,7 @@ def quantized_hook(state: QuantizedState, bucket: dist.GradBucket) -> torch.futu
         result.set_result(buffer)
     else:
         parameters = bucket.parameters()
-        result = allreduce.start(buffer, _matrices(parameters), parameters)
+        result = allreduce.start(buffer, _matrices(parameters), parameters, may_defer)
     if bucket.is_last():
         # DDP would wait next anyway. Waiting here raises `PeerLost` as itself, and calls sinks on the training thread.
         allreduce.end_step()

@@ -27,9 +27,14 @@ class Background:
         self._thread = MessageThread()
         self._jobs: list[Future[None]] = []
         self._streams: dict[torch.device, Any] = {}
+        self._unfinished: list[tuple[torch.futures.Future[Tensor], Tensor]] = []
 
-    def run(self, exchange: Callable[[], None], buffer: Tensor) -> torch.futures.Future[Tensor]:
-        """Start an exchange that modifies `buffer`, and return a future of the buffer."""
+    def run(self, exchange: Callable[[], None], buffer: Tensor, finishes: bool = True) -> torch.futures.Future[Tensor]:
+        """Start an exchange that modifies `buffer`, and return a future of the buffer.
+
+        Args:
+            finishes: If False, the future completes only with the next exchange that finishes, on the same device.
+        """
         device = buffer.device
         ready = None
         if not buffer.is_cpu:
@@ -40,7 +45,7 @@ class Background:
             buffer.record_stream(self._streams[device])
         # Without `devices`, a future does not make its consumer's stream wait.
         result: torch.futures.Future[Tensor] = torch.futures.Future(devices=[] if buffer.is_cpu else [device])
-        job = partial(self._complete, exchange, buffer, ready, result)
+        job = partial(self._complete, exchange, buffer, ready, result, finishes)
         if self.is_stream_ordered(device):
             job()
             return result
@@ -67,7 +72,12 @@ class Background:
         self._thread.close()
 
     def _complete(
-        self, exchange: Callable[[], None], buffer: Tensor, ready: Any, result: torch.futures.Future[Tensor]
+        self,
+        exchange: Callable[[], None],
+        buffer: Tensor,
+        ready: Any,
+        result: torch.futures.Future[Tensor],
+        finishes: bool,
     ) -> None:
         stream = self._streams.get(buffer.device)
         if stream is not None:
@@ -75,7 +85,10 @@ class Background:
             stream.wait_event(ready)
         with torch.get_device_module(buffer.device).stream(stream):
             exchange()
-            result.set_result(buffer)  # records an event on the side stream
+            self._unfinished.append((result, buffer))
+            while finishes and self._unfinished:
+                future, value = self._unfinished.pop(0)
+                future.set_result(value)  # records an event on the side stream
 
 
 def _run_after(previous: Future[None] | None, job: Callable[[], None], result: torch.futures.Future[Tensor]) -> None:

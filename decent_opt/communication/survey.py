@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
+from typing import cast
 
+import torch
 import torch.distributed as dist
 
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.communication.hosts import host_name
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.network_interface import counted_interfaces
-from decent_opt.communication.transport import Transport
+from decent_opt.communication.transport import Transport, send_and_receive
 from decent_opt.monitoring.bandwidth import Network
 
 _MIN_LATENCY = 1e-3  # seconds; waking threads takes about this long on any network
@@ -41,6 +45,23 @@ def survey(transport: Transport, intra_node: Transport | None) -> Network:
         return network
     key = f"decent_opt seconds per byte {transport.session}"
     return replace(network, share=partial(_share, key), shared=partial(_shared, key))
+
+
+def measure_round_trip(transport: Transport, peers: Iterable[int]) -> float:
+    """Return the seconds in which ranks swap a byte with their peers, equal on all of them. This is a collective call.
+
+    It is 0 on a single machine, where only the load would be measured.
+    """
+    if isinstance(transport, LoopbackTransport) or len(set(transport.gather(_network_stack()))) == 1:
+        return 0.0
+    sends = dict.fromkeys(peers, torch.zeros(1, dtype=torch.uint8, device="cpu"))
+    receives = {peer: byte.clone() for peer, byte in sends.items()}
+    seconds = []
+    for _ in range(_ATTEMPTS):
+        began = time.perf_counter()
+        send_and_receive(transport, sends, receives)
+        seconds.append(time.perf_counter() - began)
+    return min(cast(list[float], transport.gather(min(seconds))))
 
 
 def one_worker_per_host(transport: Transport, intra_node: Transport | None) -> Network:
@@ -74,6 +95,14 @@ def _network_identity() -> tuple[str, str]:
         return host_name(), os.readlink("/proc/self/ns/net")
     except OSError:
         return host_name(), ""
+
+
+def _network_stack() -> tuple[str, str]:
+    """Return the kernel and the network namespace, which several of a launcher's nodes may share."""
+    name, namespace = _network_identity()
+    with suppress(OSError):
+        name = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
+    return name, namespace
 
 
 # The store is looked up at each use, because holding it would keep its port open. Training continues if it is gone.

@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import reduce
 
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
+from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in_flight, transfer_bytes
 from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.theory import host_memory, memory, message_sizes, overhead
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
@@ -140,7 +141,9 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         sent_between = sent + least, sent + most
         weights = message_sizes.to_other_hosts(run, message_sizes.weight_bits(run, is_sparse=method.is_sparse))
         sent += weights
-        seconds += _wait_for_weights(passes, weights / rate, link.latency)
+        seconds += _wait_for_weights(passes, weights, rate, link.latency)
+        if job.uses_megatron:  # With CUDA_DEVICE_MAX_CONNECTIONS=1, the backward pass waits for the host's sums.
+            seconds += (1 - 1 / job.gpus_per_host) * job.reduced_bytes / link.inside
 
     needs = memory_per_gpu(job, method)
     host_bytes = memory_per_host(job, method)
@@ -195,6 +198,8 @@ def _as_run(job: Job, method: Method) -> Job:
 def _with_exchange(job: Job, link: Link, processor: Processor, method: Method, group_hosts: int) -> float:
     """Return the mean step time with a method's exchange, which the `group_hosts` hosts of a shard group share."""
     host_seconds = 0.0
+    if method.quantized:
+        method, link = _in_transfers(job, link, processor, method)
     if processor.is_gpu and method.cached:  # `_compute_seconds` includes the codec, which overlaps with the network.
         method = replace(method, exchange=replace(method.exchange, codec=0.0))
     elif processor.is_gpu and (method.quantized or (method.local_steps and method.family in ("onebit", "cpd"))):
@@ -230,13 +235,36 @@ def _muon_bytes(job: Job, method: Method, group_hosts: int) -> float:
     return 2 * (1 - 1 / job.gpus_per_host) * BFLOAT16 * job.muon_parameters
 
 
-def _wait_for_weights(job: Job, transfer: float, latency: float) -> float:
+def _wait_for_weights(job: Job, sent: float, rate: float, latency: float) -> float:
     """Return the seconds per step that weight differences and their checksums add."""
+    transfer = sent / rate + sent / job.gpus_per_host // MAX_TRANSFER_BYTES * latency
     if job.replicates_weights:  # ZeRO-2 gathers inside the optimizer's step, and Megatron waits for the sizes
-        return transfer + 3 * latency
+        return transfer + 4 * 2 * latency
     first_forward = FORWARD * job.step / job.accumulation
-    checks = 2 * job.accumulation + 1
-    return max(0.0, transfer + memory.LAYERS * latency - first_forward) + checks * latency
+    round_trips = 2 * job.accumulation + 2 + (3 if job.uses_zero else 0)  # ZeRO-3 gathers its persistent parameters
+    return max(0.0, transfer - first_forward) + round_trips * 2 * latency
+
+
+def _in_transfers(job: Job, link: Link, processor: Processor, method: Method) -> tuple[Method, Link]:
+    """Return a quantized method whose buckets are its transfers, and a link with the latency that each of them pays."""
+    exchange = method.exchange
+    in_flight = bytes_in_flight(2 * link.latency, job.gpus_per_host)
+    if not (in_flight and exchange.sent):
+        return method, link
+    stages = 1 if method.cached else exchange.messages
+    total = exchange.sent / stages / job.gpus_per_host
+    reduced = job.gradient_bytes if exchange.when == "backward" else job.nbytes
+    buckets = max(1.0, reduced / exchange.bucket)
+    if method.sharded and not (job.uses_zero or job.uses_megatron):  # FSDP needs each layer's result at once.
+        trips = stages * buckets * math.ceil(total / buckets / MAX_TRANSFER_BYTES)
+    else:
+        size = transfer_bytes(in_flight, total, total)
+        buckets = min(buckets, math.ceil(total / size))
+        # A bucket's second stage travels with the next bucket's first.
+        trips = max(buckets, total / MAX_TRANSFER_BYTES) + stages - 1
+    latency = link.latency if processor.is_gpu else 2 * link.latency  # gloo waits for the receiver's notice
+    exchange = replace(exchange, messages=1, bucket=reduced / buckets)
+    return replace(method, exchange=exchange), replace(link, latency=latency * trips / buckets)
 
 
 def _with_counted_cost(job: Job, processor: Processor, method: Method) -> tuple[Method, float]:

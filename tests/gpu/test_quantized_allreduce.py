@@ -98,6 +98,7 @@ def post_three_buckets():
     allreduce = QuantizedAllReduce.connect()
     matrices = matrices_of(4)
     buffers = [gradient(matrices).cuda() for _ in range(3)]
+    allreduce.use_device(buffers[0].device)
     post = DistributedTransport.post
     received = []
 

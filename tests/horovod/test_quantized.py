@@ -16,6 +16,8 @@ from torch import Tensor, nn
 
 from decent_opt import ConfigError
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.meter import Meter
+from decent_opt.communication import survey, transfer_sizes
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations.horovod import quantize_gradients
 from decent_opt.testing import seeded
@@ -67,6 +69,23 @@ def test_options_that_do_not_change_the_estimate(
 ) -> None:
     expected = factor * worlds[4].run(averaged, {}, {})[0]
     assert torch.equal(common(worlds[4].run(averaged, ours, horovods)), expected)
+
+
+def averaged_on_long_link(rank: int) -> tuple[Tensor, int]:
+    with (
+        mock.patch.object(survey, "_network_stack", return_value=rank),
+        mock.patch.object(transfer_sizes, "LONG_ROUND_TRIP", 0),
+        mock.patch.object(transfer_sizes, "_ASSUMED_RATE", 1e15),
+        mock.patch.object(Meter, "send_and_receive", autospec=True, side_effect=Meter.send_and_receive) as transfer,
+    ):
+        return averaged(rank, {"bucket_bytes": 1}, {}), transfer.call_count
+
+
+def test_buckets_share_a_transfer_on_a_long_link(worlds: Worlds) -> None:
+    expected = worlds[2].run(averaged, {"bucket_bytes": 1}, {})[0]
+    for found, transfers in worlds[2].run(averaged_on_long_link):
+        assert torch.equal(found, expected)
+        assert transfers == 3  # one per step
 
 
 def test_accumulated_gradients_are_exchanged_once(worlds: Worlds) -> None:

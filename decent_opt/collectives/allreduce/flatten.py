@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -12,29 +12,27 @@ from decent_opt.compression.tiles import Matrix, matrix_of, memory_order
 from decent_opt.errors import ConfigError
 
 
-def flat_buckets(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[tuple[Tensor, tuple[Matrix, ...]]]:
-    """Yield flat buffers with their matrices. What the caller writes to a buffer is copied back to the tensors.
+def flattened(bucket: Sequence[Tensor]) -> tuple[Tensor, tuple[Matrix, ...], Callable[[], None] | None]:
+    """Return a flat buffer, its matrices and, unless it is a view, a function that copies it back to the tensors."""
+    views = [in_memory_order(tensor) for tensor in bucket]
+    matrices: list[Matrix] = []
+    offset = 0
+    for tensor in bucket:
+        matrices.append(matrix_of(tensor, offset))
+        offset += matrices[-1].numel
+    if len(views) == 1 and views[0].is_contiguous():
+        return views[0].view(-1), tuple(matrices), None
+    buffer = torch.cat([view.reshape(-1) for view in views])
 
-    Large tensors are used in place. Small ones are concatenated, up to `bucket_bytes`, to save round trips.
-    """
-    for bucket in buckets_of(tensors, bucket_bytes):
-        views = [in_memory_order(tensor) for tensor in bucket]
-        matrices: list[Matrix] = []
-        offset = 0
-        for tensor in bucket:
-            matrices.append(matrix_of(tensor, offset))
-            offset += matrices[-1].numel
-        if len(views) == 1 and views[0].is_contiguous():
-            yield views[0].view(-1), tuple(matrices)
-            continue
-        buffer = torch.cat([view.reshape(-1) for view in views])
-        yield buffer, tuple(matrices)
+    def copy_back() -> None:
         results = buffer.split([view.numel() for view in views])
         torch._foreach_copy_(views, [result.view(view.shape) for result, view in zip(results, views, strict=True)])
 
+    return buffer, tuple(matrices), copy_back
+
 
 def buckets_of(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[list[Tensor]]:
-    """Group the tensors by device and dtype, in an order that is the same on all ranks."""
+    """Group the small tensors by device and dtype, in an order that is the same on all ranks."""
     small: dict[tuple[torch.device, torch.dtype], list[Tensor]] = defaultdict(list)
     nbytes: dict[tuple[torch.device, torch.dtype], int] = defaultdict(int)
     for tensor in tensors:

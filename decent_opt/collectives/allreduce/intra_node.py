@@ -25,13 +25,18 @@ def reduce_scatter_(host: Transport, buffer: Tensor, spans: Sequence[slice], scr
     received = scratch.take(buffer, len(peers) * own.nbytes).view(own.dtype).view(len(peers), len(own))
     sends = {peer: buffer[spans[peer]] for peer in peers}
     traffic = send_and_receive(host, sends, dict(zip(peers, received, strict=True)))
-    if not len(own):
-        return traffic
-    if has_kernels(own.device, own.dtype):
-        hadamard_gpu.mean_in_order_(own, received, host.rank)
-    else:
-        _mean_in_order_(own, received, host.rank)
+    mean_(own, received, host.rank)
     return traffic
+
+
+def mean_(own: Tensor, received: Tensor, rank: int) -> None:
+    """Replace this rank's values with the mean of them and the other ranks' rows, summed in rank order."""
+    if not len(own):
+        return
+    if has_kernels(own.device, own.dtype):
+        hadamard_gpu.mean_in_order_(own, received, rank)
+    else:
+        _mean_in_order_(own, received, rank)
 
 
 def all_gather_(host: Transport, buffer: Tensor, spans: Sequence[slice]) -> Traffic:

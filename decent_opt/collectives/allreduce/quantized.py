@@ -9,6 +9,7 @@ with one quantization. If hosts have several ranks, an exact reduce-scatter insi
 runs the steps above on its span with its counterparts on the other hosts, and an all-gather inside the host follows.
 
 The codec (`compression/hadamard_reference.py`) is unbiased, so there is no error feedback and no state to save.
+On a long link, the messages of several buckets travel together (`collectives/transfers.py`).
 
 With `algorithm="blocks"`, the same entry points pass their buffers to `blocks.py` instead. Every integration thus has
 both methods, and a run can change to the method of its checkpoint while it is attached to a model. With `sparse`,
@@ -24,7 +25,7 @@ from contextlib import contextmanager
 from functools import lru_cache, partial
 from itertools import pairwise
 from numbers import Integral
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import torch
 import torch.distributed as dist
@@ -32,16 +33,18 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
-from decent_opt.collectives.allreduce.flatten import buckets_of, flat_buckets
-from decent_opt.collectives.allreduce.intra_node import all_gather_, reduce_scatter_
+from decent_opt.collectives.allreduce.flatten import buckets_of, flattened
+from decent_opt.collectives.allreduce.intra_node import all_gather_, mean_, reduce_scatter_
 from decent_opt.collectives.allreduce.partition import Partition, chunks, partition
 from decent_opt.collectives.allreduce.slices import keep_due_slices_, shared_turn
 from decent_opt.collectives.scratch import Scratch
 from decent_opt.collectives.state import ExchangeState
+from decent_opt.collectives.transfers import Steps, TransferQueue
 from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.communication import Traffic, Transport, agreement
 from decent_opt.communication.background import Background
-from decent_opt.communication.survey import survey
+from decent_opt.communication.survey import measure_round_trip, survey
+from decent_opt.communication.transfer_sizes import bytes_in_flight, transfer_bytes
 from decent_opt.communication.two_levels import connect_two_levels
 from decent_opt.communication.warm_up import connect_sends
 from decent_opt.compression import hadamard
@@ -61,6 +64,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 BUCKET_BYTES = 25_000_000
+
+_Allocate = Callable[[Tensor, int], Tensor]  # returns bytes on a tensor's device
 
 
 class QuantizedAllReduce:
@@ -118,6 +123,9 @@ class QuantizedAllReduce:
         self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
         self._devices: set[torch.device] = set()
         self._exchanges = 0
+        self._peers = [peer for peer in range(transport.size) if peer != transport.rank]
+        self._queue = TransferQueue(lambda: transport, self.meter, self._measure_bytes_in_flight())
+        self._deferred: Tensor | None = None  # the latest buffer that `start` has left unfinished
 
     @classmethod
     def connect(
@@ -201,10 +209,15 @@ class QuantizedAllReduce:
         """The number of ranks whose gradients are averaged."""
         return self.transport.size * (1 if self.intra_node is None else self.intra_node.size)
 
+    @property
+    def combines(self) -> bool:
+        """Whether buckets share their transfers, because the link is long."""
+        return self._queue.in_flight > 0 and self.blocks is None
+
     # -- the algorithm -------------------------------------------------------------------------------------------
 
     def _average(
-        self, buffer: Tensor, matrices: tuple[Matrix, ...], parameters: Sequence[Hashable], turn: Turn
+        self, buffer: Tensor, matrices: tuple[Matrix, ...], parameters: Sequence[Hashable], turn: Turn, is_queued: bool
     ) -> None:
         self._check_layout(matrices, buffer.dtype, buffer.device)
         self.meter.costs.has_gradients = True
@@ -219,29 +232,39 @@ class QuantizedAllReduce:
             parts = self._partitions(due, self.bits, buffer.dtype, buffer.device)
         is_exact = self.state.is_exact
         for part in parts:
-            if self.intra_node is not None:
-                with self.meter.inside_host():
-                    reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
-            if is_exact:
-                self._average_exactly(buffer[part.spans[0 if self.intra_node is None else self.intra_node.rank]])
-            elif self.transport.size == 2:
-                self._swap(buffer, part)
-            elif self.transport.size > 2:
-                self._reduce_and_gather(buffer, part)
-            if self.intra_node is not None:
-                with self.meter.inside_host():
-                    all_gather_(self.intra_node, buffer, part.spans)
+            if is_queued:
+                numel = max(span.stop - span.start for span in part.spans)
+                nbytes = numel * buffer.itemsize if is_exact else numel * self.bits // 8
+                self._queue.add(self._steps(buffer, part, is_exact, _new_bytes), nbytes, buffer.device)
+            else:
+                for sends, receives in self._steps(buffer, part, is_exact, self._scratch.take):
+                    self.meter.send_and_receive(self.transport, dict(sends), dict(receives))
             self.meter.costs.message_bytes += 0 if is_exact else part.layout.nbytes
 
-    def _reduce_and_gather(self, buffer: Tensor, part: Partition) -> None:
+    def _steps(self, buffer: Tensor, part: Partition, is_exact: bool, allocate: _Allocate) -> Steps:
+        if self.intra_node is not None:
+            with self.meter.inside_host():
+                reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
+        if is_exact:
+            span = part.spans[0 if self.intra_node is None else self.intra_node.rank]
+            yield from self._average_exactly(buffer[span], allocate)
+        elif self.transport.size == 2:
+            yield from self._swap(buffer, part, allocate)
+        elif self.transport.size > 2:
+            yield from self._reduce_and_gather(buffer, part, allocate)
+        if self.intra_node is not None:
+            with self.meter.inside_host():
+                all_gather_(self.intra_node, buffer, part.spans)
+
+    def _reduce_and_gather(self, buffer: Tensor, part: Partition, allocate: _Allocate) -> Steps:
         rank = self.transport.rank
         workers = self.transport.size
-        peers = [peer for peer in range(workers) if peer != rank]
+        peers = self._peers
         # Shares differ by up to a tile, so reducers take turns. The result does not depend on who reduces a share.
         self._exchanges += 1
         turn = self._exchanges % workers
         own_layout = part.shares[(rank + turn) % workers]
-        scratch = self._scratch.take(buffer, part.layout.nbytes + workers * own_layout.nbytes)
+        scratch = allocate(buffer, part.layout.nbytes + workers * own_layout.nbytes)
         message = scratch[: part.layout.nbytes]
         shares = [message[part.share_bytes[(reducer + turn) % workers]] for reducer in range(workers)]
         received = scratch[part.layout.nbytes :].view(workers, own_layout.nbytes)
@@ -249,28 +272,33 @@ class QuantizedAllReduce:
         # 1.
         self._encode(buffer, part.layout, message, sender=rank)
         received[rank] = shares[rank]
-        self._send_and_receive({peer: shares[peer] for peer in peers}, {peer: received[peer] for peer in peers})
+        yield [(peer, shares[peer]) for peer in peers], [(peer, received[peer]) for peer in peers]
         # 2. The local gradient is no longer needed, so the mean takes its place.
         self._decode_mean(received, own_layout, buffer)
         self._encode(buffer, own_layout, shares[rank], sender=workers)
         # 3.
-        self._send_and_receive(dict.fromkeys(peers, shares[rank]), {peer: shares[peer] for peer in peers})
+        yield [(peer, shares[rank]) for peer in peers], [(peer, shares[peer]) for peer in peers]
         self._decode_mean(message[None], part.layout, buffer)
 
-    def _swap(self, buffer: Tensor, part: Partition) -> None:
+    def _swap(self, buffer: Tensor, part: Partition, allocate: _Allocate) -> Steps:
         rank = self.transport.rank
         peer = 1 - rank
-        messages = self._scratch.take(buffer, 2 * part.layout.nbytes).view(2, part.layout.nbytes)
+        messages = allocate(buffer, 2 * part.layout.nbytes).view(2, part.layout.nbytes)
         self._encode(buffer, part.layout, messages[rank], sender=rank)
-        self._send_and_receive({peer: messages[rank]}, {peer: messages[peer]})
+        yield [(peer, messages[rank])], [(peer, messages[peer])]
         self._decode_mean(messages, part.layout, buffer)
 
-    def _average_exactly(self, values: Tensor) -> None:
+    def _average_exactly(self, values: Tensor, allocate: _Allocate) -> Steps:
         workers = self.transport.size
-        spans = [slice(*ends) for ends in pairwise(len(values) * rank // workers for rank in range(workers + 1))]
-        with self.timer.span("transfer"):
-            self.meter.costs.traffic.include(reduce_scatter_(self.transport, values, spans, self._scratch))
-            self.meter.costs.traffic.include(all_gather_(self.transport, values, spans))
+        peers = self._peers
+        cuts = pairwise(len(values) * rank // workers for rank in range(workers + 1))
+        shares = [values[start:stop] for start, stop in cuts]
+        own = shares[self.transport.rank]
+        others = [(peer, shares[peer]) for peer in peers]
+        received = allocate(values, len(peers) * own.nbytes).view(own.dtype).view(len(peers), len(own))
+        yield others, list(zip(peers, received, strict=True))
+        mean_(own, received, self.transport.rank)
+        yield [(peer, own) for peer in peers], others
 
     def _average_blocks(
         self, blocks: BlockAllReduce, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable]
@@ -285,24 +313,32 @@ class QuantizedAllReduce:
     # -- entry points --------------------------------------------------------------------------------------------
 
     @untraced
-    @torch.no_grad()
     def average_(self, tensors: Sequence[Tensor], parameters: Sequence[Hashable] = ()) -> None:
         """Replace each tensor with its mean over the workers. Sparse tensors are averaged exactly.
 
         Args:
             parameters: The parameter of each gradient. Here and below, only m/n blocks and `sparse` need them.
         """
+        self.average_groups_([(tensors, parameters)])
+
+    @torch.no_grad()
+    def average_groups_(self, groups: Sequence[tuple[Sequence[Tensor], Sequence[Hashable]]]) -> None:
+        """Run `average_` for several pairs of its arguments, which on a long link share their transfers."""
         if self.size == 1:
             return
-        parameter_of = dict(zip(tensors, parameters or range(len(tensors)), strict=True))
         with self._blocking():
-            for bucket in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
-                for buffer, matrices in flat_buckets(bucket, self.bucket_bytes):
+            for tensors, parameters in groups:
+                parameter_of = dict(zip(tensors, parameters or range(len(tensors)), strict=True))
+                for bucket in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
+                    buffer, matrices, copy_back = flattened(bucket)
                     keys = [parameter_of[tensor] for tensor in bucket]
-                    self._average(buffer, matrices, keys, self._turn(keys))
-            for tensor in tensors:
-                if tensor.is_sparse:
-                    self._average_sparse(tensor)
+                    self._average(buffer, matrices, keys, self._turn(keys), self.combines)
+                    if copy_back is not None:
+                        self._queue.then(copy_back)
+                for tensor in tensors:
+                    if tensor.is_sparse:
+                        self._average_sparse(tensor)
+            self._queue.finish()
 
     @untraced
     def average_flat_(self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = ()) -> None:
@@ -312,15 +348,52 @@ class QuantizedAllReduce:
         """
         if self.size > 1:
             with self._blocking():
-                self._average(buffer.detach(), tuple(matrices), parameters, self._turn(parameters))
+                self._average(buffer.detach(), tuple(matrices), parameters, self._turn(parameters), self.combines)
+                self._queue.finish()
+
+    @untraced
+    def enqueue_(
+        self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable], then: Callable[[], object]
+    ) -> None:
+        """Begin `average_flat_`. This call, a later one or `finish`, on one stream, completes it and calls `then`."""
+        with self._blocking():
+            self._average(buffer.detach(), tuple(matrices), parameters, self._turn(parameters), is_queued=True)
+            self._queue.then(then)
+            self._queue.send_if_due()
+
+    @untraced
+    def finish(self) -> None:
+        """Complete what `enqueue_` has begun."""
+        with self._blocking():
+            self._queue.finish()
 
     @untraced
     def start(
-        self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = ()
+        self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = (), may_defer: bool = False
     ) -> torch.futures.Future[Tensor]:
-        """Run `average_flat_` in the background, after those started earlier. The future's value is the buffer."""
-        average = partial(self._average, buffer.detach(), tuple(matrices), parameters, self._turn(parameters))
-        return self._background.run(average, buffer)
+        """Run `average_flat_` in the background, after those started earlier. The future's value is the buffer.
+
+        Args:
+            may_defer: Whether the future may stay incomplete until `wait`, so that later buffers can share a transfer.
+        """
+        is_deferred = may_defer and self.combines
+        if self._deferred is not None and self._deferred.device != buffer.device:
+            self._finish_deferred()
+        self._deferred = buffer if is_deferred else None
+        turn = self._turn(parameters)
+        average = partial(self._average, buffer.detach(), tuple(matrices), parameters, turn, self.combines)
+        send = self._queue.send_if_due if is_deferred else self._queue.finish
+
+        def exchange() -> None:
+            average()
+            send()
+
+        return self._background.run(exchange, buffer, finishes=not is_deferred)
+
+    def fills_transfer(self, waiting: int, total: int, remaining: int) -> bool:
+        """Return whether enough of a pass's buckets wait for `average_groups_`. The arguments count their elements."""
+        size = self.bits / 8 * self.transport.size / self.size
+        return waiting * size >= transfer_bytes(self._queue.in_flight, total * size, remaining * size)
 
     def wait(self) -> None:
         """Wait for everything that was started. With NCCL, only the current stream waits.
@@ -329,6 +402,7 @@ class QuantizedAllReduce:
             PeerLost: If a peer did not answer in time.
         """
         with self.meter.blocking():
+            self._finish_deferred()
             self._background.wait()
 
     def end_step(self) -> None:
@@ -362,6 +436,7 @@ class QuantizedAllReduce:
         """Print the run's summary, and release the thread, the scratch memory and the transports."""
         self.monitor.report.finish()
         self._background.close()
+        self._queue.clear()
         self._scratch.clear()
         self._indices.clear()
         if self.state.sparse is not None:
@@ -380,6 +455,19 @@ class QuantizedAllReduce:
     @property
     def _sparse(self) -> Sparse | None:
         return self.state.sparse if self.transport.size > 1 else None
+
+    def _measure_bytes_in_flight(self) -> float:
+        if not self._peers:
+            return 0.0
+        seconds = measure_round_trip(self.transport, self._peers)
+        if self.intra_node is not None:  # The transfers also decide the order of the host's collectives.
+            seconds = min(cast(list[float], self.intra_node.gather(seconds)))
+        return bytes_in_flight(seconds, self.size // self.transport.size)
+
+    def _finish_deferred(self) -> None:
+        if self._deferred is not None:
+            self._background.run(self._queue.finish, self._deferred)
+            self._deferred = None
 
     def _turn(self, parameters: Sequence[Hashable]) -> Turn:
         return WHOLE if self._sparse is None else shared_turn(self._sparse, parameters, self._levels)
@@ -407,9 +495,8 @@ class QuantizedAllReduce:
             parts: list[Tensor] = level.gather(tensor.coalesce().to("cpu", copy=True))  # type: ignore[assignment]
             tensor.copy_(sum(parts[1:], parts[0]).coalesce() / level.size)
         sizes = [part.indices().nbytes + part.values().nbytes for part in parts]
-        peers = [peer for peer in range(self.transport.size) if peer != self.transport.rank]
-        sent = dict.fromkeys(peers, sizes[self.transport.rank])
-        self.meter.costs.traffic.include(Traffic(sent, {peer: sizes[peer] for peer in peers}))
+        sent = dict.fromkeys(self._peers, sizes[self.transport.rank])
+        self.meter.costs.traffic.include(Traffic(sent, {peer: sizes[peer] for peer in self._peers}))
         self.meter.costs.other_plain_bytes += sum(sent.values())
 
     @contextmanager
@@ -426,14 +513,15 @@ class QuantizedAllReduce:
         with self.meter.decoding():
             hadamard.decode_mean(messages, layout, buffer)
 
-    def _send_and_receive(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> None:
-        self.meter.send_and_receive(self.transport, sends, receives)
-
 
 def method_fingerprint(config: DecentConfig) -> dict[str, str]:
     """Return the options of a method that averages gradients, to compare between ranks."""
     names = ("algorithm", "bits", "lossless", "tau", "estimator", "seed", "warmup_steps", "weight_share", "bucket_mb")
     return {name: str(getattr(config, name)) for name in names}
+
+
+def _new_bytes(like: Tensor, nbytes: int) -> Tensor:
+    return like.new_empty(nbytes, dtype=torch.uint8)
 
 
 def _make_blocks(

@@ -98,9 +98,14 @@ class Batch:
         return list(message[self._layout.nbytes :].view(self._rest_dtype).split_with_sizes(self._rest_sizes))
 
 
+def batch_elements(bits: int | None) -> int:
+    """Return the most elements in a batch."""
+    return PIECE_ELEMENTS * (1 if bits is None else QUANTIZED_PIECES)
+
+
 def batches_of(layout: BufferLayout, owner: int, bits: int | None, turn: Turn = WHOLE) -> list[Batch]:
     """Cut an owner's row into batches. A gradient has the same pieces in every layout."""
-    limit = PIECE_ELEMENTS * (1 if bits is None else QUANTIZED_PIECES)
+    limit = batch_elements(bits)
     groups: list[list[GradientPiece]] = []
     for gradient, offset in zip(layout.gradients, layout.offsets(owner), strict=True):
         first = sum(gradient.sizes[:owner])

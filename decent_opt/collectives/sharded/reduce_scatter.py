@@ -11,13 +11,15 @@ held, the framework's gradient is incomplete, so its adapter must send the rest 
 With `sparse`, step 3 sends one slice of each matrix, and the others wait in the carry (`collectives/sparse/`).
 
 On a GPU, step 1, the copies of step 2 and the network each have a side stream, and the current one runs the codec. The
-first message leaves once its host's rows are summed, and the next one is encoded while it travels.
+first message leaves once its host's rows are summed, and the next one is encoded while it travels. On a long link,
+and for an engine that can take its results later, messages go through a queue instead (`collectives/transfers.py`).
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import partial, reduce
 from itertools import groupby
 from typing import Any
@@ -27,24 +29,30 @@ import torch
 from torch import Tensor
 
 from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.sharded.held import HeldSums
+from decent_opt.collectives.sharded.held import HeldSums, Terms
 from decent_opt.collectives.sharded.host import stages
 from decent_opt.collectives.sharded.layout import BufferLayout, LayoutCache
 from decent_opt.collectives.sharded.memory import MemoryPool
 from decent_opt.collectives.sharded.messages import Batch
-from decent_opt.collectives.sharded.schedule import Schedule
+from decent_opt.collectives.sharded.schedule import Schedule, Section
 from decent_opt.collectives.state import ExchangeState
+from decent_opt.collectives.transfers import Steps, TransferQueue
 from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.communication.side_stream import SideWork
+from decent_opt.communication.survey import measure_round_trip
+from decent_opt.communication.transfer_sizes import bytes_in_flight
 
 Messages = Iterable[tuple[Batch, Tensor]]
 
 
 class QuantizedReduceScatter:
-    """The reduce-scatter over one group, and its held gradients. The current stream waits for all work of a call.
+    """The reduce-scatter over one group, and its held gradients. Construction is collective.
 
     Args:
         state: Provides the number of bits, which a checkpoint may change, and the meter.
+
+    Attributes:
+        is_long_link: Whether it pays to combine transfers. The value is the same on all ranks.
     """
 
     def __init__(self, group: ShardGroup, memory: MemoryPool, state: ExchangeState) -> None:
@@ -56,11 +64,15 @@ class QuantizedReduceScatter:
         self._posted: list[Messages] = []  # on their way into host memory
         self._schedules: WeakKeyDictionary[BufferLayout, dict[Hashable, Schedule]] = WeakKeyDictionary()
         self._packed_layouts = LayoutCache(BufferLayout.packed)
+        round_trip = measure_round_trip(group.control, sorted({*group.counterparts, *group.represented}))
+        in_flight = bytes_in_flight(round_trip, max(map(len, group.hosts)))
+        self._queue = TransferQueue(lambda: group.gradients, self._meter, in_flight)
+        self.is_long_link = in_flight > 0
 
     @property
     def is_holding(self) -> bool:
         """Whether any gradient is incomplete. The answer is the same on all ranks."""
-        return bool(self._held.gradients or self._posted)
+        return bool(self._held.gradients or self._posted or self._queue.is_busy)
 
     def holds(self, key: Hashable) -> bool:
         """Return whether this gradient is incomplete."""
@@ -68,7 +80,14 @@ class QuantizedReduceScatter:
 
     @torch.no_grad()
     def reduce_(
-        self, layout: BufferLayout, buffer: Tensor, output: Tensor, scale: float, hold: bool, is_extra: bool = False
+        self,
+        layout: BufferLayout,
+        buffer: Tensor,
+        output: Tensor,
+        scale: float,
+        hold: bool,
+        is_extra: bool = False,
+        then: Callable[[], object] | None = None,
     ) -> None:
         """Write `scale` times the sum of this rank's row over all ranks to `output`. Collective.
 
@@ -77,6 +96,8 @@ class QuantizedReduceScatter:
             hold: Whether to leave out the other hosts' parts. They are added in the next call that does not hold.
                 They are sent at once if some rank lacks the memory, or after `held.MAX_MICRO_BATCHES`.
             is_extra: Whether this call only completes held gradients, so that the plain job would not make it.
+            then: Lets a call that does not hold leave `output` incomplete. This call, a later one or `finish`, all on
+                one stream, completes it and calls this function. Otherwise the current stream waits for all work.
         """
         group = self._group
         device = self._device = buffer.device
@@ -112,16 +133,32 @@ class QuantizedReduceScatter:
             self._held.add(layout, schedule.outgoing, terms, device)
         else:
             schedule = self._due_schedule(layout)
-            for batch, message in self._exchange(schedule, self._held.totals(schedule.outgoing, terms, device)):  # 3.
-                sums[group.host].wait()
-                output[batch.span].add_(self._decode(batch, message))  # 4.
+            if then is not None or (self.is_long_link and len(schedule.sections) > 1):
+                self._enqueue(schedule.sections, terms, output, sums[group.host])
+            else:
+                totals = self._held.totals(schedule.outgoing, terms, device)
+                for batch, message in self._exchange(schedule, totals):  # 3.
+                    sums[group.host].wait()
+                    output[batch.span].add_(self._decode(batch, message))  # 4.
             self._held.drop(layout.by_key.keys())
         sums[group.host].wait()
+        if then is None:
+            self.finish()
+        else:
+            self._queue.then(then)
+            with self._meter.blocking():
+                self._queue.send_if_due()
 
         self._meter.costs.has_gradients = True
         if not is_extra:
             shares = group.size * len(group.local_ranks)
             self._meter.costs.other_plain_bytes += layout.nbytes * (group.size - 1) // shares
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Complete the outputs that `reduce_` has left incomplete. Collective."""
+        with self._meter.blocking() if self._queue.is_busy else nullcontext():
+            self._queue.finish()
 
     @torch.no_grad()
     def post_held(self, keys: Iterable[Hashable]) -> None:
@@ -145,6 +182,7 @@ class QuantizedReduceScatter:
 
     def send_held(self) -> Iterator[tuple[Any, Tensor]]:
         """Send all that is held, and yield each key with the part that this rank's shard has lacked. Collective."""
+        self.finish()
         if self._posted:
             with self._meter.blocking(), self._meter.waiting():
                 self._meter.costs.traffic.include(self._group.outbox.wait())
@@ -160,11 +198,14 @@ class QuantizedReduceScatter:
     def drop(self, keys: Iterable[Hashable] | None = None) -> None:
         """Forget what is held for these gradients, or for all. Every rank must do the same."""
         self._held.drop(self._held.gradients.keys() if keys is None else keys)
+        if keys is None and self._queue.is_busy:  # A backward pass has failed.
+            self._queue.clear()
 
     def clear(self) -> None:
         """Release the memory of a model whose training has ended."""
         self._held.clear()
         self._posted.clear()
+        self._queue.clear()
         self._schedules.clear()
         self._packed_layouts.clear()
 
@@ -185,6 +226,25 @@ class QuantizedReduceScatter:
         held = [self._held.gradients[key] for key in keys if key in self._held.gradients]
         dtypes = dict.fromkeys(dtype for _, dtype in held)
         return [self._packed_layouts(tuple(one for one, its in held if its == dtype), dtype) for dtype in dtypes]
+
+    def _enqueue(self, sections: Sequence[Section], terms: Terms, output: Tensor, own_sum: SideWork) -> None:
+        """Queue steps 3 and 4. They keep only the messages and `output`, so the framework can free its buffer."""
+
+        def new_message(batch: Batch) -> Tensor:
+            return output.new_empty(batch.nbytes, dtype=torch.uint8)
+
+        def steps(section: Section, sends: list[tuple[int, Tensor]]) -> Steps:
+            messages = list(map(new_message, section.incoming))
+            yield sends, [(section.sender, message) for message in messages]
+            own_sum.wait()
+            for batch, message in zip(section.incoming, messages, strict=True):
+                output[batch.span].add_(self._decode(batch, message))
+
+        totals = self._held.totals([batch for section in sections for batch in section.outgoing], terms, self._device)
+        for section in sections:
+            sends = [(batch.owner, self._encode(batch, next(totals), new_message(batch))) for batch in section.outgoing]
+            with self._meter.blocking():
+                self._queue.add(steps(section, sends), section.nbytes, self._device)
 
     def _exchange(self, schedule: Schedule, totals: Iterator[Tensor]) -> Iterator[tuple[Batch, Tensor]]:
         """Send the totals to their owners, and yield each message for this rank, which is valid until the next."""

@@ -6,12 +6,13 @@ on. Every link is thus busy in both directions, and the staging memory does not 
 
 from __future__ import annotations
 
-from functools import cache, partial
+from functools import cache, cached_property, partial
+from itertools import pairwise
 from typing import NamedTuple
 
 from decent_opt.collectives.sharded.group import ShardGroup, aligned
 from decent_opt.collectives.sharded.layout import BufferLayout
-from decent_opt.collectives.sharded.messages import Batch, batches_of
+from decent_opt.collectives.sharded.messages import Batch, batch_elements, batches_of
 from decent_opt.collectives.turns import WHOLE, Turn
 
 
@@ -26,6 +27,19 @@ class Exchange(NamedTuple):
     sender: int
     incoming: Batch | None
     spans: list[slice]
+
+
+class Section(NamedTuple):
+    """The batches that begin in one range of the rows, on one link. All ranks have equally many sections.
+
+    Attributes:
+        nbytes: About what an owner receives. It is the same on all ranks.
+    """
+
+    outgoing: list[Batch]
+    sender: int
+    incoming: list[Batch]
+    nbytes: int
 
 
 class Schedule:
@@ -43,14 +57,31 @@ class Schedule:
             # An owner's senders take different turns, so that its gradient is equally late in all rows.
             shifted = turn.later(index * max(1, turn.period // len(group.other_hosts)))
             rows = [batches(owner, turn=shifted) for owner in (group.rank, *group.represented_on[target])]
-            links.append((source, rows))
+            links.append((group.counterpart_on(source), rows))
         self.exchanges: list[Exchange] = []
         for round in range(max(len(row) for _, rows in links for row in rows)):
-            for source, (own, *others) in links:
+            for sender, (own, *others) in links:
                 outgoing = [row[round] for row in others if round < len(row)]
                 incoming = own[round] if round < len(own) else None
                 spans = aligned([incoming.nbytes if incoming else 0, *(batch.nbytes for batch in outgoing)])
                 if outgoing or incoming:
-                    self.exchanges.append(Exchange(outgoing, group.counterpart_on(source), incoming, spans))
+                    self.exchanges.append(Exchange(outgoing, sender, incoming, spans))
         self.outgoing = [batch for exchange in self.exchanges for batch in exchange.outgoing]
         self.message_bytes = max((exchange.spans[-1].stop for exchange in self.exchanges), default=0)
+        self._links = links
+        self._bounds = layout.bounds
+        self._batch_elements = batch_elements(bits)
+        self._bits = bits or 8 * layout.dtype.itemsize
+
+    @cached_property
+    def sections(self) -> list[Section]:
+        """The same batches for a `TransferQueue`, which all ranks must cut into transfers at the same points."""
+        width = max(stop - start for start, stop in pairwise(self._bounds))
+        sections = []
+        for start in range(0, width, self._batch_elements):
+            span = range(start, min(start + self._batch_elements, width))
+            for sender, (own, *others) in self._links:
+                outgoing = [batch for row in others for batch in row if batch.span.start in span]
+                incoming = [batch for batch in own if batch.span.start in span]
+                sections.append(Section(outgoing, sender, incoming, len(span) * self._bits // 8))
+        return sections

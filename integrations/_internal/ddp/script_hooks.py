@@ -26,7 +26,7 @@ from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
-from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, quantized_hook
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.engine_info import DDP
@@ -93,12 +93,14 @@ class _Slot:
         plain: The hook that runs while there is no `state`.
         attachment: Is told of every exchange, whichever hook runs.
         latest_bucket: The index of the bucket of the latest call.
+        may_skip_buckets: Whether DDP may wait for the futures without having passed its last bucket.
     """
 
     plain: Hook
     state: QuantizedState | None = None
     attachment: Attachment | None = None
     latest_bucket: int = -1
+    may_skip_buckets: bool = False
 
 
 _slots: WeakKeyDictionary[DistributedDataParallel, _Slot] = WeakKeyDictionary()  # of the models that run our hook
@@ -166,6 +168,7 @@ def _register_slot(ddp: DistributedDataParallel, state: QuantizedState) -> _Slot
             remove_hook(ddp)
             report_replaced(ddp, hook, state.allreduce)
         slot = _Slot(_replaced.pop(ddp, Hook(default_hooks.allreduce_hook, ddp.process_group)))
+        slot.may_skip_buckets = getattr(ddp, "skip_all_reduce_unused_params", False)
         ddp.register_comm_hook(slot, _run_slot)
         _slots[ddp] = slot
     ddp._comm_hooks[-1] = (quantized_hook, state)
@@ -252,7 +255,7 @@ def _run_slot(slot: _Slot, bucket: dist.GradBucket) -> torch.futures.Future[Tens
 
 def _run_hook(slot: _Slot, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     if slot.state is not None:
-        return quantized_hook(slot.state, bucket)
+        return average_bucket(slot.state, bucket, may_defer=not slot.may_skip_buckets)
     future: torch.futures.Future[Tensor] = slot.plain.function(slot.plain.state, bucket)
     return future
 

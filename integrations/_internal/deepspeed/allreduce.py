@@ -139,6 +139,7 @@ class AllReduceEngine(IdenticalReplicas):
         self.allreduce.step = self.engine.global_steps
         for index, batch in enumerate(_batches(_pieces(slices), _STAGED_BUCKETS * self._bucket_bytes)):
             self._average_slices(index, batch)
+        self.allreduce.finish()
         self._shards.refresh_norms(slices)
         self._shards.order_before_step()
         self.allreduce.end_step()
@@ -152,9 +153,17 @@ class AllReduceEngine(IdenticalReplicas):
         for part, view in zip(slices, staged, strict=True):
             matrices += matrices_of_slice(part.shape, part.start, part.start + view.numel(), int(view.storage_offset()))
         torch._foreach_copy_(staged, gradients)
-        self.allreduce.average_flat_(flat, matrices, [(index, matrix.offset) for matrix in matrices])
-        _sum_if_asked(self.engine, self.allreduce, [flat])
-        torch._foreach_copy_(gradients, staged)
+        keys = [(index, matrix.offset) for matrix in matrices]
+
+        def copy_back() -> None:
+            _sum_if_asked(self.engine, self.allreduce, [flat])
+            torch._foreach_copy_(gradients, staged)
+
+        if self.allreduce.combines:
+            self.allreduce.enqueue_(flat, matrices, keys, copy_back)
+        else:
+            self.allreduce.average_flat_(flat, matrices, keys)
+            copy_back()
 
 
 class _Stage0Adapter(DeepSpeedAdapter):

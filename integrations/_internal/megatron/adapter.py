@@ -5,6 +5,7 @@ checks for NaN, overlap and the optimizer thus remain Megatron's own code, and s
 and expert parallelism.
 
 Megatron reduces gradients once per step, so nothing is held. `weights.py` has the all-gathers.
+With `overlap_grad_reduce`, a bucket is decoded when a later one is sent, or in `finish_grad_sync`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -45,6 +46,9 @@ if TYPE_CHECKING:
     from decent_opt.collectives.sparse.method import Sparse
 
 
+_STREAM = "Megatron's gradients"
+
+
 class _Handle:
     """Stands in for the handle of coalesced collectives."""
 
@@ -55,6 +59,16 @@ class _Handle:
         while self.works:
             if (work := self.works.pop(0)) is not None:
                 work.wait()
+
+
+class _Unfinished(NamedTuple):
+    """The handle of a queued reduction."""
+
+    device: torch.device
+    finish: Callable[[], None]
+
+    def wait(self) -> None:
+        SideWork(_STREAM, self.device, self.finish).wait()
 
 
 class _TorchProxy:
@@ -98,6 +112,9 @@ class MegatronAdapter(EngineAdapter):
         self._replicas = [group for group in replicas if shard_group(group, config) is not None]
         _check_tensor_parallel_peers(model, config)
         self._allreduces: dict[tuple[int, ...], QuantizedAllReduce] = {}
+        self._overlaps = bool(model.ddp_config.overlap_grad_reduce)
+        self._between_instances = _Handle()  # Megatron keeps none for this all-reduce, and waits for a stream instead.
+        self._is_finishing = False
 
     def layout(self) -> Layout:
         # A frozen model has no buckets.
@@ -136,7 +153,15 @@ class MegatronAdapter(EngineAdapter):
             buckets = [self._buckets[bucket] for bucket in bucket_group.buckets]
             replacements.wrap(bucket_group, "start_grad_sync", partial(self._start, buckets))
             replacements.wrap(bucket_group, "start_param_sync", partial(self._start, buckets))
+            replacements.wrap(bucket_group, "finish_grad_sync", self._finish_bucket_group, always=True)
+        replacements.before(self._model, "zero_grad_buffer", self.complete_gradients, always=True)
         replacements.wrap(self._model, "finish_grad_sync", self._finish)
+
+    def complete_gradients(self) -> None:
+        for collectives in self._attachment.sharded.active:
+            if collectives.gradients.is_holding:
+                _Unfinished(self._attachment.device, collectives.gradients.finish).wait()
+        self._between_instances.wait()
 
     def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
         from decent_opt.integrations._internal.megatron.sparse import prepare_model
@@ -188,6 +213,15 @@ class MegatronAdapter(EngineAdapter):
             if allreduce is not attachment.allreduce:
                 allreduce.end_step()
 
+    def _finish_bucket_group(self, finish: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run a bucket group's `finish_grad_sync`, which in the first step also starts its collectives."""
+        self._between_instances.wait()
+        self._is_finishing = True
+        try:
+            finish(*args, **kwargs)
+        finally:
+            self._is_finishing = False
+
     # -- the collectives, which return what must be awaited ------------------------------------------------------
 
     def _reduce_scatter(
@@ -197,26 +231,33 @@ class MegatronAdapter(EngineAdapter):
             return plain()
         size = collectives.group.size
         scale = 1 / size if op == dist.ReduceOp.AVG else 1.0
+        then = (lambda: None) if self._overlaps else None
 
         def reduce() -> None:
-            collectives.gradients.reduce_(bucket.layout(size), bucket.gradients, shard, scale, hold=False)
             self._weights.remember(collectives, bucket)
+            collectives.gradients.reduce_(bucket.layout(size), bucket.gradients, shard, scale, hold=False, then=then)
 
-        return SideWork("Megatron's gradients", shard.device, reduce)
+        SideWork(_STREAM, shard.device, reduce)
+        return _Unfinished(shard.device, collectives.gradients.finish)
 
     def _all_reduce(
         self, bucket: Bucket, plain: Callable[[], Any], gradients: Tensor, op: Any, group: Any, **options: Any
     ) -> Any:
         if (allreduce := self._allreduces.get(_ranks_of(group))) is None:
             return plain()
+        matrices = bucket.matrices_in(gradients)
 
-        def reduce() -> None:
-            matrices = bucket.matrices_in(gradients)
-            allreduce.average_flat_(gradients, list(matrices), list(matrices.values()))
+        def scale() -> None:
             if op == dist.ReduceOp.SUM:
                 gradients.mul_(allreduce.size)
 
-        return SideWork("Megatron's gradients", gradients.device, reduce)
+        reduce = partial(allreduce.enqueue_, gradients, list(matrices), list(matrices.values()), scale)
+        SideWork(_STREAM, gradients.device, reduce)
+        unfinished = _Unfinished(gradients.device, allreduce.finish)
+        if options.get("async_op") or self._is_finishing or not self._overlaps:
+            return unfinished
+        self._between_instances.works.append(unfinished)
+        return None
 
 
 def _shard_group_of(bucket_group: Any) -> dist.ProcessGroup | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from operator import attrgetter, itemgetter
 from typing import Any
 
@@ -43,7 +44,7 @@ class Stage3Gradients:
         replacements.before(zero, "zero_grad", attachment.drop_gradients)
 
     def _reduce(self, plain: Any, parameters: list[Any], dtype: torch.dtype) -> list[Tensor]:
-        """Return this rank's shards of the mean gradients, without padding."""
+        """Return this rank's shards of the mean gradients, without padding, or none if they will follow later."""
         zero = self._zero
         collectives = self._sharded.over(parameters[0].ds_process_group)
         if collectives is None:
@@ -61,8 +62,29 @@ class Stage3Gradients:
             scale = zero.sequence_parallel_size / zero._gradient_averaging_world_size(parameters, size)
         hold = self._attachment.should_hold(self._engine.is_gradient_accumulation_boundary())
         own = layout.row(buffer, collectives.group.rank)
-        collectives.gradients.reduce_(layout, buffer, own, scale, hold)
-        return [own[start:stop] for start, stop in spans]
+        if hold or not collectives.gradients.is_long_link:
+            collectives.gradients.reduce_(layout, buffer, own, scale, hold)
+            return [own[start:stop] for start, stop in spans]
+        # The bucket shares its transfer with later ones. Only this rank's shards stay in memory until then.
+        own = torch.empty_like(own)
+        deliver = partial(self._deliver, list(parameters), [own[start:stop] for start, stop in spans])
+        for parameter in parameters:  # as in `partition_grads`
+            if not own.is_cpu:
+                parameter.grad.record_stream(torch.get_device_module(own.device).current_stream(own.device))
+            parameter.grad = None
+        collectives.gradients.reduce_(layout, buffer, own, scale, hold, then=deliver)
+        return []
+
+    def _deliver(self, parameters: list[Any], shards: list[Tensor]) -> None:
+        """Pass a bucket's complete shards to DeepSpeed."""
+        # Reentrant checkpointing may have produced the next gradient of a shared weight, which DeepSpeed would free.
+        newer = [(parameter, parameter.grad) for parameter in parameters if parameter.grad is not None]
+        self._zero.partition_grads(parameters, shards)
+        for parameter, gradient in newer:
+            data = parameter.data
+            parameter.data = data.new_empty(()).expand_as(gradient)  # A released parameter lacks the gradient's shape.
+            parameter.grad = gradient
+            parameter.data = data
 
     def _make_layout(
         self, ids: tuple[int, ...], dtype: torch.dtype, group: ShardGroup
@@ -79,7 +101,11 @@ class Stage3Gradients:
         return layout, layout.spans(group.rank)
 
     def _end_backward(self) -> None:
-        if self._engine.is_gradient_accumulation_boundary():
+        is_boundary = self._engine.is_gradient_accumulation_boundary()
+        may_defer = any(collectives.gradients.is_long_link for collectives in self._sharded.active)
+        if may_defer and not self._attachment.should_hold(is_boundary):
+            self.complete()  # Even if nothing is incomplete yet, the last bucket would be.
+        elif is_boundary:
             self._attachment.complete_gradients()  # This pass may have skipped some parameters.
 
     @torch.no_grad()

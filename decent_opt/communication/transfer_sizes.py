@@ -1,0 +1,29 @@
+"""How many bytes of gradient messages share one transfer on a long link. The planner uses the same rules.
+
+Each transfer costs a round trip r, and cannot start before its last bucket is ready. Sending T bytes at a rate b in
+transfers of w bytes thus adds T r / w + w / b seconds, which is least for w = sqrt(T r b).
+"""
+
+from __future__ import annotations
+
+import math
+
+LONG_ROUND_TRIP = 5e-3  # seconds, below which nothing is combined
+MAX_TRANSFER_BYTES = 2**25  # per rank, which bounds the staging memory
+_ASSUMED_RATE = 1.25e8  # bytes per second and host. A tenfold error changes the transfers' size only threefold.
+
+
+def bytes_in_flight(round_trip: float, ranks_per_host: int) -> float:
+    """Return a rank's share of what a link carries in a round trip, or 0 if the link is short."""
+    return round_trip * _ASSUMED_RATE / ranks_per_host if round_trip >= LONG_ROUND_TRIP else 0.0
+
+
+def transfer_bytes(in_flight: float, total: float, remaining: float) -> float:
+    """Return how many bytes should wait before a transfer starts.
+
+    Args:
+        total: The bytes of the whole backward pass, or 0 if they are unknown.
+        remaining: Those that are not yet computed. Transfers shrink with them, because nothing overlaps the last one.
+    """
+    best = min(math.sqrt(total * in_flight), remaining)
+    return min(max(best, in_flight), MAX_TRANSFER_BYTES)
