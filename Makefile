@@ -101,7 +101,7 @@ test-all: test-short test-horovod test-long  ## run all tests, including the lon
 
 # The tests that depend on other packages. For Linux x86-64, PyPI has torch 2.8 only with CUDA, which takes 7 GB of disk.
 OLDEST := tests/integrations tests/differential tests/optim/test_contract.py tests/cli tests/config tests/monitoring \
-	tests/test_private_api.py
+	tests/test_private_api.py tests/native/test_triton_compilation.py
 
 test-oldest: venv-oldest  ## run the integration tests with the oldest versions that pyproject.toml allows, in .venv-oldest
 	.venv-oldest/bin/python $(PYTEST) $(call shard,$(call test_files,$(OLDEST)))

@@ -6,6 +6,8 @@ take a path with vector loads and without integer divisions (`ALIGNED`). `LEVELS
 
 from __future__ import annotations
 
+import inspect
+
 import triton
 import triton.language as tl
 
@@ -18,6 +20,8 @@ GOLDEN = tl.constexpr(0x9E3779B9)
 RECORD_BYTES = tl.constexpr(0x20_08_02_01)  # the length of each kind of record of zeros, one per byte
 LONGEST_LIST = tl.constexpr(8)  # a longer record is a mask
 COARSE_LEVELS = tl.constexpr(0x64_3E_23_0B_46_15_25)  # 37; 21, 70; 11, 35, 62, 100: those for 2, 3 and 4 bits
+# Triton 3.4, which comes with torch 2.8, lacks this option.
+CAN_DISABLE_HOISTING = tl.constexpr("disable_licm" in inspect.signature(tl.range).parameters)
 
 
 # -- encoding ------------------------------------------------------------------------------------------------------
@@ -240,27 +244,39 @@ def _decode_tile(
 ) -> None:  # fmt: skip
     row, column = _positions(block, columns, ALIGNED)
     total = tl.zeros((BATCH, TILE), tl.float32)
-    # Hoisting the addresses out of this loop would keep them all in registers, and spill.
-    for sender in tl.range(senders, disable_licm=True):
-        own = encoded + sender * gap
-        blocks, seed_field, block_scales, column_scales, row_scales, _ = _fields(own, rows, columns, BITS)
-        codes = _load_codes(own, block, blocks, BITS)
-        scale_bits = tl.load(block_scales + block, block < blocks, 0).to(tl.int32)
-        length = _record_bytes(scale_bits >= 0x8000, scale_bits & 3)
-        has_records = tl.max(length) > 0
-        index = codes & ((1 << (BITS - 1)) - 1)
-        levels = _level(index, LEVELS)
-        if has_records:
-            levels = tl.where(_in_record(length), _coarse_level(index >> 1, BITS), levels)
-        values = _hadamard(tl.where(codes >> (BITS - 1) == 0, levels, -levels)) * _signs(tl.load(seed_field))
-        if has_records:
-            values = tl.where(_read_records(codes & 1, length), 0.0, values)
-        values *= _from_bfloat16_bits(tl.where(length > 0, scale_bits & 0x7FFC, scale_bits))
-        values *= _load_scales(column_scales + column, column < columns)
-        if columns < TILE:
-            values *= _load_scales(row_scales + row, row < rows)
-        total += values
+    if CAN_DISABLE_HOISTING:
+        # Hoisting the addresses out of this loop would keep them all in registers, and spill.
+        for sender in tl.range(senders, disable_licm=True):
+            total += _decode_blocks(encoded + sender * gap, rows, columns, block, row, column, BITS, LEVELS)
+    else:
+        for sender in range(senders):
+            total += _decode_blocks(encoded + sender * gap, rows, columns, block, row, column, BITS, LEVELS)
     _store_rounded(tile + row * stride + column, total * weight, row < rows)
+
+
+@triton.jit
+def _decode_blocks(
+    own: tl.tensor, rows: tl.tensor, columns: tl.tensor, block: tl.tensor, row: tl.tensor, column: tl.tensor,
+    BITS: tl.constexpr, LEVELS: tl.constexpr,
+) -> tl.tensor:  # fmt: skip
+    """Return the values of these blocks in one sender's encoded tile."""
+    blocks, seed_field, block_scales, column_scales, row_scales, _ = _fields(own, rows, columns, BITS)
+    codes = _load_codes(own, block, blocks, BITS)
+    scale_bits = tl.load(block_scales + block, block < blocks, 0).to(tl.int32)
+    length = _record_bytes(scale_bits >= 0x8000, scale_bits & 3)
+    has_records = tl.max(length) > 0
+    index = codes & ((1 << (BITS - 1)) - 1)
+    levels = _level(index, LEVELS)
+    if has_records:
+        levels = tl.where(_in_record(length), _coarse_level(index >> 1, BITS), levels)
+    values = _hadamard(tl.where(codes >> (BITS - 1) == 0, levels, -levels)) * _signs(tl.load(seed_field))
+    if has_records:
+        values = tl.where(_read_records(codes & 1, length), 0.0, values)
+    values *= _from_bfloat16_bits(tl.where(length > 0, scale_bits & 0x7FFC, scale_bits))
+    values *= _load_scales(column_scales + column, column < columns)
+    if columns < TILE:
+        values *= _load_scales(row_scales + row, row < rows)
+    return values
 
 
 @triton.jit
