@@ -148,7 +148,7 @@ def test_the_plan_is_plain_where_the_launcher_steps_aside(network: str, steps_as
     ("network", "pattern"),
     [
         ("25gbit", "Below 5 Gbit/s per GPU, as here, `decent-opt run` compresses"),
-        ("100gbit", "From 5 to 60 Gbit/s .* compares by itself.* plain steps of the comparison take an estimated"),
+        ("100gbit", "From 5 to 60 Gbit/s .* compares by itself(?!.* plain steps of the comparison)"),
         ("3200gbit --inside pcie", "compares by itself"),
     ],
 )

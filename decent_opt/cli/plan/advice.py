@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
-from decent_opt.integrations._internal.launcher.comparison import CLEAR_GAIN, PLAIN_STEPS
+from decent_opt.integrations._internal.launcher.comparison import CERTAIN_GAIN, CLEAR_GAIN, PLAIN_STEPS
 from decent_opt.theory import message_sizes
 from decent_opt.theory.host_memory import SLAB, cache_budget
 from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, SHARDED_DDP, Method, methods
@@ -213,7 +213,7 @@ def launcher_choice(rows: Sequence[Row]) -> str:
 def comparison_cost(rows: Sequence[Row], job: Job) -> str:
     """Return how long the plain steps of a suggested or automatic comparison take if they are slow, or else ""."""
     seconds = PLAIN_STEPS * own_baseline(rows).seconds
-    is_automatic = rows[0].compares
+    is_automatic = rows[0].compares and own_baseline(rows).seconds < CERTAIN_GAIN * rows[0].seconds
     if seconds < SLOW_COMPARISON or not (is_automatic or verdict(rows) is Verdict.UNDECIDED or other_gain(rows, job)):
         return ""
     duration = f"{rounded(seconds / 60)} minutes" if seconds < 7200 else f"{rounded(seconds / 3600)} hours"

@@ -38,7 +38,7 @@ TIMED_STEPS = 5  # of each kind
 _SETTLING_STEPS = 2  # after a change: the step in which it happens, and one that connects and allocates
 PLAIN_STEPS = _SETTLING_STEPS + TIMED_STEPS
 CLEAR_GAIN = 1.1  # Unasked, compression stays only if it beats the noise of five steps, because it is lossy.
-_CERTAIN_GAIN = 3  # If the plain transfers alone take this many compressed steps, timing them would only waste time.
+CERTAIN_GAIN = 3  # If the plain transfers alone take this many compressed steps, timing them would only waste time.
 _STAYS_PLAIN = "compare stays plain"
 
 
@@ -188,7 +188,7 @@ class Comparison:
             self.give_up("its models train on different sets of ranks")
         elif attachment.max_over_ranks([is_apart])[0]:
             self.give_up("its data-parallel groups do not take their steps together")
-        elif -minus_gain >= _CERTAIN_GAIN:
+        elif -minus_gain >= CERTAIN_GAIN:
             self.is_done = True
             self._say(
                 f"{self._name} ends early: the transfers of {_baseline(attachment)} alone would take "
