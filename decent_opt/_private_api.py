@@ -122,7 +122,7 @@ PROCESS_GROUPS = PrivateApi(
     },
 )
 
-ALLREDUCE = PrivateApi("the quantized all-reduce", {"torch": _foreach("add_ copy_ norm sub_ zero_")})
+ALLREDUCE = PrivateApi("the quantized all-reduce", {"torch": _foreach("add_ copy_ mul_ norm sub_ zero_")})
 
 SPARSE = PrivateApi(
     "sparse",

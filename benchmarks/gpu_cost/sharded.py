@@ -110,6 +110,7 @@ COLUMNS = ("model", "layout", "step", *PER_PART.values(), *MEMORY)
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, choices in (("model", list(MODELS)), ("layout", list(LAYOUTS)), ("steps", STEPS)):
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
+    parser.add_argument("--hosts", type=int, help="of 8 GPUs (default: 2 for 8B, 4 for 70B)")
     parser.add_argument("--method", choices=("allreduce", "sparse"), default="allreduce")
     parser.add_argument("--difference-bits", type=float, default=1.0, help="assumed per weight and step (default: 1)")
     parser.add_argument("--operations", action="store_true", help="also list the launches by operation")
@@ -120,9 +121,8 @@ def print_table(arguments: argparse.Namespace) -> None:
     _print_row(COLUMNS)
     _print_row(["---"] * len(COLUMNS))
     for model, layout in product(arguments.model, arguments.layout):
-        counts = count(
-            MODELS[model], layout, HOSTS[model], arguments.difference_bits, arguments.steps, arguments.method
-        )
+        hosts = arguments.hosts or HOSTS[model]
+        counts = count(MODELS[model], layout, hosts, arguments.difference_bits, arguments.steps, arguments.method)
         for name, step in counts.steps.items():
             if name not in arguments.steps:
                 continue

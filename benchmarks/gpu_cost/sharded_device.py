@@ -39,16 +39,17 @@ class ShardedDevice(CountingDevice):
         self.difference_bits = 16.0
         self.transfers = Counter[str]()
         self._stream: object = None  # None is the default stream
+        self._uploaded: dict[int, Tensor] = {}  # the sources of the latest upload, by their address on the device
 
     def launch_triton(self, kernel: Any, grid: Any, *args: Any, **kwargs: Any) -> None:
         super().launch_triton(kernel, grid, *args, **kwargs)
         self.transfers["triton_bytes"] += sum(argument.nbytes for argument in args if isinstance(argument, Tensor))
         with _disable_current_modes():
             match kernel.fn.__name__, args:
-                case "checksum", (data, _, total):
-                    total.copy_(data[:2].view(torch.int16)[0])
-                case "measure_codes", (_, _, nbytes, sizes, *_):
-                    sizes.fill_(round(nbytes * self.difference_bits / 16 / len(sizes)))
+                case "checksum", (data, *_, totals):
+                    totals.copy_(data[..., :2].view(torch.int16)[..., 0])
+                case "measure_codes", (_, _, nbytes, _, total, *_):
+                    total.fill_(round(nbytes * self.difference_bits / 16))
                 case "decode_codes", (_, _, base, *_):
                     base[:2].view(WEIGHTS).fill_(self.step)
                 case "publish", (table, decisions, *_):
@@ -57,8 +58,8 @@ class ShardedDevice(CountingDevice):
 
     def _run(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         result = super()._run(func, args, kwargs)
-        if func is torch.ops.aten._foreach_copy_.default:  # packs a piece
-            args[0][0][:1].copy_(args[1][0][:1])
+        if func is torch.ops.aten._foreach_copy_.default:
+            self._copy_stamps(*args[:2])
         elif func is torch.ops.aten.copy_.default and args[0].dtype == args[1].dtype == WEIGHTS:
             stamps(args[0]).copy_(stamps(args[1]))  # One copy may cover several pieces.
         elif func is torch.ops.aten.zero_.default:  # stands in for pieces that are not cached
@@ -66,6 +67,17 @@ class ShardedDevice(CountingDevice):
         elif func is torch.ops.aten.cat.default:  # joins a header and a body
             result[:HEAD].copy_(torch.cat([part[:HEAD] for part in args[0]])[:HEAD])
         return result
+
+    def _copy_stamps(self, targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+        """Copy the first elements. Those from the middle of a packed upload exist only in host memory."""
+        pairs = list(zip(targets, sources, strict=True))
+        for target, source in pairs:
+            first = source[:1]
+            for address, origin in self._uploaded.items():
+                if source.dtype == origin.dtype and 0 <= (offset := source.data_ptr() - address) < origin.nbytes:
+                    first = origin[offset // origin.itemsize :][:1]
+            target[:1].copy_(first)
+        self._uploaded = {target.data_ptr(): source for target, source in pairs if not self.holds(source)}
 
     def _count_transfer(self, source: Tensor, target: Tensor, non_blocking: bool) -> None:
         super()._count_transfer(source, target, non_blocking)

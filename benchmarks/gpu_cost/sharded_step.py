@@ -176,11 +176,11 @@ class ShardedRank:
     def _gather(self, segments: list[Segment]) -> None:
         sizes = [segment.numel for segment in segments]
         output = self._output[: self._ranks * sum(sizes)]
-        if self._schedule.packs and len(segments) == 1:  # DeepSpeed copies only coalesced shards into the output.
-            output[: sizes[0]].copy_(segments[0].flat)
+        # DeepSpeed copies only coalesced shards into the output.
+        shard = segments[0].flat if self._schedule.packs and len(segments) == 1 else None
         self._stamp(output[: sum(sizes)].split(sizes))
         lengths = list(zip(segments, sizes, strict=True))
-        self._collectives.weights.gather_(output, lengths, {segment: segment.shards for segment in segments})
+        self._collectives.weights.gather_(output, lengths, {segment: segment.shards for segment in segments}, shard)
 
     def _reduce(self, layout: BufferLayout, hold: bool) -> None:
         buffer = self._gradients[: layout.bounds[-1]]

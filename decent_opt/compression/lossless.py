@@ -31,6 +31,13 @@ def checksum(tensor: Tensor) -> Tensor:
     return _implementation(tensor.device).checksum(_bytes("tensor", tensor))
 
 
+def checksums(rows: Tensor) -> Tensor:
+    """Return the `checksum` of each row of a matrix. With the Triton kernels, that takes one launch."""
+    if rows.stride(1) == 1 and _implementation(rows.device) is lossless_gpu:
+        return lossless_gpu.checksum(rows.data.view(torch.uint8))
+    return torch.stack([checksum(row) for row in rows])
+
+
 def encode(new: Tensor, old: Tensor | None) -> Tensor:
     """Return a uint8 message of at most `new.nbytes + HEADER_BYTES` that turns `old` into `new`.
 
@@ -87,7 +94,7 @@ def body_bytes(new: Tensor, old: Tensor) -> Tensor:
     implementation = _implementation(new.device)
     arguments = _bytes("new", new), _bytes("old", old), new.dtype in _HALF
     if implementation is lossless_gpu:
-        return lossless_gpu.body_bytes(*arguments).clamp_(max=new.nbytes)
+        return lossless_gpu.body_bytes(*arguments).clamp(max=new.nbytes)
     return new.new_full((), min(len(implementation.encode(*arguments)), new.nbytes), dtype=torch.int64)
 
 
@@ -145,6 +152,9 @@ def _self_test(device: torch.device) -> bool:
         lossless_gpu.decode_(body, base, is_half)
         if not torch.equal(body.cpu(), reference.encode(new, old, is_half)) or not torch.equal(base.cpu(), new):
             return False
+    rows = base.unfold(0, reference.BLOCK_BYTES + 8, 2 * reference.BLOCK_BYTES + 1)
+    if lossless_gpu.checksum(rows).tolist() != [int(reference.checksum(row)) for row in rows.cpu()]:
+        return False
     return all(int(lossless_gpu.checksum(base[start:])) == int(reference.checksum(new[start:])) for start in (0, 1))
 
 

@@ -17,9 +17,11 @@ CHUNK = tl.constexpr(1024)  # values that a program holds in registers
 RICE = tl.constexpr(1664)
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["data", "total"])
-def checksum(data: tl.tensor, nbytes: tl.tensor, total: tl.tensor) -> None:
-    """Add a block's length and mixed words to `total`. The sum wraps around, so the order does not matter."""
+@triton.jit(do_not_specialize=["nbytes", "stride"], do_not_specialize_on_alignment=["data", "totals"])
+def checksum(data: tl.tensor, nbytes: tl.tensor, stride: tl.tensor, totals: tl.tensor) -> None:
+    """Add a block's length and mixed words to its row's total. The sum wraps around, so the order does not matter."""
+    row = tl.program_id(1).to(tl.int64)
+    data += row * stride
     block, first, length = _block(nbytes)
     word = tl.arange(0, WORDS)
     if (data.to(tl.int64) % 8 == 0) & (length % 8 == 0):
@@ -30,25 +32,26 @@ def checksum(data: tl.tensor, nbytes: tl.tensor, total: tl.tensor) -> None:
     x = (x ^ (x >> 30)) * 0xBF58476D1CE4E5B9
     x = (x ^ (x >> 27)) * 0x94D049BB133111EB
     mixed = (x ^ (x >> 31)).to(tl.int64, bitcast=True)
-    tl.atomic_add(total, length + tl.sum(tl.where(8 * word < length, mixed, 0)), sem="relaxed")
+    tl.atomic_add(totals + row, length + tl.sum(tl.where(8 * word < length, mixed, 0)), sem="relaxed")
 
 
 # -- encoding ------------------------------------------------------------------------------------------------------
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["new", "old"])
-def measure_raw(new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor) -> None:
+@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["new", "old", "total"])
+def measure_raw(new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor, total: tl.tensor) -> None:
     """Store the size of a block that cannot be coded: its length if it has changed, and otherwise 0."""
     block, first, length = _block(nbytes)
     byte = tl.arange(0, BLOCK_BYTES)
     changed = tl.load(new + first + byte, byte < length, 0) != tl.load(old + first + byte, byte < length, 0)
-    tl.store(sizes + block, tl.max(tl.where(changed, length, 0)))
+    _store_size(sizes, total, block, tl.max(tl.where(changed, length, 0)))
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["new", "old"])
+@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["new", "old", "total"])
 def measure_codes(
-    new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor, positions: tl.tensor, layouts: tl.tensor
-) -> None:
+    new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor, total: tl.tensor, positions: tl.tensor,
+    layouts: tl.tensor,
+) -> None:  # fmt: skip
     """Store a block's size, the positions of its changes, and its layout: (count, start of the binary part)."""
     block, first, length = _block(nbytes)
     positions += block * ELEMENTS
@@ -64,7 +67,7 @@ def measure_codes(
         unary_bits += tl.sum(unary_length)
         binary_bits += tl.sum(binary_length)
     binary_start = 2 + tl.cdiv(unary_bits, 8)
-    tl.store(sizes + block, tl.where(count > 0, tl.minimum(binary_start + tl.cdiv(binary_bits, 8), length), 0))
+    _store_size(sizes, total, block, tl.where(count > 0, tl.minimum(binary_start + tl.cdiv(binary_bits, 8), length), 0))
     tl.store(layouts + 2 * block, count)
     tl.store(layouts + 2 * block + 1, binary_start)
 
@@ -94,10 +97,8 @@ def write_codes(
 
 
 @triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["new"])
-def write_bytes(
-    new: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor, ends: tl.tensor, ordinals: tl.tensor, body: tl.tensor
-) -> None:
-    """Write the bitmap, the raw blocks and the sizes. `ordinals` numbers the changed blocks from 1."""
+def write_bytes(new: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor, ends: tl.tensor, body: tl.tensor) -> None:
+    """Write the bitmap, the raw blocks and the sizes."""
     block, first, length = _block(nbytes)
     blocks = tl.num_programs(0)
     if block % 8 == 0:
@@ -109,9 +110,21 @@ def write_bytes(
     if size == length:
         _copy(new + first, parts + tl.load(ends + block) - size, length)
     if size > 0:
-        entry = parts + tl.load(ends + blocks - 1) + 2 * (tl.load(ordinals + block) - 1)
+        entry = parts + tl.load(ends + blocks + block) - 2
         tl.store(entry, size.to(tl.uint8))
         tl.store(entry + 1, (size >> 8).to(tl.uint8))
+
+
+@triton.jit
+def _store_size(sizes: tl.tensor, total: tl.tensor, block: tl.tensor, size: tl.tensor) -> None:
+    """Store the sizes of a block and of its entry in the table, and add them and the bitmap's bytes to `total`.
+
+    The entries follow all blocks in `sizes`, as in the body, so that one cumulative sum locates both.
+    """
+    entry = 2 * (size > 0).to(tl.int64)
+    tl.store(sizes + block, size)
+    tl.store(sizes + tl.num_programs(0) + block, entry)
+    tl.atomic_add(total, size + entry + (block % 8 == 0).to(tl.int64), sem="relaxed")
 
 
 @triton.jit

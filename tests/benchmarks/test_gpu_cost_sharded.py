@@ -45,10 +45,16 @@ def test_waits_and_bytes_follow_from_the_design(layout: str, hosts: int, gathers
     assert counts.pinned_bytes >= hosts * shard + held
 
 
-def test_a_call_takes_one_native_collective_per_host() -> None:
+def test_launches_hardly_grow_with_the_hosts() -> None:
+    shapes = [ROOT, *[LAYER] * 4]
+    few, many = (count(shapes, "zero3", hosts, steps=["fast"]).steps["fast"].parts[1] for hosts in (2, 8))
+    assert many.launches <= 1.5 * few.launches
+
+
+def test_a_call_takes_one_native_collective_for_all_hosts() -> None:
     middle = count([ROOT, LAYER], "fsdp2", 3, steps=["fast"]).steps["fast"].parts[1]
     collectives = {name: launches for name, launches in middle.operations.items() if name.startswith("nccl")}
-    assert collectives == {"nccl all-gather": 3 * 3, "nccl reduce-scatter": 2}
+    assert collectives == {"nccl all-gather": 3, "nccl reduce-scatter": 2}
 
 
 @pytest.mark.parametrize(("layout", "hosts"), [("fsdp2", 4), ("zero3", 2)])
@@ -85,7 +91,7 @@ def test_the_counts_of_sparse_are_those_of_the_manual(layout: str) -> None:
     ("model", "layout", "most_launches", "most_gigabytes"),
     [
         ("8B", "FSDP2", 700, {"torch_bytes": 20}),
-        ("8B", "ZeRO-3", 4000, {}),
+        ("8B", "ZeRO-3", 3000, {}),
         ("70B", "FSDP2", 3500, {"upload_bytes": 40, "download_bytes": 13.5}),
     ],
 )

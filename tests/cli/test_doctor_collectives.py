@@ -79,8 +79,8 @@ def test_only_the_all_gather_that_fills_the_cache_is_strict(ranks: RankPool) -> 
 def check_with_a_fault_on_rank_1(rank: int, name: str, owner: type, method: str) -> Result:
     original = getattr(owner, method)
 
-    def faulty(self: Any, *args: Any) -> None:
-        original(self, *args)
+    def faulty(self: Any, *args: Any, **options: Any) -> None:
+        original(self, *args, **options)
         if rank == 1 and owner is HeldSums:
             for buffer in self._buffers.values():
                 buffer.zero_()

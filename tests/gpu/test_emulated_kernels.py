@@ -61,6 +61,7 @@ def test_hadamard_stand_ins_match_the_kernels(bits: int, dtype: torch.dtype) -> 
 def test_lossless_stand_ins_match_the_kernels(is_half: bool) -> None:
     new, old = (tensor.to(DEVICE).view(torch.uint8) for tensor in stepped(5000))
     compare(lossless_gpu, "checksum", new)
+    compare(lossless_gpu, "checksum", new.view(4, -1))
     for name in ("body_bytes", "encode_padded", "encode"):
         body = compare(lossless_gpu, name, new, old, is_half)[-1]
     assert same_bytes(compare(lossless_gpu, "decode_", body, old, is_half)[1], new)

@@ -44,6 +44,12 @@ def test_the_self_test_accepts_only_correct_kernels() -> None:
         assert not lossless._self_test(DEVICE)
 
 
+@pytest.mark.parametrize("numel", [0, 1, BLOCK + 3])
+def test_rows_have_the_checksums_that_they_have_alone(numel: int) -> None:
+    rows = stepped(6 * (numel + 1))[0].to(DEVICE).view(6, -1)[1::2, 1:]
+    assert lossless.checksums(rows).tolist() == [int(lossless.checksum(row)) for row in rows]
+
+
 def test_all_kinds_of_blocks_share_an_unaligned_message() -> None:
     new, old = mixed()
     round_trip(new, old, offset=1)

@@ -11,7 +11,9 @@ from emulated_gpu.checks import counted, take_findings
 from torch.distributed.fsdp import MixedPrecision
 
 from decent_opt.collectives.scratch import Scratch
+from decent_opt.collectives.sharded import planned_updates
 from decent_opt.collectives.sharded.memory import MemoryPool
+from decent_opt.collectives.sharded.packed_copies import PackedCopies
 from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from tests.gpu.frameworks import fsdp1, fsdp2, launched, on_hosts, relative_error, zero
@@ -53,6 +55,24 @@ def test_fsdp2_on_unequal_hosts_equals_the_plain_run(ranks, cache_device, kernel
     train = partial(launched, fsdp2, lossless=True, cache_device=cache_device)
     # Only the order of the sums differs.
     torch.testing.assert_close(on_hosts(ranks, train, UNEQUAL, kernels=kernels), on_hosts(ranks, fsdp2, UNEQUAL))
+
+
+def with_small_windows(train):
+    with (
+        mock.patch.object(planned_updates, "WINDOW_BYTES", 3000),
+        mock.patch.object(PackedCopies, "upload", autospec=True, side_effect=PackedCopies.upload) as upload,
+    ):
+        gradients = launched(train, lossless=True, micro_batches=3)
+    assert {call.args[1].dtype for call in upload.call_args_list} == {torch.bfloat16, torch.float32}
+    return gradients
+
+
+def test_windows_and_packed_copies_of_four_hosts_equal_the_plain_run(ranks):
+    train = partial(fsdp2, 5)
+    hosts = (0, 1, 2, 3)
+    torch.testing.assert_close(
+        on_hosts(ranks, partial(with_small_windows, train), hosts), on_hosts(ranks, train, hosts)
+    )
 
 
 def zero2_with_posted_gradients():

@@ -3,9 +3,12 @@
 import gc
 import weakref
 from contextlib import nullcontext
+from unittest import mock
 
+import pytest
 import torch
 
+from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.testing import RankPool
 from tests.integrations.engines import LR, Megatron, launcher, own_part
@@ -49,6 +52,69 @@ def with_and_without(rank):
     torch.testing.assert_close(train_with_offloading(rank, True), train_with_offloading(rank, False))
 
 
-def test_buckets_may_get_new_tensors_between_steps():
+@pytest.fixture(scope="module")
+def pool():
     with RankPool(timeout=200, patience=5) as pool:  # Reverting the launcher's patches would affect other tests.
-        pool.run(with_and_without, 2)
+        yield pool
+
+
+def test_buckets_may_get_new_tensors_between_steps(pool):
+    pool.run(with_and_without, 2)
+
+
+class Layers:
+    """A model with a bucket per layer, whose weights are all equal."""
+
+    def __init__(self, rank, layers, overlaps):
+        module = torch.nn.Sequential(*(torch.nn.Linear(16, 16, bias=False) for _ in range(layers)))
+        for parameter in module.parameters():
+            parameter.data.zero_()
+        settings = {"overlap_grad_reduce": True, "overlap_param_gather": overlaps, "bucket_size": 1}
+        with mock.patch.dict(Megatron.settings, settings):
+            self.model = Megatron().wrap(module)
+        self.shards = [own_part(bucket.param_data, rank, 2) for bucket in self.model.buffers[0].buckets]
+        assert len(self.shards) == layers
+        self.model(torch.ones(16)).sum().backward()
+        self.model.finish_grad_sync()
+        self.model.zero_grad_buffer()
+
+    def assert_weights(self, value):
+        assert all((parameter == value).all() for parameter in self.model.parameters())
+
+
+def count_waits(rank, layers, overlaps):
+    with launcher(host_size=1):
+        run = Layers(rank, layers, overlaps)
+        (collectives,) = attachment_of(run.model).sharded.active
+        transport = type(collectives.group.control)
+        torch._foreach_add_(run.shards, 1)
+        with (
+            mock.patch.object(transport, "post", autospec=True, side_effect=transport.post) as exchanges,
+            mock.patch.object(torch, "hstack", wraps=torch.hstack) as reads_from_the_device,
+        ):
+            if not overlaps:
+                run.model.start_param_sync()
+            assert run.model(torch.ones(16))[0] == 16**layers
+        run.assert_weights(1)
+        return sum(bool(call.args[1]) for call in exchanges.call_args_list), reads_from_the_device.call_count
+
+
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_the_waits_for_weights_do_not_grow_with_the_buckets(pool, overlaps):
+    for layers in (1, 9):
+        assert pool.run(count_waits, 2, (layers, overlaps)) == [(4, 2)] * 2
+
+
+def step_between_buckets(rank, overlaps, is_strict):
+    with launcher(host_size=1, strict_cache=is_strict):
+        run = Layers(rank, 3, overlaps)
+        with pytest.raises(Disagreement, match="strict_cache") if overlaps and not is_strict else nullcontext():
+            for shard, bucket_group in zip(run.shards, run.model.bucket_groups, strict=True):
+                shard.add_(1)
+                bucket_group.start_param_sync()
+            run.assert_weights(1)
+
+
+@pytest.mark.parametrize(("overlaps", "is_strict"), [(False, False), (True, False), (True, True)])
+def test_an_edit_between_two_buckets_arrives_or_raises(pool, overlaps, is_strict):
+    pool.run(step_between_buckets, 2, (overlaps, is_strict))

@@ -3,7 +3,7 @@
     1. each rank copies the shards that it represents from its cache into the output
     2. owners and counterparts swap checksums of the shard and of the copy
     3. where they differ, the owner sends the difference from what it sent last, losslessly coded
-    4. the ranks of a host all-gather their own and their represented shards, one host's rows at a time
+    4. the ranks of a host all-gather their own and their represented shards
 
 Only the content decides, because writes to `.data` bypass version counters and hooks. An owner that does not have its
 counterpart's copy sends the raw shard. The cache is therefore no state on which ranks must agree: any rank may lack or
@@ -17,18 +17,20 @@ On a GPU, the cache's copies have a side stream, on which they overlap with the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import lru_cache, partial
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from decent_opt.collectives.meter import Meter
-from decent_opt.collectives.sharded.cache import Pieces, Segments, WeightCache, chunks_of, pieces_of, split
+from decent_opt.collectives.sharded.cache import Piece, Pieces, Segments, WeightCache, chunks_of, pieces_of, split
 from decent_opt.collectives.sharded.fast_path import FastPath, Sources
 from decent_opt.collectives.sharded.group import Operation, ShardGroup
+from decent_opt.collectives.sharded.host import stages
 from decent_opt.collectives.sharded.memory import MemoryPool
-from decent_opt.collectives.sharded.planned_updates import PlannedUpdates, to_integers
+from decent_opt.collectives.sharded.planned_updates import PlannedUpdates, Reader, to_integers
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.communication.transport import global_rank
 from decent_opt.compression import lossless
@@ -46,6 +48,7 @@ class CachedAllGather:
         self._cache = WeightCache(memory, group.rank)
         self._planned = PlannedUpdates(group, self._cache, meter)
         self._strict_bytes = 0
+        self._live: dict[Piece, Tensor] = {}  # this rank's pieces, during a refresh
         self._pieces_of = lru_cache(maxsize=4096)(pieces_of)
         self._chunks_of = lru_cache(maxsize=4096)(chunks_of)
         self.fast_path = FastPath(group, self._cache, self._planned)
@@ -56,11 +59,14 @@ class CachedAllGather:
         return self._strict_bytes + self._planned.sent_bytes
 
     @torch.no_grad()
-    def gather_(self, output: Tensor, segments: Segments, sources: Sources | None = None) -> None:
+    def gather_(
+        self, output: Tensor, segments: Segments, sources: Sources | None = None, shard: Tensor | None = None
+    ) -> None:
         """Fill a flat buffer, which contains this rank's shard in its place, with all other shards. Collective.
 
         Args:
             sources: Where the fast path can read the segments ahead of time. Without them, the all-gather is strict.
+            shard: This rank's flat shard, if the buffer may lack it.
         """
         group = self._group
         device = output.device
@@ -69,20 +75,21 @@ class CachedAllGather:
         follows_plan = self.fast_path.prepare(pieces, sources or {}, device)
         changes = list(map(self._planned.plan.get, pieces))
         is_planned = follows_plan and None not in changes  # on all ranks alike
+        needs_update = not is_planned or any(changes)
+        is_native = group.has_host_connections and group.host_weights.is_native(device, group.host)
+        if shard is not None and (needs_update or not is_native):  # Otherwise step 4 reads it where it is.
+            shards[group.rank].copy_(shard)
+            shard = None
 
         # 1.
-        loads = {
-            host: SideWork(_COPIES, device, partial(self._load, shards, pieces, host)) for host in group.other_hosts
-        }
+        by_stage = stages((group.host, *group.other_hosts), output)
+        loads = [SideWork(_COPIES, device, partial(self._load, shards, pieces, hosts)) for hosts in by_stage]
         # 2. and 3.
-        stores = []
-        if not is_planned or any(changes):
-            stores = self._update_and_store_(shards, pieces, is_planned, loads[group.other_hosts[-1]].wait)
+        stores = self._update_and_store_(shards, pieces, is_planned, loads[-1].wait) if needs_update else []
         # 4.
-        self._gather_inside_host_(output, group.host)
-        for host, load in loads.items():
+        for hosts, load in zip(by_stage, loads, strict=True):
             load.wait()
-            self._gather_inside_host_(output, host)
+            self._gather_inside_host_(output, hosts, shard if group.host in hosts else None)
 
         if is_planned:
             self._planned.note_used(shards)
@@ -92,30 +99,75 @@ class CachedAllGather:
             self.fast_path.watch(pieces)
 
     @torch.no_grad()
-    def remember(self, shard: Tensor, segments: Segments) -> None:
-        """Keep this rank's shard as the base of its difference in `refresh_`."""
-        self._cache.use_current_stream(shard.device)
-        self._cache.store(pieces_of(segments, shard.dtype), self._group.rank, shard)
+    def remember(self, key: Hashable, buffer: Tensor) -> None:
+        """Keep this rank's shard of a flat buffer as the base of its difference in `refresh_`."""
+        self._cache.use_current_stream(buffer.device)
+        self._cache.store(self._pieces_in(key, buffer), self._group.rank, self._rows(buffer)[self._group.rank])
+
+    def refresh_(self, buffers: Mapping[Any, Tensor]) -> None:
+        """Like `gather_`, for flat buffers that hold the other ranks' previous shards, which then need no cache."""
+        self.begin_refresh(buffers)
+        for key, buffer in buffers.items():
+            self.refresh_one_(key, buffer)
+        if not self.end_refresh():
+            raise Disagreement("The hosts have different weights after an all-gather, so a message arrived damaged.")
 
     @torch.no_grad()
-    def refresh_(self, output: Tensor, segments: Segments) -> None:
-        """Like `gather_`, for a buffer that holds the other ranks' previous shards, which then need no cache."""
-        shards = self._begin(output)
-        all_pieces = self._pieces_of(tuple(segments), output.dtype)
-        self._plan_refresh(shards, all_pieces)
-        for pieces, span in self._chunks_of(all_pieces):
+    def begin_refresh(self, buffers: Mapping[Any, Tensor]) -> None:
+        """Plan the refresh of these buffers, given by key in the expected order. Collective."""
+        group = self._group
+        planned = self._planned
+        self._live = {}
+        measured = []
+        for key, buffer in buffers.items():
+            self._cache.use_current_stream(buffer.device)
+            zero = buffer.new_zeros((), dtype=torch.int64)
+            for piece, rows in split(self._rows(buffer), self._pieces_in(key, buffer)):
+                self._live[piece] = rows[group.rank]
+                measured += [planned.measure(piece, rows[group.rank]), self._cache.checksums.get(piece, zero)]
+                measured += planned.checksums(rows)
+
+        # A host's ranks own or represent each shard once, so their sums describe its weights now and before the step.
+        numbers = iter(to_integers(measured))
+        sizes = {}
+        terms = []
+        for piece in self._live:
+            size = next(numbers)
+            previous = next(numbers)
+            now = {owner: next(numbers) for owner in sorted(group.owners)}
+            sizes[piece] = size if now[group.rank] != previous else 0
+            terms += [_combined(now), _combined(now | {group.rank: previous})]
+        group.sum_by_host(Operation.CHECK, [], len(sizes))  # Tables of different lengths would abort the process.
+        are_equal = planned.agree(sizes, terms)
+        for piece, is_current, has_one_base in zip(sizes, are_equal[::2], are_equal[1::2], strict=True):
+            if is_current:
+                planned.mark_sent([piece])
+            elif not has_one_base:
+                planned.exclude(piece)
+
+    @torch.no_grad()
+    def refresh_one_(self, key: Hashable, buffer: Tensor) -> None:
+        """Refresh one of the buffers of `begin_refresh`. The host waits only for unplanned pieces. Collective."""
+        shards = self._begin(buffer)
+        for pieces, span in self._chunks_of(self._pieces_in(key, buffer)):
             is_planned = all(piece in self._planned.plan for piece in pieces)
-            self._update_(shards[:, span], pieces, is_planned, lambda: None)
+            self._update_(shards[:, span], pieces, is_planned, lambda: None, self._live.__getitem__)
             if is_planned:
                 self._planned.note_used(shards[:, span])
-        for host in range(len(self._group.hosts)):
-            self._gather_inside_host_(output, host)
-        if not self._planned.verify():
-            raise Disagreement("The hosts have different weights after an all-gather, so a message arrived damaged.")
+        self._gather_inside_host_(buffer, range(len(self._group.hosts)))
+
+    def end_refresh(self) -> bool:
+        """Return whether all hosts have the same weights in the buffers that were refreshed. Collective."""
+        if self._live:
+            self._cache.use_current_stream(next(iter(self._live.values())).device)
+        self._live = {}
+        self._planned.reset()
+        return self._planned.verify()
 
     def clear(self) -> None:
         """Drop the cache. This is not collective."""
         self._cache.clear()
+        self._planned.clear()
         self._pieces_of.cache_clear()
         self._chunks_of.cache_clear()
         self.fast_path.clear()
@@ -125,31 +177,20 @@ class CachedAllGather:
         group = self._group
         group.use_device(output.device)
         self._cache.use_current_stream(output.device)
-        shards = output.view(group.size, output.numel() // group.size)
         self._meter.costs.has_weights = True
         self._meter.costs.other_plain_bytes += (output.nbytes - output.nbytes // group.size) // len(group.local_ranks)
-        return shards
+        return self._rows(output)
 
-    def _plan_refresh(self, shards: Tensor, pieces: Pieces) -> None:
-        """Plan the pieces whose previous values are the same on all hosts."""
+    def _rows(self, buffer: Tensor) -> Tensor:
+        return buffer.view(self._group.size, buffer.numel() // self._group.size)
+
+    def _pieces_in(self, key: Hashable, buffer: Tensor) -> Pieces:
+        return self._pieces_of(((key, buffer.numel() // self._group.size),), buffer.dtype)
+
+    def _load(self, shards: Tensor, pieces: Pieces, hosts: Sequence[int]) -> None:
         group = self._group
-        planned = self._planned
-        bases = []
-        sizes = []
-        for piece, values in split(shards, pieces):
-            own = values[group.rank]
-            previous = self._cache.checksums.get(piece, own.new_zeros((), dtype=torch.int64))
-            copies = ((2 * owner + 1) * lossless.checksum(values[owner]) for owner in group.represented)
-            bases.append(sum(copies, (2 * group.rank + 1) * previous))
-            sizes.append(planned.measure(piece, own) * (lossless.checksum(own) != previous))
-        numbers = to_integers([*sizes, *bases])
-        group.sum_by_host(Operation.CHECK, [], len(pieces))  # Tables of different lengths would abort the process.
-        by_host = planned.agree(pieces, numbers[: len(pieces)], numbers[len(pieces) :])
-        planned.plan = {piece: sizes for piece, sizes in planned.plan.items() if len(set(by_host[piece])) == 1}
-
-    def _load(self, shards: Tensor, pieces: Pieces, host: int) -> None:
-        for owner in self._group.represented_on[host]:
-            self._cache.load(pieces, owner, shards[owner])
+        owners = tuple(owner for host in hosts if host != group.host for owner in group.represented_on[host])
+        self._cache.load_rows(pieces, owners, shards)
 
     def _update_and_store_(
         self, shards: Tensor, all_pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None]
@@ -158,7 +199,7 @@ class CachedAllGather:
         cache = self._cache
         stores = []
         for pieces, span in self._chunks_of(all_pieces):
-            for owner in self._update_(shards[:, span], pieces, is_planned, wait_for_loads):
+            for owner in self._update_(shards[:, span], pieces, is_planned, wait_for_loads, self.fast_path.read):
                 self.fast_path.has_sent = True
                 if cache.has(all_pieces, owner):
                     stores.append(
@@ -170,16 +211,13 @@ class CachedAllGather:
         return stores
 
     def _update_(
-        self, shards: Tensor, pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None]
+        self, shards: Tensor, pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None], read: Reader
     ) -> list[int]:
         """Bring the represented shards up to date, and return the owners of all shards that were sent or received."""
         if is_planned:
-            messages = self._planned.exchange(shards[self._group.rank], pieces)
+            self._planned.exchange(shards[self._group.rank], pieces, read)
             wait_for_loads()
-            for owner, message in messages.items():
-                if owner != self._group.rank:
-                    self._planned.apply_(message, shards[owner], pieces, owner)
-            changed = list(messages)
+            changed = self._planned.apply_(shards, pieces)
         else:
             wait_for_loads()
             changed = self._update_strictly_(shards, pieces)
@@ -191,8 +229,8 @@ class CachedAllGather:
         own = shards[group.rank]
 
         # 2.
-        values = to_integers(lossless.checksum(shards[owner]) for owner in group.owners)
-        checksums = dict(zip(group.owners, values, strict=True))
+        values = to_integers(self._planned.checksums(shards))
+        checksums = dict(zip(sorted(group.owners), values, strict=True))
         theirs = group.exchange_checksums(own.nbytes, checksums)
         senders = [owner for owner in group.represented if theirs[owner][0] != checksums[owner]]
         stale = {peer: theirs[peer][1] for peer in group.counterparts if theirs[peer][1] != checksums[group.rank]}
@@ -226,8 +264,14 @@ class CachedAllGather:
             sender = global_rank(self._group.weights, owner)
             raise PeerLost(f"The weights from rank {sender} arrived damaged. {error}", rank=owner, round=-1) from error
 
-    def _gather_inside_host_(self, output: Tensor, host: int) -> None:
+    def _gather_inside_host_(self, output: Tensor, hosts: Sequence[int], shard: Tensor | None = None) -> None:
         group = self._group
         if group.has_host_connections and (numel := output.numel()):
+            bounds = range(0, numel + 1, numel // group.size)
             with self._meter.inside_host():
-                group.host_weights.all_gather_(output, range(0, numel + 1, numel // group.size), host)
+                group.host_weights.all_gather_(output, bounds, *hosts, first_row=shard)
+
+
+def _combined(checksums: Mapping[int, int]) -> int:
+    """Return an int64 for the checksums of some owners. The odd factors make it change if two swap their shards."""
+    return (sum((2 * owner + 1) * checksum for owner, checksum in checksums.items()) + 2**63) % 2**64 - 2**63

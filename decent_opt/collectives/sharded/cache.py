@@ -12,6 +12,7 @@ from torch import Tensor
 
 from decent_opt.collectives.scratch import batched
 from decent_opt.collectives.sharded.memory import MemoryPool, joined
+from decent_opt.collectives.sharded.packed_copies import PackedCopies
 from decent_opt.compression import lossless
 
 CHUNK_BYTES = 2**25  # of one rank's shard. The staging memory is about one chunk per host.
@@ -52,6 +53,7 @@ class WeightCache:
         self._rank = rank
         self._buffers: dict[tuple[Piece, int], Tensor] = {}
         self._runs = lru_cache(maxsize=16384)(self._find_runs)
+        self._packed = lru_cache(maxsize=4096)(self._find_packed)
         self._stream: Any = None
         self.checksums: dict[Piece, Tensor] = {}
 
@@ -76,6 +78,17 @@ class WeightCache:
             torch._foreach_copy_([shard[span] for span in runs.spans], runs.buffers, non_blocking=True)
         return shard
 
+    def load_rows(self, pieces: Pieces, owners: tuple[int, ...], shards: Tensor) -> None:
+        """Copy consecutive pieces into these owners' rows of `shards`."""
+        if (copies := self._packed(pieces, owners)) is None:
+            for owner in owners:
+                self.load(pieces, owner, shards[owner])
+            return
+        packed = shards.new_empty(copies.numel)
+        copies.upload(packed)
+        targets = [shards[owner, span] for owner in owners for span in self._runs(pieces, owner).spans]
+        torch._foreach_copy_(targets, copies.parts(packed))
+
     def store(self, pieces: Pieces, owner: int, shard: Tensor) -> None:
         """Keep consecutive pieces, as far as the budget allows."""
         if not self.has(pieces, owner):
@@ -94,6 +107,7 @@ class WeightCache:
             self._stream.synchronize()  # It may still use buffers that were allocated on another stream.
         self._buffers.clear()
         self._runs.cache_clear()
+        self._packed.cache_clear()
         self.checksums.clear()
 
     def _allocate(self, pieces: Pieces, owner: int, device: torch.device) -> None:
@@ -103,6 +117,13 @@ class WeightCache:
             if (buffer := self._memory.allocate(piece.numel, piece.dtype, device)) is not None:
                 self._buffers[piece, owner] = buffer
                 self._runs.cache_clear()
+                self._packed.cache_clear()
+
+    def _find_packed(self, pieces: Pieces, owners: tuple[int, ...]) -> PackedCopies | None:
+        if not all(self.has(pieces, owner) for owner in owners):
+            return None
+        copies = PackedCopies([buffer for owner in owners for buffer in self._runs(pieces, owner).buffers])
+        return copies if copies.saves_launches else None
 
     def _find_runs(self, pieces: Pieces, owner: int) -> _Runs:
         starts = accumulate((piece.numel for piece in pieces), initial=0)

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from decent_opt.collectives.sharded.cache import Piece, WeightCache
 from decent_opt.collectives.sharded.group import Operation, ShardGroup
-from decent_opt.collectives.sharded.planned_updates import PlannedUpdates, to_integers
+from decent_opt.collectives.sharded.planned_updates import UNPLANNED, PlannedUpdates, to_integers
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement
 
@@ -96,6 +96,7 @@ class FastPath:
         self.leave_pass()
         self._serves_backward &= not is_backward
         self._cache.use_current_stream(self._device)
+        self._updates.wait()
         self._has_own_edits |= any(to_integers(self._edits))
         self._edits = []
         can_wait = not self._has_gathered or (self._is_training and self._expects_backward)
@@ -128,6 +129,21 @@ class FastPath:
         cached = self._cache.checksums
         self._edits += [cached[piece] != self._watched[piece] for piece in pieces if piece in self._watched]
 
+    def read(self, piece: Piece) -> Tensor:
+        """Return this rank's piece as an all-gather would see it now."""
+        parts = self._sources[piece]()
+        sizes = list(map(Tensor.numel, parts))
+        if sum(sizes) > piece.numel:
+            starts = accumulate(sizes, sub, initial=piece.start)
+            parts = [part[max(0, i) : max(0, i + piece.numel)] for part, i in zip(parts, starts, strict=False)]
+            parts = [part for part in parts if part.numel()]
+            sizes = list(map(Tensor.numel, parts))
+        if len(parts) == 1:
+            return parts[0].to(self._device, non_blocking=True).to(piece.dtype)
+        values = torch.empty(piece.numel, dtype=piece.dtype, device=self._device)
+        torch._foreach_copy_(values.split_with_sizes(sizes), list(parts), non_blocking=True)
+        return values
+
     def clear(self) -> None:
         """Forget the checksums of a cache that is dropped. The pieces stay, because ranks must agree on them."""
         self._watched = {}
@@ -150,22 +166,21 @@ class FastPath:
         self._inference_passes += not self._is_training
         self._watched = checksums if is_early else {}
         if is_early or self.has_edits:
-            updates.plan = {}
+            updates.reset()
             return
         if not has_news:
-            updates.plan = {piece: {} for piece in pieces}
+            updates.reset(unchanged=pieces)
             return
 
         # 2. A piece that some rank cannot read or has not cached stays strict.
-        measured = to_integers(updates.measure(piece, self._read(piece)) for piece in changed)
-        sizes = dict.fromkeys(pieces, 0) | dict(zip(changed, measured, strict=True))
-        missing = updates.agree(pieces, list(sizes.values()), [piece not in checksums for piece in pieces])
-        updates.plan = {piece: sizes for piece, sizes in updates.plan.items() if not any(missing[piece])}
+        measured = to_integers(updates.measure(piece, self.read(piece)) for piece in changed)
+        sizes = {piece: 0 if piece in checksums else UNPLANNED for piece in pieces}
+        updates.agree(sizes | dict(zip(changed, measured, strict=True)))
 
     def _compare_with_cache(self) -> tuple[dict[Piece, int], list[Piece]]:
         """Return the checksums of this rank's pieces that can be planned, and those of them that have changed."""
         pieces = [piece for piece in self._sources if self._can_plan(piece)]
-        current = [lossless.checksum(self._read(piece)) for piece in pieces]
+        current = [lossless.checksum(self.read(piece)) for piece in pieces]
         values = to_integers([*current, *(self._cache.checksums[piece] for piece in pieces)])
         checksums = dict(zip(pieces, values[: len(pieces)], strict=True))
         cached = dict(zip(pieces, values[len(pieces) :], strict=True))
@@ -174,18 +189,3 @@ class FastPath:
     def _can_plan(self, piece: Piece) -> bool:
         is_readable = sum(map(Tensor.numel, self._sources[piece]())) >= piece.start + piece.numel
         return is_readable and all(map(partial(self._cache.has, (piece,)), self._group.owners))
-
-    def _read(self, piece: Piece) -> Tensor:
-        """Return this rank's piece as an all-gather would see it now."""
-        parts = self._sources[piece]()
-        sizes = list(map(Tensor.numel, parts))
-        if sum(sizes) > piece.numel:
-            starts = accumulate(sizes, sub, initial=piece.start)
-            parts = [part[max(0, i) : max(0, i + piece.numel)] for part, i in zip(parts, starts, strict=False)]
-            parts = [part for part in parts if part.numel()]
-            sizes = list(map(Tensor.numel, parts))
-        if len(parts) == 1:
-            return parts[0].to(self._device, non_blocking=True).to(piece.dtype)
-        values = torch.empty(piece.numel, dtype=piece.dtype, device=self._device)
-        torch._foreach_copy_(values.split_with_sizes(sizes), list(parts), non_blocking=True)
-        return values

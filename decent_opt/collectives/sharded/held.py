@@ -20,6 +20,7 @@ from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
 from decent_opt.collectives.sharded.memory import MemoryPool, joined
 from decent_opt.collectives.sharded.messages import Batch, GradientPiece
+from decent_opt.collectives.sharded.packed_copies import PackedCopies
 from decent_opt.communication.side_stream import SideWork
 
 # With a common mean, 1,024 terms in bfloat16 had a relative squared error of 0.12, and 128 had 2e-4.
@@ -27,7 +28,7 @@ MAX_MICRO_BATCHES = 128
 _COPIES = "copies of held gradients"
 
 Terms = Callable[[Batch], tuple[Tensor, float]]
-"""Returns this micro-batch's sum for a batch, which may be overwritten, and the factor that it still needs."""
+"""Returns this micro-batch's sum for a batch, which may be overwritten, and the factor that all batches still need."""
 
 
 class _Runs(NamedTuple):
@@ -53,6 +54,7 @@ class HeldSums:
         self._has_room: dict[Hashable, bool] = {}  # on all ranks
         self._buffers: dict[Hashable, Tensor] = {}  # by `_place`
         self._known_runs: WeakKeyDictionary[Batch, dict[frozenset[Hashable], _Runs]] = WeakKeyDictionary()
+        self._known_copies: WeakKeyDictionary[Batch, PackedCopies | None] = WeakKeyDictionary()  # by first batch
         self._scratch = Scratch()
         self.gradients: dict[Hashable, tuple[Gradient, torch.dtype]] = {}
 
@@ -69,16 +71,13 @@ class HeldSums:
 
     def add(self, layout: BufferLayout, batches: Sequence[Batch], terms: Terms, device: torch.device) -> None:
         """Add a micro-batch to what is held."""
-        downloads = []
-        for batch, (total, has_values) in zip(batches, self._uploads(batches, device), strict=True):
-            values, scale = terms(batch)
-            if has_values:
-                total.add_(values, alpha=scale)
-            else:
-                torch.mul(values, scale, out=total)
-            downloads.append(SideWork(_COPIES, device, partial(_download, total, self._runs(batch, batch.keys))))
-        if downloads:
-            downloads[-1].wait()
+        held = len(self._counts.keys() & layout.by_key.keys())
+        # The layout of pinned memory must not decide, because a resumed run has to use the same kernels.
+        may_pack = device.type != "cpu" and len(batches) > 1 and held in (0, len(layout.by_key))
+        if may_pack and (copies := self._packed_copies(batches)) is not None:
+            self._add_together(batches, terms, device, copies, has_values=held > 0)
+        else:
+            self._add_in_turn(batches, terms, device)
         self._counts |= dict.fromkeys(layout.by_key, self._count(layout) + 1)
         self.gradients |= layout.by_key
 
@@ -107,7 +106,47 @@ class HeldSums:
         self._has_room.clear()
         self._buffers.clear()
         self._known_runs.clear()
+        self._known_copies.clear()
         self._scratch.clear()
+
+    def _add_in_turn(self, batches: Sequence[Batch], terms: Terms, device: torch.device) -> None:
+        downloads = []
+        for batch, (total, has_values) in zip(batches, self._uploads(batches, device), strict=True):
+            values, scale = terms(batch)
+            if has_values:
+                total.add_(values, alpha=scale)
+            else:
+                torch.mul(values, scale, out=total)
+            downloads.append(SideWork(_COPIES, device, partial(_download, total, self._runs(batch, batch.keys))))
+        if downloads:
+            downloads[-1].wait()
+
+    def _add_together(
+        self, batches: Sequence[Batch], terms: Terms, device: torch.device, copies: PackedCopies, has_values: bool
+    ) -> None:
+        """Add small batches with as many launches as one takes, because there is one for every other host."""
+        dtype = self._dtype_of(batches[0].pieces[0])
+        packed = self._scratch.take(torch.empty(0, device=device), copies.numel * dtype.itemsize).view(dtype)
+        if has_values:
+            copies.upload(packed)  # It overlaps with the sums inside the host, for which `terms` waits.
+        parts = []
+        for batch in batches:
+            values, scale = terms(batch)
+            parts += [values[span] for span in self._runs(batch, batch.keys).spans]
+        if has_values:
+            torch._foreach_add_(copies.parts(packed), parts, alpha=scale)
+        else:
+            torch._foreach_mul_(parts, scale)
+            torch._foreach_copy_(copies.parts(packed), parts)
+        copies.download(packed)
+
+    def _packed_copies(self, batches: Sequence[Batch]) -> PackedCopies | None:
+        if batches[0] not in self._known_copies:
+            buffers = [buffer for batch in batches for buffer in self._runs(batch, batch.keys).buffers]
+            copies = PackedCopies(buffers)
+            has_one_dtype = len({buffer.dtype for buffer in buffers}) == 1
+            self._known_copies[batches[0]] = copies if copies.is_small and has_one_dtype else None
+        return self._known_copies[batches[0]]
 
     def _count(self, layout: BufferLayout) -> int:
         return max(map(self._counts.__getitem__, self._counts.keys() & layout.by_key.keys()), default=0)

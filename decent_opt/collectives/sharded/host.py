@@ -56,8 +56,12 @@ class Host:
             self._turns = [[] for _ in hosts]
         self._scratch = Scratch()
 
-    def all_gather_(self, buffer: Tensor, bounds: Bounds, *hosts: int) -> None:
-        """Copy each row of these hosts' owners from the rank that stands for it to the other ranks."""
+    def all_gather_(self, buffer: Tensor, bounds: Bounds, *hosts: int, first_row: Tensor | None = None) -> None:
+        """Copy each row of these hosts' owners from the rank that stands for it to the other ranks.
+
+        Args:
+            first_row: This rank's row of the first host, if it is not in the buffer yet. That requires `is_native`.
+        """
         nccl = self.nccl(buffer.device)
         blocks = []
         for turn in (turn for host in hosts for turn in self._turns[host]):
@@ -71,6 +75,8 @@ class Host:
                 for source, row in turn.rows(buffer, bounds).items():
                     nccl.broadcast_([row], source)
         if nccl is not None and blocks:
+            if first_row is not None:
+                blocks[0] = blocks[0][0], first_row
             nccl.all_gather_(blocks)
 
     def reduce_scatter_(self, buffer: Tensor, bounds: Bounds, *hosts: int) -> None:
@@ -87,6 +93,10 @@ class Host:
                     nccl.reduce_(row, target)
         if nccl is not None and blocks:
             nccl.reduce_scatter_(blocks)
+
+    def is_native(self, device: torch.device, host: int) -> bool:
+        """Return whether a host's equally long rows take exactly one native collective."""
+        return [turn.is_block for turn in self._turns[host]] == [True] and self.nccl(device) is not None
 
     def nccl(self, device: torch.device) -> DistributedTransport | None:
         """Return the transport if its native collectives serve this device."""

@@ -3,27 +3,49 @@
 A plan is only a prediction: a shard may change after it was measured. Every update therefore leaves checksums on the
 device. The ranks of a host own or represent each shard exactly once, so the sum of their checksums describes the
 weights that this host has used. `verify` compares that sum between hosts.
+
+An exchange per all-gather would pay the link's latency for every layer. Differences therefore travel in *windows*,
+which also carry those that later all-gathers will need. On a GPU, the next window travels while one is used.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from decent_opt.collectives.meter import Meter
+from decent_opt.collectives.scratch import Scratch
 from decent_opt.collectives.sharded.cache import Piece, WeightCache, split
-from decent_opt.collectives.sharded.group import Operation, ShardGroup
+from decent_opt.collectives.sharded.group import Operation, ShardGroup, aligned
+from decent_opt.communication.side_stream import SideWork
 from decent_opt.compression import lossless
+
+WINDOW_BYTES = 2**25  # of the messages that an average rank sends and receives. Two windows can exist at a time.
+CPU_WINDOW_BYTES = 2**28  # There, memory is less scarce, and an exchange overlaps with nothing.
+UNPLANNED = -(2**48)  # in place of a size. It keeps the sum over all ranks negative.
+
+Reader = Callable[[Piece], Tensor]
+"""Returns this rank's current values of a piece."""
+
+
+class _Window(NamedTuple):
+    """An exchange, and its differences that have not been used yet, by piece and owner."""
+
+    transfer: SideWork
+    bodies: dict[Piece, dict[int, Tensor]]
 
 
 class PlannedUpdates:
-    """The updates of one cache.
+    """The updates of one cache. All ranks form the same windows, because only sums over all of them decide.
 
     Attributes:
-        plan: For the pieces that need no further comparison, the bytes of each owner's difference, unless it is
-            unchanged. All ranks have the same pieces.
+        plan: For the pieces that need no further comparison, the bytes of each owner's difference, or nothing if no
+            rank's has changed. All ranks have the same pieces.
         sent_bytes: The size of all messages that this rank has sent.
     """
 
@@ -31,7 +53,14 @@ class PlannedUpdates:
         self._group = group
         self._cache = cache
         self._meter = meter
+        self._rows = _slices(sorted(group.owners))
         self._unverified: list[Tensor] = []  # for each update, a checksum per owner
+        self._unsent: dict[Piece, int] = {}  # what each adds to a window, in the expected order of use
+        # These wait for their all-gather, so that a layer which some passes skip wastes its bytes only once.
+        self._skipped: set[Piece] = set()  # not gathered since an earlier plan
+        self._irregular: set[Piece] = set()  # once sent ahead in vain
+        self._slots = Scratch(), Scratch()
+        self._windows: dict[Scratch | None, _Window] = {}  # None is the group's staging memory
         self.plan: dict[Piece, dict[int, int]] = {}
         self.sent_bytes = 0
 
@@ -40,51 +69,97 @@ class PlannedUpdates:
         with self._meter.encoding():
             return lossless.body_bytes(own, self._previous(piece, own))
 
-    def agree(self, pieces: Sequence[Piece], sizes: Sequence[int], flags: Sequence[int]) -> dict[Piece, list[int]]:
-        """Plan to send differences of these sizes, and return each host's sum of each piece's flag. Collective."""
-        sums, theirs = self._group.share(flags, sizes)
-        by_owner = {self._group.rank: sizes, **theirs}
-        self.plan = {
-            piece: {owner: sizes[index] for owner, sizes in by_owner.items() if sizes[index]}
-            for index, piece in enumerate(pieces)
-        }
-        return {piece: [of_host[index] for of_host in sums] for index, piece in enumerate(pieces)}
+    def checksums(self, shards: Tensor) -> list[Tensor]:
+        """Return vectors with the checksums of this rank's row and of those that it represents, in ascending order."""
+        return [lossless.checksums(shards[rows]) for rows in self._rows]
 
-    def exchange(self, own: Tensor, pieces: Sequence[Piece]) -> dict[int, Tensor]:
-        """Swap the planned differences. Return each message that was sent or received by its owner, for `apply_`."""
+    def agree(self, sizes: Mapping[Piece, int], terms: Sequence[int] = ()) -> list[bool]:
+        """Plan to send differences of these sizes, and return whether all hosts have the same sum of each term.
+
+        This is collective. The pieces should be in the order of their use.
+        """
         group = self._group
-        sizes = [sum(self._sizes(pieces, owner)) for owner in group.owners]
-        if not any(sizes):
-            return {}
-        messages = dict(zip(group.owners, group.staging(own.device, sizes), strict=True))
-        message: Tensor = messages[group.rank]
-        with self._meter.encoding():
-            bodies = message.split_with_sizes(self._sizes(pieces, group.rank))
-            for (piece, values), body in zip(split(own, pieces), bodies, strict=True):
-                if body.numel():
-                    lossless.encode_body(values, self._previous(piece, values), body)
-        self.sent_bytes += message.numel() * len(group.counterparts)
-        received = {owner: messages[owner] for owner in group.represented}
-        sends = dict.fromkeys(group.counterparts, message)
-        with self._meter.blocking():
-            self._meter.send_and_receive(group.weights, sends, received)
-        return {owner: message for owner, message in messages.items() if message.numel()}
+        own = list(sizes.values())
+        by_host, theirs = group.share([*own, *terms], own)
+        sums = list(zip(*by_host, strict=True))
+        by_owner = {group.rank: own, **theirs}
+        self.reset()
+        for index, piece in enumerate(sizes):
+            total = sum(sums[index])
+            if total > 0:
+                self.plan[piece] = {owner: row[index] for owner, row in by_owner.items()}
+                self._unsent[piece] = total * len(group.hosts) // group.size
+            elif total == 0:
+                self.plan[piece] = {}
+        return [len(set(of_term)) == 1 for of_term in sums[len(own) :]]
 
-    def apply_(self, message: Tensor, copy: Tensor, pieces: Sequence[Piece], owner: int) -> None:
-        """Bring the copy of a represented shard up to date."""
-        with self._meter.decoding():
-            bodies = message.split_with_sizes(self._sizes(pieces, owner))
-            for (_, values), body in zip(split(copy, pieces), bodies, strict=True):
-                if body.numel():
-                    lossless.decode_body_(body, values)
+    def reset(self, unchanged: Iterable[Piece] = ()) -> None:
+        """Replace the plan with one that sends nothing."""
+        self.mark_sent([piece for window in self._windows.values() for piece in window.bodies])
+        self._skipped.update(self._unsent)
+        self._unsent = {}
+        self.plan = {piece: {} for piece in unchanged}
+
+    def exclude(self, piece: Piece) -> None:
+        """Leave a piece to the strict all-gather."""
+        self.mark_sent([piece])
+        del self.plan[piece]
+
+    def exchange(self, own: Tensor, pieces: Sequence[Piece], read: Reader) -> None:
+        """Start to swap the differences of these pieces, unless that has happened, and of the next ones. Collective."""
+        if not self._unsent:
+            return
+        limit = CPU_WINDOW_BYTES if own.device.type == "cpu" else WINDOW_BYTES
+        slots = [slot for slot in self._slots if slot not in self._windows]
+        values = dict(split(own, pieces))
+
+        def send(slot: Scratch | None, members: list[Piece]) -> None:
+            sources = (values[piece] if piece in values else read(piece) for piece in members)
+            self._windows[slot] = self._send(members, sources, slot, own)
+
+        if due := [piece for piece in pieces if piece in self._unsent]:
+            self._skipped.difference_update(due)
+            room = limit - sum(map(self._unsent.pop, due))
+            if slots and room > 0:
+                send(slots.pop(0), due + self._take_ahead(room))
+            else:
+                send(None, due)
+        while slots and (ahead := self._take_ahead(limit)):
+            send(slots.pop(0), ahead)
+
+    def apply_(self, shards: Tensor, pieces: Sequence[Piece]) -> list[int]:
+        """After `exchange`, bring the represented shards up to date, and return the owners whose shards changed."""
+        changed: set[int] = set()
+        for piece, rows in split(shards, pieces):
+            bodies = self._take_bodies(piece) or {}
+            changed.update(bodies)
+            with self._meter.decoding():
+                for owner in bodies.keys() - {self._group.rank}:
+                    lossless.decode_body_(bodies[owner], rows[owner])
+        return sorted(changed)
 
     def note_used(self, shards: Tensor) -> None:
         """Leave the checksums of planned shards for `verify`."""
-        self._unverified += [lossless.checksum(shards[owner]) for owner in self._group.owners]
+        self._unverified += self.checksums(shards)
 
     def mark_sent(self, pieces: Iterable[Piece]) -> None:
         """Note that all copies of these pieces are up to date."""
-        self.plan |= {piece: {} for piece in pieces if piece in self.plan}
+        for piece in pieces:
+            if self.plan.get(piece):
+                self.plan[piece] = {}
+                self._unsent.pop(piece, None)
+                if self._take_bodies(piece) is not None:
+                    self._irregular.add(piece)
+
+    def wait(self) -> None:
+        """Order the current stream after the windows that no all-gather has needed so far."""
+        for window in self._windows.values():
+            window.transfer.wait()
+
+    def clear(self) -> None:
+        """Release the memory that no window uses. This is not collective."""
+        for slot in self._slots:
+            slot.clear()
 
     def verify(self) -> bool:
         """Return whether all hosts have used the same weights. Collective if there are unverified updates."""
@@ -94,20 +169,74 @@ class PlannedUpdates:
         self._unverified = []
         group = self._group
         updates = range(len(checksums) // len(group.owners))
-        places = (update * group.size + owner for update in updates for owner in group.owners)
+        places = (update * group.size + owner for update in updates for owner in sorted(group.owners))
         # Without an odd factor for each place, the sum would not change if a script swapped two layers.
         total = sum((2 * place + 1) * checksum for place, checksum in zip(places, checksums, strict=True))
         first, *others = group.sum_by_host(Operation.VERIFICATION, [total], len(updates))
         return all(other == first for other in others)
 
-    def _sizes(self, pieces: Sequence[Piece], owner: int) -> list[int]:
-        return [self.plan[piece].get(owner, 0) for piece in pieces]
+    def _take_ahead(self, room: int) -> list[Piece]:
+        """Remove and return as many of the next pieces as fit."""
+        pieces = []
+        for piece, nbytes in self._unsent.items():
+            if piece not in self._skipped and piece not in self._irregular:
+                room -= nbytes
+                if room < 0:
+                    break
+                pieces.append(piece)
+        for piece in pieces:
+            del self._unsent[piece]
+        return pieces
+
+    def _send(self, pieces: Sequence[Piece], sources: Iterable[Tensor], slot: Scratch | None, like: Tensor) -> _Window:
+        group = self._group
+        sizes = {owner: [self.plan[piece][owner] for piece in pieces] for owner in group.owners}
+        spans = aligned([sum(row) for row in sizes.values()])
+        nbytes = spans[-1].stop
+        memory = group.staging(like.device, [nbytes])[0] if slot is None else slot.take(like, nbytes)
+        messages = {owner: memory[span] for owner, span in zip(sizes, spans, strict=True)}
+        bodies: dict[Piece, dict[int, Tensor]] = {piece: {} for piece in pieces}
+        for owner, message in messages.items():
+            for piece, body in zip(pieces, message.split_with_sizes(sizes[owner]), strict=True):
+                if body.numel():
+                    bodies[piece][owner] = body
+        with self._meter.encoding():
+            for piece, values in zip(pieces, sources, strict=True):
+                if group.rank in bodies[piece]:
+                    lossless.encode_body(values, self._previous(piece, values), bodies[piece][group.rank])
+        own = messages.pop(group.rank)
+        self.sent_bytes += own.numel() * len(group.counterparts)
+        swap = partial(self._swap, dict.fromkeys(group.counterparts, own), messages)
+        return _Window(SideWork("weights between hosts", like.device, swap), bodies)
+
+    def _swap(self, sends: dict[int, Tensor], receives: dict[int, Tensor]) -> None:
+        if any(map(Tensor.numel, chain(sends.values(), receives.values()))):
+            with self._meter.blocking():
+                self._meter.send_and_receive(self._group.weights, sends, receives)
+
+    def _take_bodies(self, piece: Piece) -> dict[int, Tensor] | None:
+        """Remove a piece from its window, if it is in one. Its differences are valid until the next exchange."""
+        for slot, window in self._windows.items():
+            if piece in window.bodies:
+                window.transfer.wait()
+                if len(window.bodies) == 1:
+                    del self._windows[slot]
+                return window.bodies.pop(piece)
+        return None
 
     def _previous(self, piece: Piece, own: Tensor) -> Tensor:
         return self._cache.load((piece,), self._group.rank, torch.empty_like(own))
 
 
-def to_integers(scalars: Iterable[Tensor]) -> list[int]:
-    """Read scalars from their device, with at most one host synchronization."""
-    tensors = list(scalars)
-    return torch.stack(tensors).tolist() if tensors else []
+def to_integers(values: Iterable[Tensor]) -> list[int]:
+    """Read scalars and vectors from their device, with at most one host synchronization."""
+    tensors = list(values)
+    return torch.hstack(tensors).tolist() if tensors else []
+
+
+def _slices(rows: list[int]) -> list[slice]:
+    """Return one slice for ascending rows that are evenly spaced, as with equal hosts, or else one for each."""
+    step = rows[1] - rows[0] if len(rows) > 1 else 1
+    if rows == list(range(rows[0], rows[-1] + 1, step)):
+        return [slice(rows[0], rows[-1] + 1, step)]
+    return [slice(row, row + 1) for row in rows]

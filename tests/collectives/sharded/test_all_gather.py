@@ -77,9 +77,9 @@ def test_live_weights_are_the_base_unless_the_script_has_edited_them():
         expected[:, 7] += 1
         if rank == 0:
             live[1:, 100] = -1
-        collectives.weights.remember(live[rank], [("all", NUMEL)])
+        collectives.weights.remember("all", live.view(-1))
         live[rank] = expected[rank]
-        collectives.weights.refresh_(live.view(-1), [("all", NUMEL)])
+        collectives.weights.refresh_({"all": live.view(-1)})
         assert torch.equal(live, expected)
         return sent() > NUMEL
 

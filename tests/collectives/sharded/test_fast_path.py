@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.collectives.sharded import cache, fast_path
+from decent_opt.collectives.sharded import cache, fast_path, planned_updates
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement
 from tests.collectives.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts
@@ -20,9 +20,14 @@ def short_start(monkeypatch):
 
 @contextmanager
 def round_trips(group, expected):
-    with mock.patch.object(group.control, "post", wraps=group.control.post) as post:
+    """Count the exchanges with other hosts, of integers and of weights."""
+    with (
+        mock.patch.object(group.control, "post", wraps=group.control.post) as control,
+        mock.patch.object(group.weights, "post", wraps=group.weights.post) as weights,
+    ):
         yield
-    assert sum(bool(call.args[0].keys() - group.local_peers) for call in post.call_args_list) == expected
+    calls = control.call_args_list + weights.call_args_list
+    assert sum(bool(call.args[0].keys() - group.local_peers) for call in calls) == expected
 
 
 @pytest.mark.parametrize(("hosts", "layers"), [*((hosts, 2) for hosts in LAYOUTS), (TWO_BY_TWO, 6)], ids=str)
@@ -35,13 +40,36 @@ def test_round_trips_do_not_grow_with_the_model(monkeypatch, hosts, layers):
         model.train(2)
         sent()
         for has_changed in (True, False):
-            with round_trips(collectives.group, 2 + has_changed):
+            with round_trips(collectives.group, 2 + 2 * has_changed):
                 model.forward()
                 model.backward()
             assert 0 < sent() < (len(hosts) - 1) * layers * NUMEL / 4 if has_changed else sent() == 0
         assert not model.wrong_gathers
 
     on_hosts(hosts, work)
+
+
+@pytest.mark.parametrize("window_bytes", [1, 3000, 7000])
+def test_windows_serve_any_order_and_stop_carrying_unused_layers(monkeypatch, window_bytes):
+    monkeypatch.setattr(planned_updates, "CPU_WINDOW_BYTES", window_bytes)
+
+    def work(rank, collectives, sent):
+        model = Layers(collectives, layers=7)
+        model.train(2)
+        sizes = []
+        for order in ([1, 2, 3, 4, 5, 6], [6, 2, 5, 1, 4, 3], [6], [6]):
+            sent()
+            model.fast_path.begin_forward(is_training=True)
+            for layer in order:
+                model.gather(layer)
+            model.fast_path.end_pass(is_backward=False)
+            model.step()
+            sizes.append(sent())
+        assert sizes[-1] < sizes[0] / 5
+        model.train(1)
+        assert not (model.wrong_gathers or model.fast_path.has_edits)
+
+    on_hosts(LAYOUTS[-1], work)
 
 
 def test_changes_between_passes_arrive_whatever_the_passes_gather():
@@ -146,16 +174,19 @@ def test_the_next_pass_verifies_a_forward_pass_whatever_it_is(is_backward):
     on_hosts(TWO_BY_TWO, work)
 
 
-def test_a_refresh_takes_three_round_trips_and_detects_damage(monkeypatch):
+def test_a_refresh_takes_four_round_trips_and_detects_damage(monkeypatch):
     monkeypatch.setattr(cache, "CHUNK_BYTES", 2000)
 
     def work(rank, collectives, sent):
-        live = torch.ones(4, NUMEL, dtype=torch.bfloat16)
-        collectives.weights.remember(live[rank], [(0, NUMEL)])
-        live[rank, ::100] = 2
-        with round_trips(collectives.group, 3):
-            collectives.weights.refresh_(live.view(-1), [(0, NUMEL)])
-        assert (live == live[rank]).all()
+        live = torch.ones(3, 4, NUMEL, dtype=torch.bfloat16)
+        buffers = dict(enumerate(live.view(3, -1)))
+        for key, buffer in buffers.items():
+            collectives.weights.remember(key, buffer)
+        live[:, rank, ::100] = 2
+        for expected in (4, 3):  # The second one finds nothing to send.
+            with round_trips(collectives.group, expected):
+                collectives.weights.refresh_(buffers)
+            assert (live == live[0, rank]).all()
 
     def damaged(*arguments):
         with pytest.raises(Disagreement, match="arrived damaged"):

@@ -160,7 +160,8 @@ def _mean_in_order_(own: Tensor, others: Tensor, rank: int) -> None:
 def _checksum(data: Tensor) -> Tensor:
     from decent_opt.native import lossless_cpu
 
-    return _result("checksum", [data], _on_cpu(lossless_cpu.checksum, data))
+    totals = [_on_cpu(lossless_cpu.checksum, row) for row in torch.atleast_2d(data)]
+    return _result("checksum", list(torch.atleast_2d(data)), torch.stack(totals).view(data.shape[:-1]))
 
 
 def _body(new: Tensor, old: Tensor, is_half: bool) -> Tensor:

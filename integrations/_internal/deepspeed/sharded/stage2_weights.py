@@ -14,7 +14,7 @@ from torch import Tensor
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO2_WEIGHTS
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.sharded.collectives import Collectives, ShardedCollectives
 
 
 class Stage2Weights:
@@ -42,13 +42,14 @@ class Stage2Weights:
         flats = zero.bit16_groups_flat if hasattr(zero, "bit16_groups_flat") else zero.bf16_groups_flat
         for index, flat in enumerate(flats):
             if (collectives := self._sharded.over(zero.real_dp_process_group[index])) is not None:
-                own = flat.detach().tensor_split(collectives.group.size)[collectives.group.rank]
-                collectives.weights.remember(own, [(index, len(own))])
+                collectives.weights.remember(index, flat.detach())
 
     def _all_gather(self, flats: Sequence[Tensor], partitions: Sequence[Any], groups: Sequence[Any]) -> None:
+        together: dict[Collectives, dict[int, Tensor]] = {}  # Parameter groups share their round trips.
         for index, flat in enumerate(flats):
             if (collectives := self._sharded.over(groups[index])) is None:
                 self._plain([flat], [partitions[index]], [groups[index]])
             else:
-                segments = [(index, len(flat) // collectives.group.size)]
-                collectives.weights.refresh_(flat.data, segments)
+                together.setdefault(collectives, {})[index] = flat.data
+        for collectives, buffers in together.items():
+            collectives.weights.refresh_(buffers)

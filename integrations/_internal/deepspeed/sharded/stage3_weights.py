@@ -70,8 +70,8 @@ class _DeferredGather:
         # The secondary shards of hpZ are a multiple of the primary ones.
         factor = shard.numel() // sum(p.ds_tensor.ds_numel for p in parameters)
         segments = [(p.ds_id, factor * p.ds_tensor.ds_numel) for p in parameters]
-        sources = {p.ds_id: partial(_shard_of, p) for p in parameters if p.ds_secondary_tensor is None}
-        gather = partial(_gather_, collectives, output, shard, segments, sources)
+        sources: Sources = {p.ds_id: partial(_shard_of, p) for p in parameters if p.ds_secondary_tensor is None}
+        gather = partial(collectives.weights.gather_, output, segments, sources, shard.detach().view(-1))
         # Every module waits for all work on DeepSpeed's stream, so prefetches there would not overlap with compute.
         self._work = SideWork("ZeRO-3's all-gathers", output.device, gather)
 
@@ -103,17 +103,9 @@ class _RecordedGathers:
                 keys, outputs, shards = zip(*batch, strict=True)
                 lengths = [len(shard) for shard in shards]
                 together = outputs[0] if len(batch) == 1 else outputs[0].new_empty(size * sum(lengths))
-                _gather_(collectives, together, torch.cat(shards), list(zip(keys, lengths, strict=True)), {})
+                collectives.weights.gather_(together, list(zip(keys, lengths, strict=True)), shard=torch.cat(shards))
                 for output, part in zip(outputs, together.view(size, sum(lengths)).split(lengths, dim=1), strict=True):
                     output.view(part.shape).copy_(part)
-
-
-@torch.no_grad()
-def _gather_(
-    collectives: Collectives, output: Tensor, shard: Tensor, segments: list[tuple[int, int]], sources: Sources
-) -> None:
-    output.view(collectives.group.size, shard.numel())[collectives.group.rank].copy_(shard.view(-1))
-    collectives.weights.gather_(output, segments, sources)
 
 
 def _shard_of(parameter: Any) -> list[Tensor]:
