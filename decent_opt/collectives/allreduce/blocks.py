@@ -54,6 +54,7 @@ class BlockAllReduce:
         self._scratch = scratch
         self._logs = global_rank(transport, transport.rank) == 0
         self._exchange = BlockExchange(transport)
+        assert config.estimator != "cyclic"
         self._estimator = make_estimator(config.estimator or "error_feedback")
         self.steps = 0
         self._memory: dict[int, Memory] = {}  # by the index of the parameter

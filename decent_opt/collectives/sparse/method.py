@@ -155,7 +155,7 @@ class Sparse:
         self._stepping = optimizer, own
         pending = set(filter(self.usage.is_pending, own)) - claimed
         claimed |= pending
-        momenta = {}
+        momenta: dict[Tensor, float] = {}
         if pending and self.moves_weights:
             check_optimizer(optimizer)
             for group in optimizer.param_groups:

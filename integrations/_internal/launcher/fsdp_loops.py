@@ -106,7 +106,7 @@ class ShardedLoop:
         self._replace_step(optimizer)
         optimizer.register_state_dict_pre_hook(self._before_save)
         optimizer.register_load_state_dict_post_hook(self._after_load)
-        model.register_load_state_dict_pre_hook(lambda *_: self.rounds.wait_until_read())  # type: ignore[no-untyped-call]
+        model.register_load_state_dict_pre_hook(lambda *_: self.rounds.wait_until_read())
         stop_watching(model)
         script.inspected_optimizers.add(optimizer)
         script.replica_transports[mesh] = self.rounds.transport
