@@ -9,7 +9,7 @@ import inspect
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, ref
 
 import torch
@@ -26,12 +26,18 @@ from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
+from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, quantized_hook
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.engine_info import DDP
 from decent_opt.monitoring.estimate import share_in_16_bits
 from decent_opt.monitoring.optimizer_steps import watch_ddp
+from decent_opt.state.ddp_ignored import is_ddp_ignored
+
+if TYPE_CHECKING:
+    from decent_opt.collectives.sparse.method import Sparse
+
 
 _MEANS = (default_hooks.allreduce_hook, default_hooks.bf16_compress_hook, default_hooks.fp16_compress_hook)
 # A wrapper returns a new function each time, but always with the same code.
@@ -125,6 +131,12 @@ class DDPAdapter(EngineAdapter):
 
     def follow_exchanges(self, attachment: Attachment) -> None:
         attachment.step_hooks.set(_slots[self._ddp()], attachment=attachment)
+
+    def prepare_sparse(self, sparse: "Sparse", hooks: Replacements) -> None:
+        """Name the parameters now, because a model that starts paused must count its steps before any exchange."""
+        spans = {p: [slice(None)] for p in self._ddp().parameters() if p.requires_grad and not is_ddp_ignored(p)}
+        locate_exchanged = sparse.weights.locate
+        sparse.weights.locate = lambda tensors: {**spans, **locate_exchanged(tensors)}
 
 
 def check_reducer(ddp: DistributedDataParallel) -> None:

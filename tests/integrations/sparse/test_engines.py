@@ -165,3 +165,18 @@ def compares(rank, driver):
 @pytest.mark.parametrize("driver", [Ddp(), Fsdp2(), Zero(stage=2)], ids=repr)
 def test_compare_loses_nothing_in_its_pause_and_is_sparse_again_afterward(own_ranks, driver):
     own_ranks.run(compares, 4, (driver,))
+
+
+def starts_paused(rank, driver):
+    with comparing(driver, options={"algorithm": "sparse"}) as (run, _, clock):
+        for step in range(13):
+            if step == 7:  # among the plain steps
+                run = driver.start()
+            play(run, "l ")
+            clock.now += 1 if attachment_of(run.model).is_active else 5
+        assert attachment_of(run.model).is_active
+
+
+@pytest.mark.parametrize("driver", [Ddp(), Fsdp2()], ids=repr)
+def test_a_model_that_starts_in_the_pause_of_compare_counts_its_steps(own_ranks, driver):
+    own_ranks.run(starts_paused, 4, (driver,))
