@@ -16,7 +16,7 @@ ZERO3_SUB_GROUP = 1e9  # the parameters that ZeRO-3 steps at once, `sub_group_si
 NCCL_BUFFER = 12 * 2**20  # bytes per peer and channel
 
 # The peak bytes of the sharded collectives' buffers, as counted by `python -m benchmarks.gpu_cost sharded`.
-STAGING = 0.47e9
+STAGING = 0.52e9
 
 
 def training(job: Job, sharded: bool, shard_state: bool = False) -> float:

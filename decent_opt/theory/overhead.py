@@ -122,9 +122,10 @@ IDLE_CPU = 0.5  # the assumed share of a pass in which the framework's thread is
 OWN_CODEC = 32
 REPRESENTED_CODEC = 23
 
-# Launches per layer and host: in every micro-batch, and once more per step.
-FSDP2_LAUNCHES = 10, 17
-ZERO3_LAUNCHES = 62, 75
+# Launches per layer: in every micro-batch, and once more per step. Each has a constant, a term per host, and one per
+# 250M parameters of the layer. They are fitted to 8B on 2 and 8 hosts, and 70B on 4.
+FSDP2_LAUNCHES = (4.3, 4.6, 3.4), (0.0, 7.6, 10.0)
+ZERO3_LAUNCHES = (62.0, 2.5, 16.0), (0.0, 67.0, 0.0)
 
 
 def traffic(job: Job, lossless: bool, caches_on_host: bool) -> float:
@@ -135,10 +136,11 @@ def traffic(job: Job, lossless: bool, caches_on_host: bool) -> float:
 
     # The rest is summed over all ranks. Every all-gather leaves a checksum of one shard per host.
     weights = job.hosts * job.all_gather_bytes
-    if job.engine == "zero3":  # It copies its shard into each output, and checksums all shards before each pass.
-        weights += 2 * job.all_gather_bytes + job.accumulation * job.gathered_bytes
-    elif not job.replicates_weights:  # FSDP2's shards are packed and cast for that checksum.
-        weights += job.accumulation * (job.weight_bytes + 2 * job.gathered_bytes)
+    if job.engine == "zero3":  # It copies its shards once per step, and checksums all shards before each pass.
+        weights += (2 + job.accumulation) * job.gathered_bytes
+    elif not job.replicates_weights:  # FSDP2's shards are packed and cast for that checksum, and to be sent ahead.
+        weights += job.accumulation * job.gathered_bytes
+        weights += (job.accumulation + 1) * (job.weight_bytes + job.gathered_bytes)
     reduced = host_memory.held(job, lossless=True)
     gradients = job.reductions * (2 * reduced + others * (reduced + 2 * host_memory.held(job, lossless)))
     codecs = (OWN_CODEC + others * REPRESENTED_CODEC) * job.trained
@@ -148,9 +150,11 @@ def traffic(job: Job, lossless: bool, caches_on_host: bool) -> float:
 def launches(job: Job) -> float:
     """Return the number of kernels and copies."""
     layers = 32 * (job.parameters / 8e9) ** 0.42  # through the 32 and 80 layers of the counted models
-    per_micro_batch, per_step = ZERO3_LAUNCHES if job.engine == "zero3" else FSDP2_LAUNCHES
+    size = job.parameters / layers / 250e6
+    terms = ZERO3_LAUNCHES if job.engine == "zero3" else FSDP2_LAUNCHES
+    per_micro_batch, per_step = (fixed + per_host * job.hosts + per_size * size for fixed, per_host, per_size in terms)
     micro_batches = 1 if job.uses_megatron else job.accumulation
-    return float(layers * job.hosts * (micro_batches * per_micro_batch + per_step))
+    return float(layers * (micro_batches * per_micro_batch + per_step))
 
 
 def cpu_seconds(job: Job) -> float:

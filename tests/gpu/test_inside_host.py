@@ -67,7 +67,7 @@ def assert_one_order(calls_by_rank):
     quick(
         [("FSDP2", TWO_BY_TWO), ("ZeRO-2", TWO_BY_TWO)],
         [
-            *((engine, TWO_BY_TWO) for engine in ("FSDP2", "FSDP1", "ZeRO-2")),
+            *((engine, TWO_BY_TWO) for engine in ("FSDP2", "FSDP1", "ZeRO-2", "ZeRO-3")),
             *((engine, TWO_BY_FOUR) for engine in ("FSDP2", "ZeRO-1", "ZeRO-2", "ZeRO-3")),
             ("FSDP2", INTERLEAVED),
             ("ZeRO-3", THREE_UNEQUAL),

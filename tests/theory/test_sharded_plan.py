@@ -67,9 +67,9 @@ def test_every_micro_batch_pays_for_memory_traffic_and_launches() -> None:
         rows = plan(job, Link(1e15, 0.0), replace(GPU, pcie=1e15))
         return next(row.seconds for row in rows if row.method.name == DEFAULT)
 
-    # FSDP2 moves about 2.5 bytes per parameter, and ZeRO-3 launches about 3,800 kernels and copies.
+    # FSDP2 moves about 2.5 bytes per parameter, and ZeRO-3 launches about 2,500 kernels and copies.
     assert seconds("fsdp2", 9) - seconds("fsdp2", 8) == pytest.approx(2.5 * 7e9 / (2 * GPU.copies), rel=0.1)
-    assert seconds("zero3", 65) - seconds("zero3", 64) == pytest.approx(3800 * overhead.CPU_PER_LAUNCH, rel=0.1)
+    assert seconds("zero3", 65) - seconds("zero3", 64) == pytest.approx(2500 * overhead.CPU_PER_LAUNCH, rel=0.1)
 
 
 @pytest.mark.parametrize(("inside", "shares_the_bus"), [(2e9, False), (1e9, True)])
