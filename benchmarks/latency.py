@@ -170,7 +170,8 @@ def measure(engines: list[str], round_trip: float) -> list[float]:
     """Return the seconds per step of each engine and number of layers."""
     with Cluster(2, RATE, 1e6 * round_trip / 2, name="latency") as cluster, tempfile.TemporaryDirectory() as folder:
         output = Path(folder, "seconds.json")
-        command = [sys.executable, "-m", "decent_opt.run", "--micro-batches", str(MICRO_BATCHES), "--"]
+        options = json.dumps({"micro_batches": MICRO_BATCHES})
+        command = [sys.executable, "-m", "decent_opt.run", "--config", options, "--"]
         command += [sys.executable, "-m", "benchmarks.latency", "rank", str(output), *engines]
         path = os.pathsep.join([str(Path(__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])])
         shared = {"PYTHONPATH": path, "PYTHONWARNINGS": "ignore", "DS_ACCELERATOR": "cpu"}
