@@ -23,6 +23,8 @@ from decent_opt.collectives.scratch import Scratch
 from decent_opt.communication import DistributedTransport, Transport, transfer_sizes
 from decent_opt.communication.side_stream import SideWork
 
+MAX_COPIED_BYTES = 2**29  # of gradients that were copied into flat buffers, and wait for their transfer
+
 PeerMessages = Iterable[tuple[int, Tensor]]
 
 Steps = Iterator[tuple[PeerMessages, PeerMessages]]
@@ -54,6 +56,7 @@ class TransferQueue:
         self._traveling: list[_Reduction] = []
         self._on_arrival: list[Callable[[], None]] = []
         self._queued_bytes = 0
+        self._copied_bytes = 0  # since the queue was last empty
         self._pass_bytes = 0  # since the last `finish`
         self._previous_pass_bytes = 0
 
@@ -73,12 +76,19 @@ class TransferQueue:
         self._pass_bytes += nbytes
         self._continue(steps, [])
 
-    def then(self, callback: Callable[[], object]) -> None:
-        """Call a function when the reduction that has just been added is complete."""
-        if self._queued:
-            self._queued[-1].callbacks.append(callback)
-        else:
+    def then(self, callback: Callable[[], object], copied_bytes: int = 0) -> None:
+        """Call a function when the reduction that has just been added is complete.
+
+        Args:
+            copied_bytes: The memory that lives until then, equally on all ranks. It can be far more than the messages.
+        """
+        if not self._queued:
             callback()
+            return
+        self._queued[-1].callbacks.append(callback)
+        self._copied_bytes += copied_bytes
+        if self._copied_bytes >= MAX_COPIED_BYTES:
+            self._drain()
 
     def send_if_due(self) -> None:
         """Start a transfer if enough is queued. On a short link, anything is enough."""
@@ -89,8 +99,7 @@ class TransferQueue:
 
     def finish(self) -> None:
         """Complete all reductions. With NCCL, only the current stream waits."""
-        while self.is_busy:
-            self._send()
+        self._drain()
         self._previous_pass_bytes = self._pass_bytes or self._previous_pass_bytes
         self._pass_bytes = 0
 
@@ -104,7 +113,13 @@ class TransferQueue:
         self._traveling = []
         self._queued_bytes = 0
         self._pass_bytes = 0
+        self._copied_bytes = 0
         self._scratch.clear()
+
+    def _drain(self) -> None:
+        while self.is_busy:
+            self._send()
+        self._copied_bytes = 0
 
     def _continue(self, steps: Steps, callbacks: list[Callable[[], object]]) -> None:
         if (messages := next(steps, None)) is not None:

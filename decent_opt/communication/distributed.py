@@ -255,7 +255,9 @@ class DistributedTransport:
 
     def _coalesce(self, collective: Callable[..., object], pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """Run a collective on each output and input, in one launch."""
-        with dist.distributed_c10d._coalescing_manager(self.group) if len(pairs) > 1 else nullcontext():
+        # At this debug level, older versions of torch wrap the group in one that lacks coalesced collectives.
+        is_coalesced = len(pairs) > 1 and dist.get_debug_level() != dist.DebugLevel.DETAIL
+        with dist.distributed_c10d._coalescing_manager(self.group) if is_coalesced else nullcontext():
             for pair in pairs:
                 collective(*pair, group=self.group)
 

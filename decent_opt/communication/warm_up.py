@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import torch
+import torch.distributed as dist
 
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.communication.transport import Transport, send_and_receive
@@ -32,6 +33,15 @@ def connect_collectives(transport: DistributedTransport, device: torch.device) -
         rows = torch.zeros(transport.size, numel, device=device)
         transport.all_gather_([(rows.view(-1), rows[transport.rank])])
         transport.reduce_scatter_([(rows[transport.rank], rows.view(-1))])
+
+
+def connect_reductions(group: dist.ProcessGroup, device: torch.device) -> None:
+    """Connect the all-reduce and the reduce-scatter of a framework's own group. Collective."""
+    reduce_scatter = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
+    for numel in _ROW_ELEMENTS:
+        rows = torch.zeros(group.size(), -(-8 * numel // max(8, group.size())), device=device)  # at most a host's
+        dist.all_reduce(rows, group=group)
+        reduce_scatter(torch.empty_like(rows[0]), rows.view(-1), group=group)
 
 
 def _is_nccl(transport: Transport, device: torch.device) -> bool:

@@ -10,7 +10,7 @@ from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.sharded import messages
 from decent_opt.collectives.sharded.layout import BufferLayout, FlatPart
-from decent_opt.collectives.transfers import TransferQueue
+from decent_opt.collectives.transfers import MAX_COPIED_BYTES, TransferQueue
 from decent_opt.communication import Traffic, connect, transfer_sizes
 from decent_opt.testing import run_ranks
 from tests.collectives.sharded.connected import LAYOUTS, on_hosts
@@ -98,3 +98,15 @@ def test_transfers_depend_on_the_bytes_and_end_small():
 def test_transfers_are_bounded(monkeypatch):
     monkeypatch.setattr(transfer_sizes, "MAX_TRANSFER_BYTES", 2500)
     assert max(sizes_of_transfers(100, total=100_000, in_flight=1e9)) == 2000
+
+
+def test_copies_of_gradients_do_not_pile_up_behind_small_messages():
+    transport = mock.Mock(**{"post.return_value.wait.return_value": Traffic()})
+    queue = TransferQueue(lambda: transport, Meter(), 1e9)
+    message = torch.zeros(8, dtype=torch.uint8)
+    copies = []
+    for index in range(12):
+        copies.append(index)
+        queue.add(iter([([(1, message)], [])]), len(message), message.device)
+        queue.then(partial(copies.remove, index), MAX_COPIED_BYTES // 4)
+        assert len(copies) == (index + 1) % 4

@@ -235,7 +235,8 @@ def started(launcher: str, words: list[str]) -> None:
         if name in RECIPES:
             assert read_flags(name, words[words.index(script) + 1 :]) is None
         else:
-            assert script == "train.py" or (HERE / script).exists() or (ROOT / script).exists()
+            is_the_readers = script == "train.py" or script.endswith("_example.py")
+            assert is_the_readers or (HERE / script).exists() or (ROOT / script).exists()
     assert scripts
 
 

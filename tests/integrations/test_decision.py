@@ -222,9 +222,12 @@ def test_the_slowest_group_decides_on_stepping_aside(own_ranks, engine, speeds):
     assert ("4-bit" in printed[0]) == is_slow
 
 
-def compares_unasked(rank, driver, speeds, plain_seconds, saved=None, seconds=1):
+def compares_unasked(rank, driver, speeds, plain_seconds, saved=None, seconds=1, evaluations=0):
     history = []
     with network(speeds[rank % 2]), comparing(driver, lossless=False, flag="") as (run, _, clock):
+        with torch.no_grad():
+            for batch in range(evaluations):
+                run.loss(batch)
         for step in range(STEPS):
             play(run, "l ")
             attachment = attachment_of(run.model)
@@ -254,6 +257,11 @@ def test_all_groups_compare_in_the_middle_range(own_ranks, speeds, plain_seconds
 def test_plain_steps_are_not_timed_if_their_transfers_alone_would_be_much_slower(own_ranks):
     arguments = OwnPeers(engine="FSDP2"), (20e9, 40e9), 1, None, 1e-6  # Their 100 kB take 40 microseconds.
     assert own_ranks.run(compares_unasked, 4, arguments) == [(False, True)] * 4
+
+
+def test_an_earlier_evaluation_does_not_make_the_plain_steps_look_slow(own_ranks):
+    arguments = OwnPeers(engine="FSDP2"), (20e9, 40e9), 1e-5, None, 3e-5, 60
+    assert own_ranks.run(compares_unasked, 4, arguments) == [(True, False)] * 4
 
 
 class WithTeacher(OwnPeers):

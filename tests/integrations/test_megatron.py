@@ -11,6 +11,7 @@ import torch
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.testing import RankPool
+from tests.helpers.long_link import link
 from tests.integrations.engines import LR, Megatron, launcher, own_part
 
 
@@ -118,3 +119,39 @@ def step_between_buckets(rank, overlaps, is_strict):
 @pytest.mark.parametrize(("overlaps", "is_strict"), [(False, False), (True, False), (True, True)])
 def test_an_edit_between_two_buckets_arrives_or_raises(pool, overlaps, is_strict):
     pool.run(step_between_buckets, 2, (overlaps, is_strict))
+
+
+def load_weights_in_mid_pass(rank):
+    with launcher(host_size=1):
+        run = Layers(rank, 5, overlaps=True)
+        torch._foreach_add_(run.shards, 1)
+        with torch.no_grad():
+            run.model.module[0](torch.ones(16))
+        for bucket_group in run.model.bucket_groups:
+            if bucket_group.param_gather_handle:
+                bucket_group.finish_param_sync(skip_next_bucket_dispatch=True)
+        for parameter in run.model.parameters():
+            parameter.data.fill_(7)
+        run.model.start_param_sync(force_sync=True)
+        run.assert_weights(7)
+
+
+def test_a_forced_synchronization_after_a_partial_pass_gathers_the_new_weights(pool):
+    pool.run(load_weights_in_mid_pass, 2)
+
+
+def discard_queued_gradients(rank):
+    settings = {"use_distributed_optimizer": False, "overlap_grad_reduce": True, "bucket_size": 1}
+    with link(0.04), launcher(host_size=1):
+        run = Megatron(settings=settings).start()
+        for batch in range(2):
+            run.backward(batch, is_last=True)
+            run.step()
+        run.loss(3).backward()
+        run.discard()
+        run.model.finish_grad_sync()
+        assert not run.gradients().any()
+
+
+def test_discarded_gradients_do_not_arrive_later_on_a_long_link(pool):
+    pool.run(discard_queued_gradients, 2)

@@ -214,6 +214,11 @@ class QuantizedAllReduce:
         """Whether buckets share their transfers, because the link is long."""
         return self._queue.in_flight > 0 and self.blocks is None
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a reduction waits for `finish`. The answer is the same on all ranks."""
+        return self._queue.is_busy
+
     # -- the algorithm -------------------------------------------------------------------------------------------
 
     def _average(
@@ -334,7 +339,7 @@ class QuantizedAllReduce:
                     keys = [parameter_of[tensor] for tensor in bucket]
                     self._average(buffer, matrices, keys, self._turn(keys), self.combines)
                     if copy_back is not None:
-                        self._queue.then(copy_back)
+                        self._queue.then(copy_back, buffer.nbytes)
                 for tensor in tensors:
                     if tensor.is_sparse:
                         self._average_sparse(tensor)
@@ -353,12 +358,17 @@ class QuantizedAllReduce:
 
     @untraced
     def enqueue_(
-        self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable], then: Callable[[], object]
+        self,
+        buffer: Tensor,
+        matrices: Sequence[Matrix],
+        parameters: Sequence[Hashable],
+        then: Callable[[], object],
+        is_copy: bool = False,
     ) -> None:
         """Begin `average_flat_`. This call, a later one or `finish`, on one stream, completes it and calls `then`."""
         with self._blocking():
             self._average(buffer.detach(), tuple(matrices), parameters, self._turn(parameters), is_queued=True)
-            self._queue.then(then)
+            self._queue.then(then, buffer.nbytes if is_copy else 0)
             self._queue.send_if_due()
 
     @untraced

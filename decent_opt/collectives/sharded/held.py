@@ -208,9 +208,20 @@ class HeldSums:
 def _upload(total: Tensor, runs: _Runs, is_partial: bool) -> None:
     if is_partial:
         total.zero_()
-    if runs.buffers:
-        torch._foreach_copy_([total[span] for span in runs.spans], runs.buffers, non_blocking=True)
+    for parts, buffers in _by_dtype(total, runs):
+        torch._foreach_copy_(parts, buffers, non_blocking=True)
 
 
 def _download(total: Tensor, runs: _Runs) -> None:
-    torch._foreach_copy_(runs.buffers, [total[span] for span in runs.spans], non_blocking=True)
+    for parts, buffers in _by_dtype(total, runs):
+        torch._foreach_copy_(buffers, parts, non_blocking=True)
+
+
+def _by_dtype(total: Tensor, runs: _Runs) -> Iterable[tuple[list[Tensor], list[Tensor]]]:
+    """Group the copies, because older versions of torch choose one CUDA kernel by the dtypes of the first pair."""
+    groups: dict[torch.dtype, tuple[list[Tensor], list[Tensor]]] = {}
+    for span, buffer in zip(runs.spans, runs.buffers, strict=True):
+        parts, buffers = groups.setdefault(buffer.dtype, ([], []))
+        parts.append(total[span])
+        buffers.append(buffer)
+    return groups.values()

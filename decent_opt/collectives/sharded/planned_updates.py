@@ -10,6 +10,7 @@ which also carry those that later all-gathers will need. On a GPU, the next wind
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -27,6 +28,7 @@ from decent_opt.compression import lossless
 
 WINDOW_BYTES = 2**25  # of the messages that an average rank sends and receives. Two windows can exist at a time.
 CPU_WINDOW_BYTES = 2**28  # There, memory is less scarce, and an exchange overlaps with nothing.
+_USES_AFTER_WASTE = 16  # A layer that passes often skip then wastes at most one difference in so many.
 UNPLANNED = -(2**48)  # in place of a size. It keeps the sum over all ranks negative.
 
 Reader = Callable[[Piece], Tensor]
@@ -58,7 +60,7 @@ class PlannedUpdates:
         self._unsent: dict[Piece, int] = {}  # what each adds to a window, in the expected order of use
         # These wait for their all-gather, so that a layer which some passes skip wastes its bytes only once.
         self._skipped: set[Piece] = set()  # not gathered since an earlier plan
-        self._irregular: set[Piece] = set()  # once sent ahead in vain
+        self._irregular: Counter[Piece] = Counter()  # sent ahead in vain, with the uses until the next try
         self._slots = Scratch(), Scratch()
         self._windows: dict[Scratch | None, _Window] = {}  # None is the group's staging memory
         self.plan: dict[Piece, dict[int, int]] = {}
@@ -119,6 +121,7 @@ class PlannedUpdates:
 
         if due := [piece for piece in pieces if piece in self._unsent]:
             self._skipped.difference_update(due)
+            self._irregular.subtract(due)
             room = limit - sum(map(self._unsent.pop, due))
             if slots and room > 0:
                 send(slots.pop(0), due + self._take_ahead(room))
@@ -149,7 +152,7 @@ class PlannedUpdates:
                 self.plan[piece] = {}
                 self._unsent.pop(piece, None)
                 if self._take_bodies(piece) is not None:
-                    self._irregular.add(piece)
+                    self._irregular[piece] = _USES_AFTER_WASTE
 
     def wait(self) -> None:
         """Order the current stream after the windows that no all-gather has needed so far."""
@@ -179,7 +182,7 @@ class PlannedUpdates:
         """Remove and return as many of the next pieces as fit."""
         pieces = []
         for piece, nbytes in self._unsent.items():
-            if piece not in self._skipped and piece not in self._irregular:
+            if piece not in self._skipped and self._irregular[piece] <= 0:
                 room -= nbytes
                 if room < 0:
                     break

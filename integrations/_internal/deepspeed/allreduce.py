@@ -160,7 +160,7 @@ class AllReduceEngine(IdenticalReplicas):
             torch._foreach_copy_(gradients, staged)
 
         if self.allreduce.combines:
-            self.allreduce.enqueue_(flat, matrices, keys, copy_back)
+            self.allreduce.enqueue_(flat, matrices, keys, copy_back, is_copy=True)
         else:
             self.allreduce.average_flat_(flat, matrices, keys)
             copy_back()

@@ -80,6 +80,7 @@ class Comparison:
         self._positions: WeakKeyDictionary[Attachment, _Position] = WeakKeyDictionary()
         self._warm_up_steps = UNTIMED_STEPS
         self._began: dict[int, float] = {}  # by step
+        self._plain_bytes: dict[int, int] = {}  # until each step
         self._trained_tensors: Counter[int] = Counter()  # by step
         self._answers: dict[str, list[float]] = {}  # this rank's, by topic
         self._ranks: set[int] = set()  # of the job, which have answered the latest poll
@@ -99,6 +100,7 @@ class Comparison:
         if is_new:
             synchronize(attachment.device)
             self._began[self.step] = time.perf_counter()
+            self._plain_bytes[self.step] = attachment.monitor.totals["gradient"].allreduce_bytes
             self._follow_schedule(attachment)
 
     @property
@@ -203,7 +205,8 @@ class Comparison:
         seconds = median(self._began[step + 1] - self._began[step] for step in self._compressed_steps)
         if not (self.is_automatic and seconds):
             return 0.0
-        plain_bytes = attachment.monitor.totals["gradient"].allreduce_bytes / attachment.steps.number
+        totals = self._plain_bytes  # The smallest step has no evaluation.
+        plain_bytes = max(0, min(totals[step + 1] - totals[step] for step in self._compressed_steps))
         return 8 * plain_bytes / self._bits_per_gpu / seconds
 
     def _conclude(self, attachment: Attachment) -> None:

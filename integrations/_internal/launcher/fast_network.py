@@ -15,6 +15,7 @@ from decent_opt.communication.bandwidth_test import (
     Link,
     measure_bits_per_gpu,
 )
+from decent_opt.communication.warm_up import connect_reductions
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.job_sinks import write_event
@@ -24,7 +25,12 @@ def measure(attachment: Attachment) -> float | None:
     """Return the bits per second and GPU, or None without NCCL or anything to compress. Collective over all peers."""
     if not _uses_nccl(attachment):
         return None
-    return measure_bits_per_gpu(_links(attachment), attachment.device, attachment.adapter.max_over_peers)
+    links = _links(attachment)
+    bits = measure_bits_per_gpu(links, attachment.device, attachment.adapter.max_over_peers)
+    if bits is not None and is_uncertain(bits):  # The plain steps come when the GPU's memory is full.
+        for link in links:
+            connect_reductions(link.group, attachment.device)
+    return bits
 
 
 def has_measured_all_ranks(attachment: Attachment) -> bool:

@@ -162,6 +162,9 @@ class MegatronAdapter(EngineAdapter):
             if collectives.gradients.is_holding:
                 _Unfinished(self._attachment.device, collectives.gradients.finish).wait()
         self._between_instances.wait()
+        for allreduce in self._allreduces.values():
+            if allreduce.is_busy:
+                _Unfinished(self._attachment.device, allreduce.finish).wait()
 
     def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
         from decent_opt.integrations._internal.megatron.sparse import prepare_model

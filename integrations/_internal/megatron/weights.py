@@ -65,7 +65,8 @@ class _Sweep:
         self._weights.remember(bucket, _weights_of([bucket])[bucket])
 
     def gather_(self, bucket: Bucket, weights: Tensor, overlaps: bool) -> None:
-        if bucket not in self._pending:
+        is_forced = self._overlaps and not overlaps  # in mid-pass, as after the script has loaded other weights
+        if is_forced or bucket not in self._pending:
             self._end(may_be_used=True)
             # Before the first reduction, a bucket has no base and would gain nothing from a common plan.
             buckets = list(self._buckets) if bucket in self._buckets else [bucket]

@@ -72,6 +72,22 @@ def test_windows_serve_any_order_and_stop_carrying_unused_layers(monkeypatch, wi
     on_hosts(LAYOUTS[-1], work)
 
 
+def test_layers_that_one_pass_skipped_are_sent_ahead_again(monkeypatch):
+    monkeypatch.setattr(planned_updates, "_USES_AFTER_WASTE", 2)
+
+    def work(rank, collectives, sent):
+        model = Layers(collectives, layers=6)
+        model.train(2)
+        model.forward(layers=2)
+        model.step()
+        model.train(3)
+        with round_trips(collectives.group, 4):
+            model.train(1)
+        assert not model.wrong_gathers
+
+    on_hosts(TWO_BY_TWO, work)
+
+
 def test_changes_between_passes_arrive_whatever_the_passes_gather():
     def work(rank, collectives, sent):
         model = Layers(collectives)
