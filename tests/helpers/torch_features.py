@@ -5,6 +5,7 @@ from importlib.util import find_spec
 import pytest
 import torch
 
+CAN_CHANGE_GLOO_TIMEOUT = hasattr(torch.distributed.ProcessGroup, "set_timeout")
 HAS_MUON = hasattr(torch.optim, "Muon")
 needs_muon = pytest.mark.skipif(not HAS_MUON, reason="torch 2.8 has no Muon")
 MUON = pytest.param(getattr(torch.optim, "Muon", None), marks=needs_muon, id="Muon")

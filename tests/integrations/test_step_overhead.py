@@ -95,6 +95,7 @@ def limit_without_the_deprecated_function(rank: int) -> float | None:
     return limit
 
 
+@pytest.mark.skipif(not hasattr(dist.ProcessGroup, "set_timeout"), reason="torch 2.8 has no public API for it")
 def test_the_timeout_is_set_through_the_public_api(ranks: RankPool) -> None:
     assert ranks.run(limit_without_the_deprecated_function, 2) == [37.0] * 2
 

@@ -9,6 +9,7 @@ import torch.distributed as dist
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations._internal.deepspeed import gathered_edits
 from decent_opt.integrations.deepspeed import initialize, shard_groups
+from tests.helpers.torch_features import CAN_CHANGE_GLOO_TIMEOUT
 from tests.integrations.deepspeed.training import Model, train, two_hosts
 
 deepspeed = pytest.importorskip("deepspeed", reason="deepspeed is not installed")
@@ -116,7 +117,7 @@ def edit_without_an_engine(rank):
     with pytest.raises(Disagreement, match="same parameters"), editing(layer.weight if rank < 2 else layer.bias):
         pass
     transport = gathered_edits._replicas[groups.intra_node]._transport
-    if rank < 2:
+    if rank < 2 and CAN_CHANGE_GLOO_TIMEOUT:
         transport.wait_up_to(0.5)
         with pytest.raises(PeerLost, match="All ranks must enter GatheredParameters"), editing(layer.weight):
             pass

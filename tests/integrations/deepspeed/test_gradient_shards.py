@@ -29,7 +29,7 @@ def test_the_overflow_check_of_stage_3_waits_for_the_exchange() -> None:
     awaited = []
     shards.zero.inf_or_nan_tracker.fill_ = lambda overflow: enqueued.append("flag")
     shards.zero.reduce_and_partition_stream.wait_stream = awaited.extend
-    engine = mock.Mock(_shards=shards, _bucket_bytes=64, _average_slices=lambda batch: enqueued.append("gradients"))
+    engine = mock.Mock(_shards=shards, _bucket_bytes=64, _average_slices=lambda *_: enqueued.append("gradients"))
     with mock.patch.object(torch.cuda, "current_stream", return_value=enqueued):
         AllReduceEngine._average_shards(engine)
     assert awaited == ["gradients", "flag"]

@@ -343,7 +343,8 @@ def test_the_report_announces_nothing_if_a_hook_reduces_the_gradients(own_ranks)
 
 
 def refused(rank, name, value):
-    with launcher(**{name: value}), pytest.raises(ConfigError, match=f"^{name} must be .* with FSDP1"):
+    others = {"estimator": "unbiased"} if value == "blocks" else {}  # FSDP1 supports cyclic blocks, its default.
+    with launcher(**{name: value}, **others), pytest.raises(ConfigError, match=f"^{name} must be .* with FSDP1"):
         gradient_of(build())
 
 

@@ -178,7 +178,7 @@ def test_deepspeed_is_not_turned_into_ddp_on_cpus(tmp_path: Path) -> None:
         (["--config", '{"bits": 5}', "--", "true"], "bits must be 2, 3 or 4, got 5"),
         (["--config", '{"topology": "rign"}', "--", "true"], "topology must be a known name, got 'rign'"),
         (["--config", '{"algorithm": "cpd", "compressor": "sign:x=1"}', "--", "true"], "sign has no option 'x'"),
-        (["--config", "1bit", "--", "true"], "the algorithms are allreduce, onebit"),
+        (["--config", "1bit", "--", "true"], "the algorithms are allreduce, sparse, onebit"),
         (["--config", "missing.yaml", "true"], "missing.yaml"),
         (["--", "no-such-program", "--help"], "got 'no-such-program'"),
     ],
