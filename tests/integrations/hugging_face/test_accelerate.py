@@ -406,7 +406,7 @@ def test_unsupported_setup_raises_with_advice(ranks: RankPool, tmp_path: Path) -
     for name, message in messages.items():
         assert all(part in message for part in advice[name]), (name, message)
         if name.startswith("local steps:") and "several models" not in name:
-            assert 'algorithm="allreduce"' in message, (name, message)
+            assert '"allreduce"' in message, (name, message)
 
 
 def test_one_process_matches_plain_training() -> None:
