@@ -211,7 +211,7 @@ def apply_and_revert() -> None:
             assert accepts_all_arguments(patched[owner][name], before[owner].get(name)), (owner, name)
         apply_all()
         assert not changed_since(patched)
-        assert (len(_global_optimizer_pre_hooks), len(_global_optimizer_post_hooks)) == (1, 2)
+        assert (len(_global_optimizer_pre_hooks), len(_global_optimizer_post_hooks)) == (2, 2)
         for owner, name in temporary:
             assert hasattr(owner, name)
             with replaced(owner, **{name: None}):

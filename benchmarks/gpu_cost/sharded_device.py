@@ -121,10 +121,10 @@ class EchoTransport(StubTransport):
                     buffer.copy_(sends[peer])
         return self
 
-    def all_gather_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    def all_gather_coalesced_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         self._launch("nccl all-gather", *chain(*pairs))
 
-    def reduce_scatter_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    def reduce_scatter_coalesced_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         self._launch("nccl reduce-scatter", *chain(*pairs))
 
     def gather(self, item: object) -> list[object]:

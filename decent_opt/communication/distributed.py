@@ -210,14 +210,22 @@ class DistributedTransport:
             self._collective(partial(dist.broadcast, tensor, group=self.group, group_src=source), "a broadcast")
             self._watch_stream(tensor.device, "a broadcast")
 
-    # These three serve NCCL, whose calls do not block the host, so only the stream is watched.
+    # These serve NCCL, whose calls do not block the host, so only the stream is watched.
 
-    def all_gather_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    def all_gather_(self, output: Tensor, own: Tensor) -> None:
+        """Call `all_gather_coalesced_` for one tensor."""
+        self.all_gather_coalesced_([(output, own)])
+
+    def reduce_scatter_(self, own: Tensor, whole: Tensor) -> None:
+        """Call `reduce_scatter_coalesced_` for one tensor."""
+        self.reduce_scatter_coalesced_([(own, whole)])
+
+    def all_gather_coalesced_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """For each (output, own), fill the flat output with every rank's part. `own` may be this rank's place in it."""
         self._guarded(partial(self._coalesce, _all_gather, pairs), None, -1)
         self._watch_stream(pairs[0][0].device, self.carries)
 
-    def reduce_scatter_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    def reduce_scatter_coalesced_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """For each (own, whole), write the sum of this rank's part of `whole` to `own`, which may be that part."""
         self._guarded(partial(self._coalesce, _reduce_scatter, pairs), None, -1)
         self._watch_stream(pairs[0][0].device, self.carries)

@@ -22,7 +22,7 @@ def native_path():
 
     with ExitStack() as stack:
         stack.enter_context(mock.patch.object(Host, "nccl", lambda host, device: host._transport))
-        stack.enter_context(recording(DistributedTransport.reduce_scatter_))
+        stack.enter_context(recording(DistributedTransport.reduce_scatter_coalesced_))
         stack.enter_context(recording(DistributedTransport.reduce_))
         yield reductions
 

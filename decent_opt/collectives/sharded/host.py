@@ -77,7 +77,7 @@ class Host:
         if nccl is not None and blocks:
             if first_row is not None:
                 blocks[0] = blocks[0][0], first_row
-            nccl.all_gather_(blocks)
+            nccl.all_gather_coalesced_(blocks)
 
     def reduce_scatter_(self, buffer: Tensor, bounds: Bounds, *hosts: int) -> None:
         """Sum each row of these hosts' owners on the rank that stands for it. The other rows are then undefined."""
@@ -92,7 +92,7 @@ class Host:
                 for target, row in turn.rows(buffer, bounds).items():
                     nccl.reduce_(row, target)
         if nccl is not None and blocks:
-            nccl.reduce_scatter_(blocks)
+            nccl.reduce_scatter_coalesced_(blocks)
 
     def is_native(self, device: torch.device, host: int) -> bool:
         """Return whether a host's equally long rows take exactly one native collective."""

@@ -16,7 +16,7 @@ from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.launcher import environment
 from decent_opt.integrations._internal.launcher.accelerate_launch import load_for_launch
 from decent_opt.integrations._internal.launcher.environment import export_options
-from tests.integrations.launcher.test_commands import ACCELERATE, check_active, free_port, launch
+from tests.integrations.launcher.commands import ACCELERATE, check_active, free_port, launch
 
 pytest.importorskip("accelerate")
 

@@ -5,9 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import socket
-import subprocess
-import sys
 from pathlib import Path
 from unittest import mock
 
@@ -21,13 +18,11 @@ from decent_opt.integrations._internal.launcher import supervisor
 from decent_opt.monitoring import activity
 from decent_opt.run import read_arguments
 from tests.helpers.reports import forget_reports
+from tests.integrations.launcher.commands import ACCELERATE, ROOT, check_active, free_port, launch
 from tests.integrations.launcher.handshake import check_as_rank_0_of_2
 
-ROOT = Path(__file__).parents[3]
 DDP = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "ddp_variants.py")
-ACCELERATE = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "accelerate_variants.py")
 TORCHRUN = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
-BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
 
 # Runs DeepSpeed's remote command twice on this machine, with an empty environment as after ssh.
 PDSH = """#!/bin/sh
@@ -49,42 +44,9 @@ dist.barrier()
 """
 
 
-def free_port() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return str(probe.getsockname()[1])
-
-
 def write_program(folder: Path, name: str, text: str) -> None:
     (folder / name).write_text(text, "utf-8")
     (folder / name).chmod(0o755)
-
-
-def launch(folder: Path, *words: str, module: str = "decent_opt.cli") -> tuple[str, str]:
-    """Run the launcher in a folder, check that it succeeds and cleans up, and return its stdout and stderr."""
-    (folder / "options.json").write_text('{"bits": 3}', "utf-8")
-    path = os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]])
-    env = {"PATH": path, "PYTHONPATH": str(ROOT), "TMPDIR": str(folder), "MASTER_PORT": free_port()}
-    env = os.environ | env | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-    command = [sys.executable, "-m", module, *(["run"] if module == "decent_opt.cli" else []), *words]
-    with subprocess.Popen(command, cwd=folder, env=env, text=True, stdout=-1, stderr=-1) as process:
-        try:
-            printed, told = process.communicate(timeout=280)
-        finally:
-            process.terminate()
-    assert process.returncode == 0, told
-    assert not list(folder.glob("decent-opt-*"))
-    return printed, re.sub("decent-opt: (rank 0 will name|no rank on this host has loaded).*\n", "", told)
-
-
-def check_active(printed: str, told: str, bits: int) -> None:
-    assert told.count("decent-opt:") == 2, told
-    assert "; this method was chosen because" in told
-    assert "steps in total: sent" in told
-    assert BANNER.format(bits) in told
-    (result,) = [json.loads(line) for line in printed.splitlines() if line.startswith('{"')]
-    ratio = result["ratio"] if "ratio" in result else result["logged"]["decent/compression_ratio"]
-    assert 32 / (bits + 1) < ratio < 32 / bits
 
 
 def test_options_reach_ranks_that_lack_the_file(tmp_path: Path) -> None:

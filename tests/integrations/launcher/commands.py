@@ -1,0 +1,46 @@
+"""Run `decent-opt run` in a new process, and check what it prints."""
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+ACCELERATE = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "accelerate_variants.py")
+BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
+
+
+def free_port() -> str:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return str(probe.getsockname()[1])
+
+
+def launch(folder: Path, *words: str, module: str = "decent_opt.cli") -> tuple[str, str]:
+    """Run the launcher in a folder, check that it succeeds and cleans up, and return its stdout and stderr."""
+    (folder / "options.json").write_text('{"bits": 3}', "utf-8")
+    path = os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]])
+    env = {"PATH": path, "PYTHONPATH": str(ROOT), "TMPDIR": str(folder), "MASTER_PORT": free_port()}
+    env = os.environ | env | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+    command = [sys.executable, "-m", module, *(["run"] if module == "decent_opt.cli" else []), *words]
+    with subprocess.Popen(command, cwd=folder, env=env, text=True, stdout=-1, stderr=-1) as process:
+        try:
+            printed, told = process.communicate(timeout=280)
+        finally:
+            process.terminate()
+    assert process.returncode == 0, told
+    assert not list(folder.glob("decent-opt-*"))
+    return printed, re.sub("decent-opt: (rank 0 will name|no rank on this host has loaded).*\n", "", told)
+
+
+def check_active(printed: str, told: str, bits: int) -> None:
+    assert told.count("decent-opt:") == 2, told
+    assert "; this method was chosen because" in told
+    assert "steps in total: sent" in told
+    assert BANNER.format(bits) in told
+    (result,) = [json.loads(line) for line in printed.splitlines() if line.startswith('{"')]
+    ratio = result["ratio"] if "ratio" in result else result["logged"]["decent/compression_ratio"]
+    assert 32 / (bits + 1) < ratio < 32 / bits
