@@ -219,7 +219,7 @@ def apply_and_revert() -> None:
         revert_patches()
         assert not _global_optimizer_pre_hooks and not _global_optimizer_post_hooks
         # CPython cannot remove a `__new__`, so an equivalent of `object.__new__` remains.
-        assert (left := changed_since(before)) == {(Trainer, "__new__")}, left
+        assert (left := changed_since(before)) == {(owner, name) for owner, name in expected if name == "__new__"}, left
         subclass = type("Subclass", (Trainer,), {"__init__": lambda self, argument: None})
         assert type(subclass(1)) is subclass
 

@@ -161,7 +161,7 @@ def fsdp1(strategy="FULL_SHARD", layers=2, **settings):
     return torch.cat([gradients, train(model, steps=1)])
 
 
-def zero(stage, dtype="bf16", after_step=lambda model: None):
+def zero(stage, dtype="bf16", after_step=lambda model: None, **settings):
     """Return the update of each step with ZeRO. As in a large model, stage 3 gathers and prefetches in each pass."""
     import deepspeed
 
@@ -174,7 +174,7 @@ def zero(stage, dtype="bf16", after_step=lambda model: None):
         "gradient_accumulation_steps": 2,
         dtype: {"enabled": True},
         "zero_allow_untested_optimizer": True,
-        "zero_optimization": {"stage": stage, "overlap_comm": True, **sizes},
+        "zero_optimization": {"stage": stage, "overlap_comm": True, **sizes, **settings},
     }
     model = network()
     engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.SGD(model.parameters(), 0.1), config=config)

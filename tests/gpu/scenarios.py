@@ -18,6 +18,7 @@ from decent_opt.communication.background import Background
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from tests.gpu.frameworks import batches, ddp, launched, network, train, zero
+from tests.helpers.long_link import link
 
 
 def ddp_allreduce():
@@ -38,6 +39,20 @@ def ddp_blocks_in_bf16():
 def sharded_zero3():
     """The first all-gather of a pass checks all shards, also one that the compute stream has just edited."""
     launched(partial(zero, 3, after_step=lambda model: model[1].weight.ds_tensor.detach().mul_(0.5)))
+
+
+def zero3_on_a_long_link():
+    """The reduction's stream reads autograd's own gradients, which are freed before their transfer."""
+
+    def reuse_freed_memory(parameter):
+        torch.stack([parameter.new_zeros(parameter.ds_shape) for _ in range(8)])
+
+    def add_hooks(model):
+        for parameter in model.parameters():
+            parameter.register_post_accumulate_grad_hook(reuse_freed_memory)
+
+    with link(0.04):
+        launched(partial(zero, 3, after_step=add_hooks, contiguous_gradients=False, reduce_bucket_size=1))
 
 
 def replicated_zero3_in_fp16():
@@ -105,6 +120,7 @@ SCENARIOS = {
     "decent_opt/communication/side_stream.py": [sharded_zero3],
     "integrations/_internal/ddp/block_routes.py": [ddp_blocks_in_bf16],
     "integrations/_internal/deepspeed/gradient_shards.py": [replicated_zero3_in_fp16],
+    "integrations/_internal/deepspeed/sharded/stage3_gradients.py": [zero3_on_a_long_link],
     "integrations/_internal/fsdp1/backlog.py": [backlog_of_fsdp1],
     "integrations/_internal/fsdp1/incomplete.py": [early_gradient_access_in_fsdp1],
 }

@@ -2,6 +2,7 @@
 
 import gc
 import math
+from importlib.metadata import version
 from itertools import chain
 from unittest import mock
 
@@ -28,8 +29,13 @@ class MasterWeights(Zero):
 
 
 VARIANTS = [
-    MasterWeights(stage=0, settings=BF16),
-    Zero(stage=1, settings=BF16 | {"data_types": {"grad_accum_dtype": "fp32"}}),
+    pytest.param(MasterWeights(stage=0, settings=BF16), marks=pytest.mark.stage_0_in_bf16),
+    pytest.param(
+        Zero(stage=1, settings=BF16 | {"data_types": {"grad_accum_dtype": "fp32"}}),
+        marks=pytest.mark.skipif(
+            version("deepspeed").startswith("0.18."), reason="DeepSpeed 0.18 reads these master weights as zeros"
+        ),
+    ),
     Zero(stage=2, zero=OFFLOAD),
     Zero(stage=3, zero=OFFLOAD | {"sub_group_size": 1000}),
 ]
