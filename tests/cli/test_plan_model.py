@@ -118,6 +118,8 @@ def test_the_counts_are_those_of_transformers_and_peft(name: str, tmp_path: Path
     settings, idle = MODELS[name]
     if settings["model_type"] not in transformers.CONFIG_MAPPING:
         pytest.skip("the installed transformers is older than this architecture")
+    if settings is QWEN3_30B and transformers.__version__.startswith("4."):
+        pytest.skip("PEFT takes minutes for 18,432 separate layers; QWEN3_ADAPTERS has their count")
     folder = folder_with(settings, tmp_path)
     auto = transformers.AutoModelForImageTextToText if "text_config" in settings else transformers.AutoModelForCausalLM
     with torch.device("meta"):
