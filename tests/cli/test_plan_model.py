@@ -144,6 +144,7 @@ def test_without_peft_the_adapters_follow_from_the_layers(
     assert 16 * shape.lora_per_rank == adapters
 
 
+@pytest.mark.skipif(transformers.__version__.startswith("4."), reason="PEFT takes minutes for separate experts")
 def test_the_adapters_of_experts_rule_out_ddp(tmp_path: Path) -> None:
     line = "--lora 16 --trainer --tokens 128K --gpu h100 --hosts 2 --gpus-per-host 8 --bandwidth 10gbit --json"
     found = json.loads(

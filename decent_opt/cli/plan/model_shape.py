@@ -40,7 +40,7 @@ def read_shape(name: str, with_lora: bool = False) -> ModelShape:
         config = AutoConfig.from_pretrained(name, trust_remote_code=False)
         model = _empty_model(config)
         shape = _shape_of(model)
-        if with_lora and has_peft() and not _has_separate_experts(model):
+        if with_lora and has_peft():
             shape = replace(shape, lora_per_rank=_adapters_of_peft(model))
         return shape
     except Exception as error:  # each architecture validates its configuration with exceptions of its own
@@ -116,11 +116,6 @@ def _idle_parameters(model: Any, config: Any) -> float:
         if ".experts." in name or _is_fused(parameter, experts)
     )
     return float(routed * (experts - chosen) / experts)
-
-
-def _has_separate_experts(model: Any) -> bool:
-    """Return whether the experts are linear layers. PEFT takes minutes for thousands, and the estimate counts them."""
-    return any(".experts." in name and isinstance(layer, torch.nn.Linear) for name, layer in model.named_modules())
 
 
 def _adapters_of_peft(model: Any) -> int:
