@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from emulated_gpu import build
+from emulated_gpu.activation import KERNEL_PATCHES
 from emulated_gpu.checks import counted, take_findings
 from torch.distributed.device_mesh import init_device_mesh
 
@@ -331,6 +332,14 @@ def test_a_script_with_a_race_fails_and_says_where(tmp_path):
     done = subprocess.run([sys.executable, script], env=environment, capture_output=True, text=True, timeout=100)
     assert done.returncode == 1
     assert "racy.py:5 does not wait for" in done.stderr and "racy.py:4" in done.stderr
+
+
+@emulated
+@pytest.mark.parametrize("module", KERNEL_PATCHES)
+def test_a_patched_module_can_be_imported_before_torch(module):
+    code = f"import {module}, torch; assert torch.cuda.is_available()"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stderr
 
 
 def test_the_pinned_torch_is_supported():

@@ -9,6 +9,14 @@ from collections.abc import Callable
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
+# The modules of decent-opt that `kernels.py` patches, with the name of each patch.
+KERNEL_PATCHES = {
+    "decent_opt.cli.doctor.gpu_checks": "patch_doctor",
+    "decent_opt.compression.public_copy": "patch_public_copy",
+    "decent_opt.native.gpu": "patch_usable",
+    "decent_opt.native.hadamard_gpu": "patch_hadamard",
+    "decent_opt.native.lossless_gpu": "patch_lossless",
+}
 _is_active = False
 
 
@@ -20,6 +28,9 @@ def is_active() -> bool:
 def activate_with_torch() -> None:
     if os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1"):
         after_import("torch", _install)
+        # One of these can be the first to import torch. It is then still incomplete while `_install` runs.
+        for name in KERNEL_PATCHES:
+            after_import(name, _patch_kernels)
 
 
 def after_import(name: str, change: Callable[[ModuleType], None]) -> None:
@@ -66,6 +77,13 @@ def _install(torch: ModuleType) -> None:
         part.install()
     atexit.register(_fail_after_findings, build.native())
     _is_active = True
+
+
+def _patch_kernels(module: ModuleType) -> None:
+    if _is_active:
+        from emulated_gpu import kernels
+
+        getattr(kernels, KERNEL_PATCHES[module.__name__])(module)
 
 
 def _fail_after_findings(native: ModuleType) -> None:

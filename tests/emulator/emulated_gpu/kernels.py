@@ -50,13 +50,6 @@ def install() -> None:
         raise ValueError(f"EMULATED_GPU_TRITON must be one of {_MODES}, got {mode!r}.")
     _setting.is_real = mode == "interpreter"
     after_import("triton.runtime.interpreter", _patch_interpreter)
-    after_import("decent_opt.native.gpu", _patch_usable)
-    after_import("decent_opt.cli.doctor.gpu_checks", _patch_doctor)
-    hadamard = {"encode": _quantize, "decode_mean": _dequantize, "mean_in_order_": _mean_in_order_}
-    after_import("decent_opt.native.hadamard_gpu", partial(_add_stand_ins, hadamard))
-    lossless = {"checksum": _checksum, "encode": _encode, "encode_padded": _encode_padded, "decode_": _decode_}
-    after_import("decent_opt.native.lossless_gpu", partial(_add_stand_ins, lossless | {"body_bytes": _body_bytes}))
-    after_import("decent_opt.compression.public_copy", partial(_add_stand_ins, {"_publish_in_triton_": _publish_}))
 
 
 def _patch_interpreter(module: ModuleType) -> None:
@@ -65,7 +58,7 @@ def _patch_interpreter(module: ModuleType) -> None:
     interpreter.install(module)
 
 
-def _patch_usable(gpu: ModuleType) -> None:
+def patch_usable(gpu: ModuleType) -> None:
     tested = gpu.usable
 
     @wraps(tested)
@@ -78,12 +71,31 @@ def _patch_usable(gpu: ModuleType) -> None:
     gpu.usable = usable
 
 
-def _patch_doctor(checks: ModuleType) -> None:
+def patch_doctor(checks: ModuleType) -> None:
     """Let `decent-opt doctor --gpu` always test the real kernels, since that is what it reports."""
     checks._check_kernels = triton(self_tests=True)(checks._check_kernels)
 
 
-def _add_stand_ins(stand_ins: dict[str, Callable[..., Any]], module: ModuleType) -> None:
+def patch_hadamard(module: ModuleType) -> None:
+    _add_stand_ins(module, encode=_quantize, decode_mean=_dequantize, mean_in_order_=_mean_in_order_)
+
+
+def patch_lossless(module: ModuleType) -> None:
+    _add_stand_ins(
+        module,
+        checksum=_checksum,
+        encode=_encode,
+        encode_padded=_encode_padded,
+        decode_=_decode_,
+        body_bytes=_body_bytes,
+    )
+
+
+def patch_public_copy(module: ModuleType) -> None:
+    _add_stand_ins(module, _publish_in_triton_=_publish_)
+
+
+def _add_stand_ins(module: ModuleType, **stand_ins: Callable[..., Any]) -> None:
     for name, stand_in in stand_ins.items():
         setattr(module, name, partial(_choose, getattr(module, name), stand_in))
 
