@@ -248,6 +248,12 @@ def megatron_shards(model, optimizer):
         yield parameter, parameter.detach().view(-1)[span.start : span.end], offloaded.get(master, master)
 
 
+def gets_whole_updates(parameter, model):
+    """Return whether another pipeline stage or tensor-parallel rank has a copy, which must stay equal."""
+    is_duplicated = model.tp_group.size() > 1 and not getattr(parameter, "tensor_model_parallel", False)
+    return is_duplicated or getattr(parameter, "shared_embedding", False)
+
+
 def with_megatron(settings, copies):
     """Train, and store the weights in `copies`, under keys that are equal on all ranks that share them."""
     from tests.programs import megatron_training as script
@@ -257,8 +263,8 @@ def with_megatron(settings, copies):
         with mock.patch("megatron.core.optimizer.optimizer_config.is_te_min_version", return_value=False):
             model, optimizer = script.build(script.Job(**settings))
         shards = list(megatron_shards(model, optimizer))
-        untied = [master for parameter, _, master in shards if not getattr(parameter, "shared_embedding", False)]
-        run = record(partial(script.take_step, model, optimizer), untied)
+        masters = [master for parameter, _, master in shards if not gets_whole_updates(parameter, model)]
+        run = record(partial(script.take_step, model, optimizer), masters)
     if model.ddp_config.overlap_param_gather:
         model.disable_forward_pre_hook()  # It gathers the last step's weights.
     for _, weights, master in shards:
