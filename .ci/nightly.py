@@ -30,7 +30,7 @@ STAGES = {
     "install-oldest": "make venv-oldest",
     **shards("oldest", "test-oldest", 3),
     **shards("long", "test-long-cpu", 10),
-    **shards("emulated", "test-long-emulated", 4),
+    **shards("emulated", "test-long-emulated", 5),
     "horovod": "make test-long-horovod",
     "install-programs": "make programs",
     **programs("llama_factory", "trl", "lightning", "verl"),
