@@ -102,7 +102,7 @@ def check_same_training(plain: Run, ours: Run) -> None:
 def train(folder: Path, command: str, packages: Sequence[Path]) -> Run:
     """Run a shell command on both hosts of a new cluster, and read the records of its ranks."""
     folder.mkdir()
-    # On an unlimited link, the launcher's bandwidth test would send more than these tiny models do.
+    # On an unlimited link, the launcher could decide not to compress.
     with Cluster(HOSTS, rate=10**9, name=f"do{os.getpid()}g") as cluster:
         try:
             hosts = [_start(cluster, host, folder, command, packages) for host in range(HOSTS)]

@@ -21,6 +21,12 @@ def record_logs(callbacks: Any) -> None:
     callbacks.CallbackHandler.on_log = record
 
 
+def limit_bandwidth_test(module: Any) -> None:
+    """Keep its messages small. They grow with the latency, so on a busy machine they exceed a tiny model's traffic."""
+    module._SIZES = module._SIZES[:1]
+
+
 if __name__ == "sitecustomize":
     activate_with_torch()
     after_import("transformers.trainer_callback", record_logs)
+    after_import("decent_opt.communication.bandwidth_test", limit_bandwidth_test)
