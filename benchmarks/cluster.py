@@ -104,18 +104,14 @@ class Cluster:
             raise ClusterError(f"no cluster {name!r} is running; start it with `up`") from None
 
     def __enter__(self) -> Cluster:
-        try:
-            self.up()
-        except BaseException:
-            self.down()
-            raise
+        self.up()
         return self
 
     def __exit__(self, *_: object) -> None:
         self.down()
 
     def up(self) -> None:
-        """Create the namespaces and links.
+        """Create the namespaces and links, and remove them again if that fails.
 
         Raises:
             ClusterError: The cluster is already running, `hosts` is not between 1 and 64, or a system command failed.
@@ -123,9 +119,18 @@ class Cluster:
         if not 1 <= self.hosts <= 64:
             raise ClusterError(f"hosts must be between 1 and 64, got {self.hosts}")
         self.folder.mkdir(exist_ok=True)
-        if (self.folder / "cluster.json").exists():
-            raise ClusterError(f"cluster {self.name!r} is already running; remove it with `down` first")
-        (self.folder / "cluster.json").write_text(json.dumps(asdict(self)))
+        try:
+            with (self.folder / "cluster.json").open("x") as file:
+                json.dump(asdict(self), file)
+        except FileExistsError:
+            raise ClusterError(f"cluster {self.name!r} is already running; remove it with `down` first") from None
+        try:
+            self._create()
+        except BaseException:
+            self.down()
+            raise
+
+    def _create(self) -> None:
         for host in range(self.hosts):
             shell(f"ip netns add {self.namespace(host)}")
             self._name_hosts(host)
