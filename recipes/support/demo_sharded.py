@@ -2,7 +2,6 @@
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -107,11 +106,8 @@ def _write_data(corpus: Corpus, steps: int, folder: Path) -> None:
 
 def _launch(prefix: Sequence[str], folder: Path) -> tuple[dict[str, Any], str]:
     """Run the script under torchrun, and return its result and its output."""
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        port = listener.getsockname()[1]
-    # With a port, torchrun uses 127.0.0.1. Otherwise it uses the machine's name, which a laptop may not resolve.
-    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={HOSTS}", f"--master-port={port}"]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={HOSTS}"]
+    torchrun.append("--local-addr=127.0.0.1")  # The default is the machine's name, which a laptop may not resolve.
     command = [*prefix, *torchrun, "-m", "decent_opt.recipes.demo_script", str(folder)]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
     environment["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
