@@ -28,7 +28,7 @@ from decent_opt.theory.methods import methods
 from decent_opt.theory.plan import plan
 from decent_opt.theory.time import Job
 from decent_opt.topology import make_topology
-from tests.recipes.launching import free_port
+from tests.helpers.ports import reserve_port
 
 ROOT = Path(__file__).resolve().parents[2]
 runner = CliRunner(env={"COLUMNS": "120", "NO_COLOR": "1", "TERM": "dumb"})
@@ -606,7 +606,7 @@ def test_the_probe_measures_between_two_processes_and_plans() -> None:
 def test_the_probe_ends_when_another_machine_dies() -> None:
     # By hand: torchrun would end the survivor by itself, as it does on one machine.
     place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0"}
-    place |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    place |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
     environment = os.environ | OWN | place
     with subprocess.Popen([sys.executable, "-c", DIES, *QUESTION], env=environment | {"RANK": "1"}) as dies:
         done = probe(**place, RANK="0")

@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 from decent_opt.communication import stalls
 from decent_opt.communication.stalls import Wait, Watcher, locate, sign, warning
-from tests.recipes.launching import free_port
+from tests.helpers.ports import reserve_port
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -33,7 +33,7 @@ JOB = Path(__file__).with_name("stalled_job.py")
 def job(scenario: str, size: int, folder: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
     """Start the ranks, and wait for their end after the block."""
     environment = os.environ | {"PYTHONPATH": str(JOB.parents[2]), "GLOO_SOCKET_IFNAME": "lo"}
-    port = free_port()
+    port = reserve_port()
     ranks = []
     try:
         for rank in range(size):

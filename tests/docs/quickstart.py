@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.blocks import BLOCKS
-from tests.recipes.launching import free_port
+from tests.helpers.ports import reserve_port
 
 _BLOCKS = [block for block in BLOCKS if block.page == "quickstart.md"]
 (SCRIPT,) = [block.text for block in _BLOCKS if block.text.startswith("# train.py")]
@@ -22,7 +22,7 @@ def check_command(line: str, folder: Path, run: Callable[[list[str]], str]) -> N
     """Run one of the commands as written, except for its port. `run` starts a program in the folder."""
     assert "decent" not in SCRIPT
     (folder / "train.py").write_text(SCRIPT, "utf-8")
-    printed = run(["sh", "-c", f"GLOO_SOCKET_IFNAME=lo {line.replace('29500', str(free_port()))} 2>&1"])
+    printed = run(["sh", "-c", f"GLOO_SOCKET_IFNAME=lo {line.replace('29500', str(reserve_port()))} 2>&1"])
     # CPUs round bf16 products differently. The last steps lower the loss by about 0.004 each.
     loss = r"step 40: loss (\S+)"
     assert _numbers(loss, printed) == pytest.approx(_numbers(loss, OUTPUT), abs=0.003)

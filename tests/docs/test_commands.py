@@ -14,7 +14,8 @@ from decent_opt.testing import RankPool
 from tests.docs import blocks, quickstart
 from tests.docs.blocks import COMMANDS, PROGRAMS
 from tests.helpers.combinations import quick
-from tests.recipes.launching import free_port, run
+from tests.helpers.ports import reserve_port
+from tests.recipes.launching import run
 
 
 def commands(page: str, part: str) -> list[str]:
@@ -24,7 +25,7 @@ def commands(page: str, part: str) -> list[str]:
 
 
 def launch(line: str, folder: Path) -> str:
-    line = re.sub(r"--nproc-per-node \d+", f"--nproc-per-node 2 --master-port {free_port()}", line)
+    line = re.sub(r"--nproc-per-node \d+", f"--nproc-per-node 2 --master-port {reserve_port()}", line)
     return run(["sh", "-c", f"GLOO_SOCKET_IFNAME=lo {line} 2>&1"], folder)
 
 

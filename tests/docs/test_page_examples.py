@@ -6,7 +6,8 @@ import pytest
 
 from tests.docs.blocks import COMMANDS, PROGRAMS
 from tests.docs.examples import printed_losses
-from tests.recipes.launching import free_port, run
+from tests.helpers.ports import reserve_port
+from tests.recipes.launching import run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -16,7 +17,7 @@ LINES = {place: line for place, line in COMMANDS if line.endswith("_example.py")
 
 def output_of(place, folder):
     """Run a command on the script that it names, preferably from its own page."""
-    line = LINES[place].replace("torchrun", f"torchrun --master-port {free_port()}")
+    line = LINES[place].replace("torchrun", f"torchrun --master-port {reserve_port()}")
     name = shlex.split(line)[-1]
     scripts = [block for block in PROGRAMS if block.text.startswith(f"# {name}\n")]
     (folder / name).write_text(max(scripts, key=lambda block: place.startswith(block.page)).text, "utf-8")

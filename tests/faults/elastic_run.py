@@ -36,7 +36,8 @@ def train(rank: int, folder: str, killed: bool) -> dict[str, Tensor]:
     return model.state_dict()
 
 
-def main(folder: str) -> None:
+def main(folder: str, port: str) -> None:
+    os.environ["MASTER_PORT"] = port  # Without a shared store, torchrun picks a port but does not hold it.
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.save(train(rank, folder, killed=True), f"{folder}/{rank}.pt")
@@ -44,4 +45,4 @@ def main(folder: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

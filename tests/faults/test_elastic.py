@@ -13,6 +13,7 @@ import torch
 from decent_opt import checkpoint
 from decent_opt.testing import RankPool
 from tests.faults.elastic_run import train
+from tests.helpers.ports import reserve_port
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -21,7 +22,7 @@ def torchrun(folder: Path) -> None:
     script = str(Path(__file__).with_name("elastic_run.py"))
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     done = subprocess.run(
-        [*command, "--max-restarts", "1", "--monitor-interval", "0.1", script, str(folder)],
+        [*command, "--max-restarts", "1", "--monitor-interval", "0.1", script, str(folder), str(reserve_port())],
         timeout=100,
         # Without the last one torch 2.13 keeps the addresses of the first life's ranks in the store of the second.
         env={

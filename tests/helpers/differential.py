@@ -21,7 +21,8 @@ import torch
 from emulated_gpu import activation
 
 from tests.helpers.forking import ForkedPython, can_fork, torchrun_variables
-from tests.recipes.launching import ROOT, STARTUP, free_port, run_together
+from tests.helpers.ports import reserve_port
+from tests.recipes.launching import ROOT, STARTUP, run_together
 
 SCRIPTS = ROOT / "tests" / "differential" / "scripts"
 LIMIT = 400  # seconds per launch
@@ -134,7 +135,7 @@ def _start_hosts(
     programs = Path(sys.executable).parent
     launcher = [] if options is None else [programs / "decent-opt", "run", *options, "--"]
     torchrun = [programs / "torchrun", f"--nnodes={len(hosts)}", "--master-addr=127.0.0.1", "--local-addr=127.0.0.1"]
-    torchrun.append(f"--master-port={free_port()}")
+    torchrun.append(f"--master-port={reserve_port()}")
     for host, ranks in enumerate(hosts):
         command = [*launcher, *torchrun, f"--node-rank={host}", f"--nproc-per-node={ranks}", *program]
         with logs[host].open("w") as file:
@@ -150,6 +151,6 @@ def _fork_ranks(
     logs: list[Path],
 ) -> Iterator[ForkedPython]:
     launcher = [] if options is None else ["-m", "decent_opt.run", *options]
-    for variables in torchrun_variables(hosts, free_port()):
+    for variables in torchrun_variables(hosts, reserve_port()):
         log = logs[int(variables["GROUP_RANK"])]
         yield ForkedPython([*launcher, *program], folder, environment | variables, log, log)

@@ -19,6 +19,7 @@ from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations import horovod
 from decent_opt.integrations.horovod import HorovodTransport, decentralize
 from decent_opt.testing import run_ranks
+from tests.helpers.ports import reserve_port
 from tests.horovod.gossip_checks import Worlds, check_cpd_matches_reference, check_pd_matches_reference
 from tests.horovod.shared_checks import Words
 from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
@@ -179,7 +180,7 @@ def without_torch_distributed(rank: int) -> torch.Tensor:
 
 @pytest.mark.parametrize("n", [2, 4])
 def test_horovod_and_torch_distributed_in_one_process(worlds: Worlds, n: int) -> None:
-    port = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False).port
+    port = reserve_port()
     alone = worlds[n].run(without_torch_distributed)
     for rank, (parameters, sums) in enumerate(worlds[n].run(beside_torch_distributed, n, port)):
         ranks = n * (n - 1) / 2

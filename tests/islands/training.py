@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 import time
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from decent_opt.islands import hand_over, shard
 from decent_opt.islands.island import Island
 from decent_opt.optim import Decentralized
 from decent_opt.testing import seeded
+from tests.helpers.ports import reserve_port
 from tests.islands.cluster_worker import say
 
 
@@ -30,8 +30,7 @@ BETWEEN_STEPS = threading.Lock()  # while a test holds it, no worker begins a st
 
 
 def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return f"127.0.0.1:{server.getsockname()[1]}"
+    return f"127.0.0.1:{reserve_port()}"
 
 
 class Worker(threading.Thread):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.recipes.launching import free_port
+from tests.helpers.ports import reserve_port
 
 
 @pytest.mark.long
@@ -24,7 +24,7 @@ def test_the_summary_follows_ctrl_c(tmp_path: Path) -> None:
     metrics = tmp_path / "metrics.jsonl"
     output = tmp_path / "output"
     launcher = [sys.executable, "-m", "decent_opt.cli", "run", "--config", '{"host_size": 1}', "--"]
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={reserve_port()}"]
     keyboard, terminal = os.openpty()
     with output.open("w") as errors:
         job = subprocess.Popen(

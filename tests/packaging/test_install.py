@@ -20,7 +20,7 @@ import pytest
 from decent_opt import __version__
 from decent_opt.recipes.support import catalogue
 from tests.docs import quickstart
-from tests.recipes.launching import free_port
+from tests.helpers.ports import reserve_port
 from tests.recipes.sft_runs import last_log
 
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -207,7 +207,7 @@ def test_installed_wheel_runs_the_laptop_job_unchanged(installed_wheel: Environm
     """Downloads 270 MB."""
     from transformers import pipeline
 
-    shell = ["env", installed_wheel.activation(), f"PET_MASTER_PORT={free_port()}", "GLOO_SOCKET_IFNAME=lo"]
+    shell = ["env", installed_wheel.activation(), f"PET_MASTER_PORT={reserve_port()}", "GLOO_SOCKET_IFNAME=lo"]
     shell += ["HF_HUB_OFFLINE=0", "HF_HUB_DISABLE_TELEMETRY=1", f"HF_DATASETS_CACHE={tmp_path / 'cache'}", "sh", "-c"]
     command = catalogue.RECIPES["sft"].jobs[0].commands[0]
     assert command in run(*shell, "decent-opt recipes copy sft", cwd=tmp_path)

@@ -7,7 +7,6 @@ import os
 import runpy
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -23,6 +22,7 @@ from decent_opt.native import build
 from decent_opt.recipes.support.catalogue import HERE, RECIPES, copy
 from decent_opt.recipes.support.flags import parse
 from tests.helpers.forking import ForkedPython, can_fork, torchrun_variables
+from tests.helpers.ports import reserve_port
 
 ROOT = Path(__file__).resolve().parents[2]
 STARTUP = ROOT / "tests" / "helpers" / "startup"
@@ -50,7 +50,7 @@ def launch(
         assert (launcher, words[:script]) == ("torchrun", ["--nproc-per-node", "4"]), f"{line} needs a real launcher"
         return run_forked([*words[script:], *flags], folder, workers)
     # Behind what the line says itself: of two values the last one counts. horovodrun finds a port by itself.
-    ours = [f"{PORTS[launcher]}={free_port()}", f"{WORKERS[launcher]}={workers}"] if launcher in PORTS else []
+    ours = [f"{PORTS[launcher]}={reserve_port()}", f"{WORKERS[launcher]}={workers}"] if launcher in PORTS else []
     return run([*launcher.split(), *words[:script], *ours, *words[script:], *flags], folder)
 
 
@@ -77,7 +77,7 @@ def run_forked(arguments: Sequence[str], folder: Path, workers: int) -> str:
     stdout, stderr = folder / f"{token}.out", folder / f"{token}.err"
     ranks = (
         ForkedPython(arguments, folder, environment | variables, stdout, stderr)
-        for variables in torchrun_variables([workers], free_port())
+        for variables in torchrun_variables([workers], reserve_port())
     )
     run_together(ranks, token, [stdout, stderr], LIMIT)
     return stdout.read_text("utf-8")
@@ -153,13 +153,6 @@ def marked(mark: str) -> list[int]:
         except OSError:  # it has just ended
             continue
     return found
-
-
-def free_port() -> int:
-    """A port that nobody listens on just now."""
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return int(listener.getsockname()[1])
 
 
 def read_flags(name: str, flags: list[str]) -> object:

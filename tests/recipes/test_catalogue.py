@@ -14,7 +14,8 @@ from decent_opt import ConfigError
 from decent_opt.config import DecentConfig
 from decent_opt.recipes.support import catalogue
 from decent_opt.recipes.support.catalogue import HERE, RECIPES, copy, files_of
-from tests.recipes.launching import free_port, read_flags, run
+from tests.helpers.ports import reserve_port
+from tests.recipes.launching import read_flags, run
 from tests.recipes.toys import saved
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -95,7 +96,7 @@ def test_the_manual_lists_every_recipe() -> None:
 
 def on_two_nodes(folder: Path, *command: str) -> list[str]:
     """What `launch/nodes.sh` prints on two nodes, both of them this machine, with one worker each."""
-    here = ["WORKERS=1", "FIRST=127.0.0.1", f"MASTER_PORT={free_port()}", "INTERFACE=lo"]
+    here = ["WORKERS=1", "FIRST=127.0.0.1", f"MASTER_PORT={reserve_port()}", "INTERFACE=lo"]
     with ThreadPoolExecutor() as nodes:
         start = [*here, "bash", "launch/nodes.sh", *command]
         return list(nodes.map(lambda node: run(["env", f"NODE={node}", *start], folder), ("0", "1")))

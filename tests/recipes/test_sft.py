@@ -17,9 +17,10 @@ from transformers import pipeline
 
 from decent_opt.recipes.support.catalogue import HERE
 from decent_opt.testing import RankPool
+from tests.helpers.ports import reserve_port
 from tests.integrations.hugging_face.environment import on_hosts
 from tests.integrations.hugging_face.sharded_trainer import as_on_gpus
-from tests.recipes.launching import free_port, run
+from tests.recipes.launching import run
 from tests.recipes.sft_runs import ALPACA, last_log
 from tests.recipes.toys import NUMBERS, pairs, start, write_chat_model, write_language_model, write_lines, write_text
 
@@ -229,7 +230,7 @@ def test_smollm2_learns_a_new_answer(tmp_path: Path) -> None:
         *online,
         "torchrun",
         "--nproc-per-node=2",
-        f"--master-port={free_port()}",
+        f"--master-port={reserve_port()}",
         "-m",
         "decent_opt.recipes.sft",
     ]

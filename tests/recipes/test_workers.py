@@ -12,7 +12,8 @@ import pytest
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.support.workers import one_first
 from decent_opt.testing import RankPool
-from tests.recipes.launching import free_port, run
+from tests.helpers.ports import reserve_port
+from tests.recipes.launching import run
 
 
 def enter(rank: int, machines: int, failing: int) -> tuple[float, str]:
@@ -46,4 +47,4 @@ def test_failure_on_one_rank_stops_all(failing: int, ranks: RankPool) -> None:
 def test_exit_waits_for_saves_and_threads(tmp_path: Path) -> None:
     """Else the second worker aborts, and torchrun ends the first before it has saved."""
     script = str(Path(__file__).with_name("shutdown_run.py"))
-    assert run(["torchrun", "--nproc-per-node=2", f"--master-port={free_port()}", script], tmp_path) == "saved\n"
+    assert run(["torchrun", "--nproc-per-node=2", f"--master-port={reserve_port()}", script], tmp_path) == "saved\n"

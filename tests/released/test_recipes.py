@@ -14,7 +14,7 @@ import yaml
 
 from decent_opt import DecentConfig
 from decent_opt.testing import RankPool
-from tests.recipes.launching import free_port
+from tests.helpers.ports import reserve_port
 from tests.recipes.launching import run as run_command
 from tests.recipes.toys import pairs, saved, texts, write_csv, write_encoder, write_images, write_text
 from tests.released.interface import horovod, imported_by
@@ -84,6 +84,6 @@ def test_a_copy_runs_under_torchrun(file: Path, tmp_path: Path) -> None:
     if file.stem in ("machines", "sft", "dpo"):
         pytest.skip("needs a setup of its own, so only its imports are checked")
     shutil.copytree(file.parent, tmp_path / "copy")
-    command = ["torchrun", "--nproc-per-node=4", f"--master-port={free_port()}", file.name]
+    command = ["torchrun", "--nproc-per-node=4", f"--master-port={reserve_port()}", file.name]
     run_command([*command, *flags(file.stem, tmp_path)], tmp_path / "copy")
     assert saved(tmp_path / "copy" / "out")["steps"] == 4

@@ -3,27 +3,22 @@
 import json
 import os
 import re
-import socket
 import subprocess
 import sys
 from pathlib import Path
+
+from tests.helpers.ports import reserve_port
 
 ROOT = Path(__file__).parents[3]
 ACCELERATE = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "accelerate_variants.py")
 BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
 
 
-def free_port() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return str(probe.getsockname()[1])
-
-
 def launch(folder: Path, *words: str, module: str = "decent_opt.cli") -> tuple[str, str]:
     """Run the launcher in a folder, check that it succeeds and cleans up, and return its stdout and stderr."""
     (folder / "options.json").write_text('{"bits": 3}', "utf-8")
     path = os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]])
-    env = {"PATH": path, "PYTHONPATH": str(ROOT), "TMPDIR": str(folder), "MASTER_PORT": free_port()}
+    env = {"PATH": path, "PYTHONPATH": str(ROOT), "TMPDIR": str(folder), "MASTER_PORT": str(reserve_port())}
     env = os.environ | env | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
     command = [sys.executable, "-m", module, *(["run"] if module == "decent_opt.cli" else []), *words]
     with subprocess.Popen(command, cwd=folder, env=env, text=True, stdout=-1, stderr=-1) as process:

@@ -16,7 +16,8 @@ from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.launcher import environment
 from decent_opt.integrations._internal.launcher.accelerate_launch import load_for_launch
 from decent_opt.integrations._internal.launcher.environment import export_options
-from tests.integrations.launcher.commands import ACCELERATE, check_active, free_port, launch
+from tests.helpers.ports import reserve_port
+from tests.integrations.launcher.commands import ACCELERATE, check_active, launch
 
 pytest.importorskip("accelerate")
 
@@ -101,7 +102,7 @@ def test_compare_is_checked_against_the_key() -> None:
 
 @pytest.mark.long
 def test_two_ranks_follow_the_key(tmp_path: Path) -> None:
-    text = f"{HEAD}main_process_port: {free_port()}\ndecent_opt:\n  bits: 3\n"
+    text = f"{HEAD}main_process_port: {reserve_port()}\ndecent_opt:\n  bits: 3\n"
     Path("acc.yaml").write_text(text, "utf-8")
     command = ["accelerate", "launch", "--config_file=acc.yaml", ACCELERATE, ".", "together"]
     check_active(*launch(tmp_path, "--", *command), bits=3)

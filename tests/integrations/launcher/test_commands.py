@@ -17,8 +17,9 @@ from decent_opt.cli import app
 from decent_opt.integrations._internal.launcher import supervisor
 from decent_opt.monitoring import activity
 from decent_opt.run import read_arguments
+from tests.helpers.ports import reserve_port
 from tests.helpers.reports import forget_reports
-from tests.integrations.launcher.commands import ACCELERATE, ROOT, check_active, free_port, launch
+from tests.integrations.launcher.commands import ACCELERATE, ROOT, check_active, launch
 from tests.integrations.launcher.handshake import check_as_rank_0_of_2
 
 DDP = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "ddp_variants.py")
@@ -95,7 +96,7 @@ def test_a_script_that_starts_torchrun_itself(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_accelerate_launch(tmp_path: Path) -> None:
-    flags = ["--multi_gpu", "--num_processes=2", "--main_process_ip=127.0.0.1", f"--main_process_port={free_port()}"]
+    flags = ["--multi_gpu", "--num_processes=2", "--main_process_ip=127.0.0.1", f"--main_process_port={reserve_port()}"]
     check_active(*launch(tmp_path, "--", "accelerate", "launch", *flags, ACCELERATE, ".", "together"), bits=4)
 
 
@@ -104,7 +105,7 @@ def test_deepspeed_over_pdsh(tmp_path: Path) -> None:
     pytest.importorskip("deepspeed")
     write_program(tmp_path, "pdsh", PDSH)
     (tmp_path / "hosts").write_text("first slots=1\nsecond slots=1\n", "utf-8")
-    flags = ["--hostfile=hosts", "--no_ssh_check", "--master_addr=127.0.0.1", f"--master_port={free_port()}"]
+    flags = ["--hostfile=hosts", "--no_ssh_check", "--master_addr=127.0.0.1", f"--master_port={reserve_port()}"]
     check_active(*launch(tmp_path, "--config", "options.json", "--", "deepspeed", *flags, DDP, "."), bits=3)
 
 

@@ -29,8 +29,9 @@ from decent_opt.integrations._internal.launcher.install import is_installed
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.testing import RankPool
+from tests.helpers.ports import reserve_port
 from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
-from tests.recipes.launching import free_port, run
+from tests.recipes.launching import run
 
 NOTEBOOK = str(Path(__file__).parent / "scripts" / "notebook.py")
 BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
@@ -334,7 +335,7 @@ def python(folder: Path, *words: str) -> str:
 
 @pytest.mark.long
 def test_forked_and_spawned_ranks_inherit_the_call(tmp_path: Path) -> None:
-    told = python(tmp_path, NOTEBOOK, str(free_port()))
+    told = python(tmp_path, NOTEBOOK, str(reserve_port()))
     assert [told.count(BANNER.format(bits)) for bits in (4, 3, 2)] == [1, 1, 1], told
     assert "never became active" not in told
     assert "in favor of" not in told
