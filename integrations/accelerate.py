@@ -20,7 +20,7 @@ import torch
 from accelerate import Accelerator, DistributedType
 from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils import DummyOptim
+from accelerate.utils.deepspeed import DummyOptim  # accelerate.utils exports it only if DeepSpeed is installed.
 from torch import Tensor, nn
 
 from decent_opt._patching import in_integration
