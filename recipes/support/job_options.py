@@ -38,6 +38,14 @@ class _OwnSettings:
             "choices": ["float32", "bfloat16", "float16"],
         },
     )
+    text_format: str = field(
+        default="auto",
+        metadata={
+            "help": "how to read prompts and answers that are strings: chat applies the chat template, raw does not, "
+            "as in plain TRL, and auto applies it unless the text already has one",
+            "choices": ["auto", "chat", "raw"],
+        },
+    )
 
 
 @dataclass
