@@ -16,6 +16,7 @@ from trl import SFTConfig, SFTTrainer
 from decent_opt import enable  # (*)
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.transformers import DecentTrainerMixin
+from decent_opt.recipes.support.chats import is_raw
 from decent_opt.recipes.support.job_data import load_data, load_inputs
 from decent_opt.recipes.support.job_file import parse_job
 from decent_opt.recipes.support.job_model import FreeSavedWeights, adapter_config, export_model, load_model
@@ -55,7 +56,8 @@ def train(settings: Settings, arguments: Arguments) -> None:
         freeze_random_factors(trainer.model.named_parameters())  # (*)
     if len(trainer.train_dataset) == 0:
         raise ConfigError(f"--max_length must leave room for an answer, got {arguments.max_length}. Increase it.")
-    trainer.accelerator.print(f"Training on {len(train_set)} chats. The loss covers {loss_covers(trainer)}.")
+    kind = "texts" if is_raw(train_set) else "chats"
+    trainer.accelerator.print(f"Training on {len(train_set)} {kind}. The loss covers {loss_covers(trainer, kind)}.")
 
     trainer.train(resume_from_checkpoint=arguments.resume_from_checkpoint)
     if test_set is not None:
@@ -63,12 +65,14 @@ def train(settings: Settings, arguments: Arguments) -> None:
     export_model(trainer, settings)
 
 
-def loss_covers(trainer: Any) -> str:
+def loss_covers(trainer: Any, kind: str = "chats") -> str:
     """Describe which tokens are trained on, which depends on the format of the data."""
     if trainer.completion_only_loss:
         return "the completions"
     if trainer.args.assistant_only_loss:
         return "the assistant's messages"
+    if kind == "texts":
+        return "all tokens"
     return "all messages (see --assistant_only_loss)"
 
 

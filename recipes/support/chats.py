@@ -1,7 +1,6 @@
-"""Read chat data in the OpenAI, ShareGPT, Alpaca and prompt/completion formats, and convert it for TRL.
+"""Turn rows of chat or preference data into a dataset for TRL, and report how they were read.
 
-Every row becomes a list of messages, `{"role": ..., "content": ...}`, as chat templates expect them. A row that cannot
-be converted without losing something raises an error that names the file and the line.
+An invalid row raises an error that names the file and the line. Whatever else is left out is listed in a warning.
 """
 
 from __future__ import annotations
@@ -9,100 +8,46 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from functools import lru_cache, partial
-from textwrap import shorten
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.support.files import find
+from decent_opt.recipes.support.bad_answers import BadAnswers
+from decent_opt.recipes.support.chat_formats import Chat, RawText, to_chat
+from decent_opt.recipes.support.chat_tables import rows_in
+from decent_opt.recipes.support.chat_templates import Template
 from decent_opt.recipes.support.rows import Row
-from decent_opt.recipes.support.tables import cell_text, each_object
 from decent_opt.recipes.support.workers import world
 
 logger = logging.getLogger(__name__)
-
-Message = dict[str, Any]
-
-# The names that OpenAI, ShareGPT and LLaMA-Factory use -> the role in a chat template.
-ROLES = {
-    "system": "system",
-    "developer": "system",
-    "user": "user",
-    "human": "user",
-    "assistant": "assistant",
-    "gpt": "assistant",
-    "chatgpt": "assistant",
-    "model": "assistant",
-    "function_call": "assistant",
-    "tool": "tool",
-    "function": "tool",
-    "observation": "tool",
-}
-WEIGHTS = ("weight", "loss_weight", "loss")  # of a message, in OpenAI's, LLaMA-Factory's and ms-swift's files
-MEDIA = ("image", "images", "video", "videos", "audio", "audios")
-# Keys under which other datasets store a part of the chat -> the key that is read.
-OTHER_NAMES = {"system_prompt": "system", "system_message": "system", "input_text": "input", "chat_history": "history"}
-
-
-@dataclass(frozen=True)
-class Chat:
-    """One row of a data file.
-
-    Attributes:
-        messages: the whole conversation.
-        prompt_length: how many messages belong to the prompt, or None if the format does not distinguish one.
-        tools: JSON schemas of the functions that the assistant may call.
-        rejected: in preference data, the worse answer to the prompt.
-    """
-
-    messages: list[Message]
-    prompt_length: int | None
-    tools: list[Any] | None
-    rejected: list[Message] | None = None
-
 
 Converter = Callable[[dict[str, Any]], Chat]
 
 
 def read_chats(data: Sequence[str]) -> Iterator[tuple[str, Chat]]:
-    """Yield each chat with its place, such as "line 7 of a.jsonl".
+    """Yield each chat with its place, such as "line 7 of a.jsonl", unless its answer is marked as bad.
 
     Args:
-        data: JSON, JSON Lines, Parquet or Arrow files, glob patterns, or NAME:SPLIT for a dataset on the Hub.
+        data: JSON, JSON Lines, CSV, Parquet or Arrow files, glob patterns, or NAME:SPLIT for a dataset on the Hub.
 
     Raises:
         ConfigError: A file cannot be read, or a row is not a valid chat.
     """
-    return _converted(rows_in(data), to_chat, None)
-
-
-def rows_in(data: Sequence[str]) -> Iterator[Row]:
-    """Yield the unconverted rows of files, glob patterns or Hub datasets, each with its place."""
-    for pattern in data:
-        files, encoding = find(pattern)
-        names = [f"{file}:{encoding}" if encoding else str(file) for file in files]
-        for name in names or [pattern]:
-            yield from each_object(name)
-
-
-def _converted(rows: Iterable[Row], convert: Converter, skipped: list[str] | None) -> Iterator[tuple[str, Chat]]:
-    """Yield each row's chat. The error of an invalid row is appended to `skipped`, or raised if that is None."""
-    for place, row in rows:
-        try:
-            yield place, convert(row)
-        except ValueError as error:
-            if skipped is None:
-                raise ConfigError(f"{place}: {error}") from None
-            skipped.append(f"{place}: {error}")
+    report = _Report()
+    for place, chat, _ in _readings(partial(rows_in, data), to_chat, Template(None), "chat", False, report):
+        yield place, chat
+    report.warn()
 
 
 def load_chats(data: Sequence[str], tokenizer: Any = None) -> tuple[Any, str]:
     """Return a `datasets.Dataset` for `SFTTrainer`, and a digest of its content.
 
     The dataset has the columns `prompt` and `completion` if every row distinguishes the two, and `messages` otherwise.
-    It is stored in the cache of `datasets` and memory-mapped.
+    Raw text has strings in `prompt` and `completion`, or in `text`. The dataset is stored in the cache of `datasets`
+    and memory-mapped.
 
     Args:
         data: as in `read_chats`.
@@ -115,241 +60,175 @@ def load_chats(data: Sequence[str], tokenizer: Any = None) -> tuple[Any, str]:
 
 
 def chat_dataset(
-    read: Callable[[], Iterable[Row]], tokenizer: Any, convert: Converter, skip_invalid: bool = False
+    read: Callable[[], Iterable[Row]],
+    tokenizer: Any,
+    convert: Converter,
+    skip_invalid: bool = False,
+    text_format: str = "auto",
 ) -> tuple[Any, str]:
     """Return a dataset and its digest, as `load_chats` does. Preferences have `prompt`, `chosen` and `rejected`.
 
     Args:
         read: returns a new iterator over the rows.
         skip_invalid: whether rows that `convert` rejects are left out, with a warning, unless they are the majority.
+        text_format: whether rows of strings become a "chat" or stay "raw". With "auto", formatted ones stay raw.
     """
     from datasets import Dataset, Features, Json, List, Value
 
+    template = Template(tokenizer)
+    readings = partial(_readings, read, convert, template, text_format, skip_invalid)
+
+    # The first pass checks the rows and finds the dataset's columns.
+    report = _Report()
     digest = hashlib.sha256()
-    columns = ["prompt", "completion"]
-    checked = set()
-    skipped: list[str] = []
-    valid = 0
-    for place, chat in _converted(read(), convert, skipped if skip_invalid else None):
-        valid += 1
-        digest.update(json.dumps([chat.messages, chat.prompt_length, chat.tools, chat.rejected]).encode())
-        conversations = [chat.messages]
-        if chat.prompt_length is None:
-            columns = ["messages"]
-        elif chat.rejected is not None:
-            columns = ["prompt", "chosen", "rejected"]
-            conversations.append(chat.messages[: chat.prompt_length] + chat.rejected)
-        for messages in conversations:
-            # Templates reject sequences of roles, not texts, so one chat of each shape is enough.
-            shape = tuple((message["role"], "tool_calls" in message) for message in messages)
-            if tokenizer is not None and shape not in checked:
-                _check_template(tokenizer, place, replace(chat, messages=messages))
-                checked.add(shape)
-    if len(skipped) > valid:
-        raise ConfigError(f"Most rows must be valid, got {len(skipped)} invalid ones. The first is {skipped[0]}")
-    if not valid:
-        raise ConfigError("The data must have at least one row, got none.")
-    if skipped and world()[0] == 0:
-        logger.warning("Skipped %d of %d rows. The first is %s", len(skipped), len(skipped) + valid, skipped[0])
+    columns: dict[str, None] = {}
+    for place, chat, raw in readings(report):
+        if raw is None:
+            template.check(place, chat)
+        row = raw.columns if raw else _chat_columns(chat)
+        digest.update(json.dumps(row).encode())
+        columns |= dict.fromkeys(row)
+    report.check()
+    report.warn(template.dropped())
+    report.explain_strings()
+
+    types = {"tools": Value("string"), "chat_template_kwargs": Json()}
+    # With a struct in place of Json, every message would get the keys of all others, and templates test for keys.
+    default_type = Value("string") if report.raw_rows else List(Json())
+    merged = ("prompt", "completion") if "messages" in columns else ()
+    features = Features({name: types.get(name, default_type) for name in columns if name not in merged})
 
     def rows() -> Iterator[dict[str, Any]]:
-        for _, chat in _converted(read(), convert, []):
-            cut = chat.prompt_length
-            parts = [chat.messages[:cut], chat.messages[cut:], chat.rejected]
-            row = {"messages": chat.messages} if "messages" in columns else dict(zip(columns, parts, strict=False))
-            yield {**row, "tools": json.dumps(chat.tools) if chat.tools else None}
+        for _, chat, raw in readings(_Report()):
+            defaults = {"messages": chat.messages, "chat_template_kwargs": {}}
+            row = defaults | (raw.columns if raw else _chat_columns(chat))
+            yield {name: row[name] for name in features}
 
-    # With a struct in place of Json, every message would get the keys of all others, and templates test for keys.
-    features = Features({column: List(Json()) for column in columns} | {"tools": Value("string")})
     fingerprint = digest.hexdigest()[:32]
     return Dataset.from_generator(rows, features, fingerprint=fingerprint), fingerprint
 
 
-def to_chat(row: dict[str, Any]) -> Chat:
-    """Convert a row in any of the four formats.
-
-    Raises:
-        ValueError: The row is not a valid chat.
-    """
-    fields = normalized(row)
-    if media := [key for key in MEDIA if fields.get(key)]:
-        raise ValueError(f"a chat must contain only text, got {media[0]!r}")
-    _check_spelling(fields, ("tools",))
-    completion = None
-    if key := next((key for key in ("messages", "conversations", "conversation") if key in fields), None):
-        prompt = _messages(fields, key)
-    elif "instruction" in fields or ("output" in fields and "prompt" not in fields):
-        prompt = _alpaca_prompt(fields)
-        completion = _side(fields, "response" if "response" in fields else "output", "assistant")
-    elif "prompt" in fields or "completion" in fields:
-        prompt = _side(fields, "prompt", "user")
-        _check_prompt_is_whole(fields, prompt)
-        completion = _side(fields, "response" if "response" in fields else "completion", "assistant")
-    else:
-        raise ValueError(
-            "a row must have 'messages' (OpenAI), 'conversations' (ShareGPT), 'instruction' and 'output' (Alpaca), or "
-            f"'prompt' and 'completion', got the keys {list(row)}"
-        )
-    if prompt[0]["role"] != "system":
-        _check_spelling(fields, ("system",))
-        if system := _text(fields, "system"):
-            prompt.insert(0, {"role": "system", "content": system})
-    messages = prompt + (completion or [])
-    if not any(message["role"] == "assistant" for message in completion or prompt):
-        roles = [message["role"] for message in messages]
-        raise ValueError(f"a chat must contain an answer of the assistant, got the roles {roles}")
-    tools = _list(fields, "tools") if fields.get("tools", "") not in ("", "[]", []) else None
-    return Chat(messages, None if completion is None else len(prompt), tools)
+def is_raw(dataset: Any) -> bool:
+    """Return whether a dataset of `chat_dataset` has raw text instead of messages."""
+    return "tools" not in dataset.column_names
 
 
-def normalized(entry: Any) -> dict[str, Any]:
-    """Normalize the keys of a JSON object, and drop the nulls with which pandas and Arrow fill missing keys."""
-    if not isinstance(entry, dict):
-        raise ValueError(f"expected a JSON object, got {entry!r:.60}")
-    return {key.strip().lower(): value for key, value in entry.items() if value is not None}
+@dataclass
+class _Report:
+    """What happened to the rows in one pass over the data."""
 
+    rows: int = 0  # those that are kept
+    raw_rows: int = 0
+    wrapped_rows: int = 0  # rows of strings that became chats
+    invalid: list[str] = field(default_factory=list)  # the error of each skipped row
+    bad: Counter[str] = field(default_factory=Counter)  # by the column that marks them
+    ignored: set[str] = field(default_factory=set)
+    first_places: dict[str, str] = field(default_factory=dict)  # by the kind of row
 
-def _check_spelling(fields: dict[str, Any], optional: tuple[str, ...]) -> None:
-    """Raise `ValueError` if an optional key is missing and a similar one has content, which would be ignored."""
-    for key, value in fields.items():
-        meant = _closest(key, optional)
-        if meant is not None and meant not in fields and isinstance(value, str | list | dict) and value:
-            raise ValueError(f"the key must be spelled {meant!r}, got {key!r}")
+    def add(self, place: str, chat: Chat, raw: RawText | None) -> None:
+        """Count a row that is kept."""
+        self.rows += 1
+        self.raw_rows += raw is not None
+        self.wrapped_rows += raw is None and chat.raw is not None
+        self.ignored |= (raw or chat).ignored
+        self.first_places.setdefault(f"raw {'/'.join(raw.columns)}" if raw else "a chat", place)
 
-
-@lru_cache(maxsize=1024)  # Every row has the same keys.
-def _closest(key: str, names: tuple[str, ...]) -> str | None:
-    return next((name for name in names if OTHER_NAMES.get(key) == name or _is_within_one_edit(key, name)), None)
-
-
-def _is_within_one_edit(first: str, second: str) -> bool:
-    """Return whether two words differ by at most one letter, or by two swapped neighbors."""
-    start = sum(first[:end] == second[:end] for end in range(1, len(first) + 1))  # the common prefix
-    a = first[start:]
-    b = second[start:]
-    return a[1:] == b or a == b[1:] or a[1:] == b[1:] or (a[:2] == b[1::-1] and a[2:] == b[2:])
-
-
-def _check_prompt_is_whole(fields: dict[str, Any], prompt: list[Message]) -> None:
-    """Raise `ValueError` if a prompt/completion row has a part of an Alpaca prompt, which would be ignored."""
-    advice = f"must have 'instruction' and 'output' (Alpaca), got the keys {list(fields)}"
-    if fields.get("history") not in (None, "", "[]", []):
-        raise ValueError(f"a row with 'history' {advice}")
-    # Converted datasets often keep the column from which their prompt was made.
-    text = _text(fields, "input").strip() if isinstance(fields.get("input"), str) else ""
-    if not any(text in message["content"] for message in prompt):
-        raise ValueError(f"a row with 'input' {advice}")
-
-
-def _decoded(value: Any, key: str) -> Any:
-    """Parse nested JSON that was stored as a string, as exports from tables and OpenAI's `arguments` have it."""
-    try:
-        return json.loads(value) if isinstance(value, str) else value
-    except json.JSONDecodeError:
-        raise ValueError(f"{key!r} must be JSON, got the text {value!r:.60}") from None
-
-
-def _list(fields: dict[str, Any], key: str) -> list[Any]:
-    value = _decoded(fields[key], key)
-    if not isinstance(value, list) or not value:
-        raise ValueError(f"{key!r} must be a non-empty list, got {value!r:.60}")
-    return value
-
-
-def _text(fields: dict[str, Any], key: str) -> str:
-    """Return the text under `key`, or "" if it is missing or blank."""
-    value = fields.get(key, "")
-    if isinstance(value, list):  # OpenAI's content parts
-        parts = [normalized(part) for part in value]
-        if other := [part["type"] for part in parts if part.get("type", "text") != "text"]:
-            raise ValueError(f"a chat must contain only text, got a part of type {other[0]!r}")
-        return "".join(cell_text("it", key, part.get("text", part.get("value"))) for part in parts)
-    text = cell_text("it", key, value)
-    return text if text.strip() else ""
-
-
-def _side(fields: dict[str, Any], key: str, role: str) -> list[Message]:
-    """Convert a prompt or a completion, which is either a text or a list of messages."""
-    if isinstance(fields.get(key), list):
-        return _messages(fields, key)
-    if not (content := _text(fields, key)):
-        raise ValueError(f"{key!r} must be a non-empty text, got {fields.get(key)!r}; the keys are {list(fields)}")
-    return [{"role": role, "content": content}]
-
-
-def _alpaca_prompt(fields: dict[str, Any]) -> list[Message]:
-    if "instruction" not in fields:
-        allowed = "a text, which may be empty if 'input' is the whole prompt"
-        raise ValueError(f"'instruction' must be {allowed}, got None; the keys are {list(fields)}")
-    _check_spelling(fields, ("input", "history"))
-    messages = []
-    for pair in _list(fields, "history") if fields.get("history") else []:
-        if not isinstance(pair, list) or len(pair) != 2:
-            raise ValueError(f"'history' must be a list of [question, answer] pairs, got {pair!r:.60}")
-        messages += _side({"history": pair[0]}, "history", "user")
-        messages += _side({"history": pair[1]}, "history", "assistant")
-    parts = [_text(fields, key) for key in ("instruction", "input", "context")]  # Dolly calls the input "context"
-    return messages + _side(fields | {"instruction": "\n\n".join(filter(None, parts))}, "instruction", "user")
-
-
-def _messages(fields: dict[str, Any], key: str) -> list[Message]:
-    messages = []
-    for number, entry in enumerate(_list(fields, key), 1):
-        try:
-            messages.append(_message(normalized(entry)))
-        except ValueError as error:
-            raise ValueError(f"message {number} of {key!r}: {error}") from None
-    return messages
-
-
-def _message(fields: dict[str, Any]) -> Message:
-    speaker = fields.pop("from" if "from" in fields else "role", None)
-    name = str(speaker).strip().lower()
-    if name not in ROLES:
-        raise ValueError(f"'role' or 'from' must be one of {', '.join(ROLES)}, got {speaker!r}")
-    if ROLES[name] == "assistant":
-        _check_spelling(fields, ("tool_calls",))
-    for key in WEIGHTS:
-        if (weight := fields.pop(key, 1)) != 1 and ROLES[name] == "assistant":
-            raise ValueError(
-                f"{key!r} must be 1, got {weight!r}; to exclude answers from the loss, put them in 'prompt'"
+    def check(self) -> None:
+        """Raise `ConfigError` unless the rows make a dataset."""
+        if len(self.invalid) > self.rows + self.bad.total():
+            raise ConfigError(
+                f"Most rows must be valid, got {len(self.invalid)} invalid ones. The first is {self.invalid[0]}"
             )
-    key = "value" if "value" in fields else "content"
-    content = _text(fields, key)
-    fields.pop(key, None)
-    calls = fields.pop("tool_calls", None) or fields.pop("function_call", None)
-    if name == "function_call":
-        calls = _decoded(content, key)
-        content = ""
-    if not content and not calls and ROLES[name] in ("user", "assistant"):
-        raise ValueError("'content' or 'value' must be a non-empty text")
-    # Other keys, such as "name" and "reasoning_content", are for the template.
-    message = fields | {"role": ROLES[name], "content": content}
-    if calls:
-        message["tool_calls"] = [_tool_call(call) for call in (calls if isinstance(calls, list) else [calls])]
-    return message
+        if not self.rows:
+            found = f"only answers that {min(self.bad)!r} marks as bad" if self.bad else "none"
+            raise ConfigError(f"The data must have at least one row, got {found}.")
+        if len(self.first_places) > 1:  # TRL treats all rows like the first.
+            kinds = " and ".join(f"{kind} in {place}" for kind, place in self.first_places.items())
+            raise ConfigError(
+                f"The rows must be all chats or all raw text with the same columns, got {kinds}. Convert one kind, "
+                "or read all strings alike with --text_format chat or raw."
+            )
+
+    def warn(self, dropped: Sequence[str] = ()) -> None:
+        """List everything that is left out, including the parts that the chat template has `dropped`."""
+        if world()[0] != 0:
+            return
+        total = self.rows + len(self.invalid) + self.bad.total()
+        if ignored := sorted(self.ignored - self.bad.keys()):
+            logger.warning("Ignored these columns of the data: %s.", ", ".join(map(repr, ignored)))
+        if dropped:
+            logger.warning("The chat template ignores %s.", ", ".join(dropped))
+        for column, count in self.bad.items():
+            advice = "If the column means something else, rename it."
+            logger.warning("Left out %d of %d rows whose answer %r marks as bad. %s", count, total, column, advice)
+        if self.invalid:
+            logger.warning("Skipped %d of %d rows. The first is %s", len(self.invalid), total, self.invalid[0])
+
+    def explain_strings(self) -> None:
+        """Print whether rows of strings get the chat template."""
+        if world()[0] != 0:
+            return
+        if self.raw_rows:
+            print(f"Read {self.raw_rows} rows as raw text, without adding a chat template (see --text_format).")
+        if self.wrapped_rows:
+            print(f"Read {self.wrapped_rows} rows of strings as chats. --text_format raw omits the chat template.")
 
 
-def _tool_call(entry: Any) -> dict[str, Any]:
-    """Convert a call to the form of chat templates, in which the arguments are an object."""
-    call = normalized(entry)
-    function = normalized(call.get("function", call))
-    if "name" not in function:
-        raise ValueError(f"a tool call must have a 'name', got {entry!r:.60}")
-    others = [key for key, value in function.items() if value and str(value).startswith("{")]
-    if others and "arguments" not in function:
-        raise ValueError(f"a tool call must have its arguments in 'arguments', got {others[0]!r}")
-    arguments = _decoded(function.get("arguments") or {}, "arguments")
-    identifier = {"id": call["id"]} if "id" in call else {}
-    return identifier | {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
+def _readings(
+    read: Callable[[], Iterable[Row]],
+    convert: Converter,
+    template: Template,
+    text_format: str,
+    skip_invalid: bool,
+    report: _Report,
+) -> Iterator[tuple[str, Chat, RawText | None]]:
+    """Yield the place and chat of each row to train on, and its raw text if that is used instead."""
+    bad_answers = BadAnswers(read)
+    for place, row in read():
+        try:
+            chat = convert(row)
+            raw = _raw_reading(chat, template, text_format)
+        except ValueError as error:
+            if not skip_invalid:
+                raise ConfigError(f"{place}: {error}") from None
+            report.invalid.append(f"{place}: {error}")
+            continue
+        if chat.rejected is None and (column := bad_answers.column_of(place, row)):
+            report.bad[column] += 1
+        else:
+            report.add(place, chat, raw)
+            yield place, chat, raw
 
 
-def _check_template(tokenizer: Any, place: str, chat: Chat) -> None:
-    advice = "Change the data, or choose another template with --chat_template_path."
-    try:
-        text = tokenizer.apply_chat_template(chat.messages, tools=chat.tools, tokenize=False)
-    except Exception as error:  # A template is a program, and can raise anything.
-        raise ConfigError(f"{place}: the chat template rejects it ({shorten(str(error), 150)}). {advice}") from None
+def _raw_reading(chat: Chat, template: Template, text_format: str) -> RawText | None:
+    """Return a row's raw text, or None if it gets the chat template. Raise `ValueError` if neither suits it."""
+    if text_format == "chat":
+        if not chat.messages:
+            raise ValueError("a row must have a prompt and an answer with --text_format chat, got undivided text")
+        return None
+    if chat.raw and (text_format == "raw" or not chat.messages or template.is_applied_to(chat.raw.columns["prompt"])):
+        return chat.raw
     for message in chat.messages:
-        if any(call["function"]["name"] not in text for call in message.get("tool_calls", [])):
-            raise ConfigError(f"{place}: the chat template would drop its tool calls. {advice}")
+        # An answer may begin with a control token of its own, such as that of a tool call.
+        if message["role"] in ("system", "user") and template.opens(message["content"]):
+            raise ValueError(
+                f"a message must not have a chat template of its own, got {message['content']!r:.60}; remove it, or "
+                "pass --text_format chat to add another"
+            )
+    return None
+
+
+def _chat_columns(chat: Chat) -> dict[str, Any]:
+    """Return a chat under TRL's column names."""
+    cut = chat.prompt_length
+    row: dict[str, Any]
+    if cut is None:
+        row = {"messages": chat.messages}
+    elif chat.rejected is None:
+        row = {"prompt": chat.messages[:cut], "completion": chat.messages[cut:]}
+    else:
+        row = {"prompt": chat.messages[:cut], "chosen": chat.messages[cut:], "rejected": chat.rejected}
+    row["tools"] = json.dumps(chat.tools) if chat.tools else None
+    if chat.template_options:
+        row["chat_template_kwargs"] = chat.template_options
+    return row

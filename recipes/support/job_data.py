@@ -1,7 +1,9 @@
 """Load and check everything that a job reads before its model: the options, the tokenizer and the data."""
 
+import logging
 import math
 from collections.abc import Callable, Iterator
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from textwrap import shorten
@@ -15,13 +17,24 @@ from trl.chat_template_utils import get_training_chat_template
 
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.support.chats import Converter, chat_dataset, rows_in, to_chat
+from decent_opt.recipes.support.chat_fields import Fields
+from decent_opt.recipes.support.chat_formats import CONVERSATIONS, Chat, to_chat, to_text
+from decent_opt.recipes.support.chat_tables import rows_in
+from decent_opt.recipes.support.chats import Converter, chat_dataset, is_raw
 from decent_opt.recipes.support.job_checks import check_data_options, check_training_options
 from decent_opt.recipes.support.job_model import check_model_options, hub_options
 from decent_opt.recipes.support.job_options import Settings
 from decent_opt.recipes.support.models import pretrained
+from decent_opt.recipes.support.reasoning import (
+    can_prompt_with_empty_block,
+    inserts_empty_block,
+    with_empty_block_in_prompts,
+    with_masked_labels,
+)
 from decent_opt.recipes.support.rows import Row
-from decent_opt.recipes.support.workers import one_first
+from decent_opt.recipes.support.workers import one_first, world
+
+logger = logging.getLogger(__name__)
 
 
 def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) -> tuple[Any, Any, Any]:
@@ -52,20 +65,21 @@ def load_data(
     settings: Settings, arguments: Any, tokenizer: Any, convert: Converter = to_chat
 ) -> tuple[Any, Any, tuple[str, str]]:
     """Return the training set, the test set or None, and the digests of their content."""
-    if template := getattr(arguments, "chat_template_path", None):
-        _check_template_source(template)
-        tokenizer = None  # SFTTrainer replaces the template, so the present one says nothing about the data.
-    elif tokenizer.chat_template is None:
-        raise ConfigError(
-            f"--model must have a chat template, got {settings.model!r}, which has none. Choose an instruction-tuned "
-            "model, or pass a Jinja file or another model's name to sft as --chat_template_path."
-        )
-    elif getattr(arguments, "assistant_only_loss", False):
-        _check_assistant_masks(settings, tokenizer)
-    load = partial(chat_dataset, tokenizer=tokenizer, convert=convert, skip_invalid=settings.skip_invalid_rows)
+    tokenizer = _training_tokenizer(settings, arguments, tokenizer)
+    if hasattr(arguments, "dataset_text_field"):
+        convert = partial(_convert_or_take_text, convert, arguments.dataset_text_field, settings.text_format)
+    load = partial(
+        chat_dataset,
+        tokenizer=tokenizer,
+        convert=convert,
+        skip_invalid=settings.skip_invalid_rows,
+        text_format=settings.text_format,
+    )
     rows = partial(rows_in, settings.data) if settings.data else _mixture(settings)
     train_set, train_digest = load(rows)
     test_set, test_digest = load(partial(rows_in, settings.test)) if settings.test else (None, "")
+    _check_loss_options(arguments, train_set)
+    train_set, test_set = _without_empty_reasoning(arguments, tokenizer, train_set, test_set)
     if size := settings.test_split_size:
         if not 0 < size <= 1 - 1 / len(train_set):
             raise ConfigError(f"--test_split_size must be a fraction that leaves rows to train on, got {size}.")
@@ -77,29 +91,79 @@ def load_data(
     return train_set, test_set, (train_digest, test_digest)
 
 
-def _check_template_source(template: str) -> None:
+def _training_tokenizer(settings: Settings, arguments: Any, original: Any) -> Any:
+    """Return a tokenizer with the template and the tokens that the trainer will use. The original is not changed."""
+    source = getattr(arguments, "chat_template_path", None)
+    needs_masks = getattr(arguments, "assistant_only_loss", False)
+    if not (source or needs_masks or getattr(arguments, "eos_token", None)):
+        return original
+    tokenizer = deepcopy(original)
+    tokenizer.eos_token = arguments.eos_token or tokenizer.eos_token
+    if source:
+        _replace_template(tokenizer, source)
+    if needs_masks and tokenizer.chat_template and "endgeneration" not in str(tokenizer.chat_template):
+        try:
+            tokenizer.chat_template = get_training_chat_template(tokenizer)
+        except ValueError:
+            raise ConfigError(
+                f"--assistant_only_loss must be false for {source or settings.model!r}, whose chat template does not "
+                "mark the assistant's tokens, got true."
+            ) from None
+    return tokenizer
+
+
+def _replace_template(tokenizer: Any, source: str) -> None:
+    """Apply `chat_template_path` as TRL does, whose `clone_chat_template` needs the loaded model."""
     try:
-        if template.endswith((".jinja", ".j2")):
-            Path(template).read_text("utf-8")
-        else:
-            AutoTokenizer.from_pretrained(template)
+        if source.endswith((".jinja", ".j2")):
+            tokenizer.chat_template = Path(source).read_text("utf-8")
+            return
+        other = AutoTokenizer.from_pretrained(source)
+        tokenizer.chat_template = other.get_chat_template()
     except (OSError, ValueError):
         raise ConfigError(
-            f"--chat_template_path must be an existing .jinja file or a model's name, got {template!r}."
+            f"--chat_template_path must be an existing .jinja file or a chat model's name, got {source!r}."
         ) from None
+    vocabulary = tokenizer.get_vocab()
+    tokenizer.add_tokens([token for token in other.added_tokens_decoder.values() if token.content not in vocabulary])
+    tokenizer.eos_token = other.eos_token
 
 
-def _check_assistant_masks(settings: Settings, tokenizer: Any) -> None:
-    """Raise `ConfigError` unless the chat template marks the assistant's tokens, or TRL has a variant that does."""
-    if "endgeneration" in str(tokenizer.chat_template):
+def _convert_or_take_text(convert: Converter, column: str, text_format: str, row: dict[str, Any]) -> Chat:
+    """Convert a row, unless the job asks for its text column and TRL would read that column too."""
+    is_requested = column != "text" or (text_format == "raw" and column in row)
+    if is_requested and not Fields(row).first_of(("completion", *CONVERSATIONS)):
+        return to_text(row, column)
+    return convert(row)
+
+
+def _check_loss_options(arguments: Any, train_set: Any) -> None:
+    if not is_raw(train_set):
         return
-    try:
-        get_training_chat_template(tokenizer)
-    except ValueError:
-        raise ConfigError(
-            f"--assistant_only_loss must be false for {settings.model!r}, whose chat template does not mark the "
-            "assistant's tokens, got true."
-        ) from None
+    if getattr(arguments, "assistant_only_loss", False):
+        raise ConfigError("--assistant_only_loss must be false for raw text, which has no messages, got true.")
+    if getattr(arguments, "completion_only_loss", None) and "completion" not in train_set.column_names:
+        raise ConfigError("--completion_only_loss must be unset for text without a completion, got true.")
+
+
+def _without_empty_reasoning(arguments: Any, tokenizer: Any, train_set: Any, test_set: Any) -> tuple[Any, Any]:
+    """Return both datasets with the template's empty reasoning blocks excluded from the loss."""
+    is_dpo = "chosen" in train_set.column_names
+    is_affected = can_prompt_with_empty_block if is_dpo else inserts_empty_block
+    if is_raw(train_set) or not is_affected(tokenizer):
+        return train_set, test_set
+    if not (is_dpo or tokenizer.is_fast):  # Only fast tokenizers map characters to tokens.
+        logger.warning("The loss includes the template's empty reasoning blocks, because the tokenizer has no offsets.")
+        return train_set, test_set
+    if world()[0] == 0:
+        print("The chat template adds an empty reasoning block to answers without reasoning. The loss excludes it.")
+    exclude: Callable[[Any], Any] = with_empty_block_in_prompts
+    if not is_dpo:
+        completion_only = "completion" in train_set.column_names and arguments.completion_only_loss is not False
+        exclude = partial(with_masked_labels, tokenizer=tokenizer, arguments=arguments, completion_only=completion_only)
+    if test_set is not None and not is_raw(test_set):
+        test_set = exclude(test_set)
+    return exclude(train_set), test_set
 
 
 def _mixture(settings: Settings) -> Callable[[], Iterator[Row]]:

@@ -89,7 +89,7 @@ def each_object(name: str) -> Iterator[Row]:
     on_hub = not files and (":" in name or Path(name).is_dir())
     rows = 0
     with _reading(place):
-        if ending(Path(place)) in ENDINGS - JSON:
+        if files and ending(Path(place)) in ENDINGS - JSON:
             raise ValueError("the format must be JSON, JSON Lines, Parquet or Arrow, got a spreadsheet; convert it")
         for where, cells in _hub(name, ()) if on_hub else _file(Path(place), encoding, (), whole=False):
             rows += 1

@@ -115,7 +115,7 @@ def test_common_file_variants(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("row", "message"),
     [
-        ({"question": "a", "answer": "b"}, r"a row must have 'messages' .*, got the keys \['question', 'answer'\]"),
+        ({"q": "a", "a": "b"}, r"a row must have 'messages' .*, got the keys \['q', 'a'\]"),
         ({"messages": []}, r"'messages' must be a non-empty list, got \[\]"),
         ({"messages": "Hello"}, "'messages' must be JSON, got the text 'Hello'"),
         ({"messages": ["Hello"]}, "message 1 of 'messages': expected a JSON object, got 'Hello'"),
@@ -136,8 +136,6 @@ def test_common_file_variants(name: str, tmp_path: Path) -> None:
         (FORMATS["messages"] | {"sytem": "a"}, "must be spelled 'system', got 'sytem'"),
         ({"messages": [USER, ASSISTANT | {"tool_call": CALL}]}, "must be spelled 'tool_calls', got 'tool_call'"),
         (FORMATS["prompt"] | {"system_prompt": "a"}, "must be spelled 'system', got 'system_prompt'"),
-        (FORMATS["prompt"] | {"input": "c"}, "a row with 'input' must have 'instruction' and 'output'"),
-        (FORMATS["prompt"] | {"history": [["a", "b"]]}, "a row with 'history' must have 'instruction' and 'output'"),
         (
             {"messages": [USER, ASSISTANT | {"tool_calls": [{"name": "add", "args": {"a": 1}}]}]},
             "a tool call must have its arguments in 'arguments', got 'args'",
@@ -161,7 +159,12 @@ def test_a_bad_row_is_named(row: dict[str, Any], message: str, tmp_path: Path) -
     [
         ("a.jsonl", "", "has no rows"),
         ("a.jsonl", json.dumps(FORMATS["prompt"]) + '\n{"prompt": "cut', "line 2 is not valid JSON"),
-        ("a.csv", "prompt,completion\na,b\n", "must be JSON, JSON Lines, Parquet or Arrow, got a spreadsheet"),
+        ("a.csv", "prompt,completion\n", "has no rows"),
+        ("a.csv", "", "must begin with a header"),
+        ("a.csv", "prompt,completion\na,b,c\n", "line 2 must have 2 cells"),
+        ("a.tsv", "prompt\tcompletion\n[{'role': 'user', 'content': 'a'} {}]\tb", "messages in 'prompt' as JSON"),
+        ("missing.csv", None, "missing.csv cannot be read"),
+        ("a.xlsx", "prompt,completion\na,b\n", "must be JSON, JSON Lines, Parquet or Arrow, got a spreadsheet"),
         ("missing.jsonl", None, "missing.jsonl cannot be read"),
     ],
 )

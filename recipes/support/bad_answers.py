@@ -1,0 +1,52 @@
+"""Recognize the rows of unpaired preference data, such as KTO's, whose answer is marked as bad."""
+
+from collections.abc import Callable, Iterable
+from functools import cached_property
+from typing import Any
+
+from decent_opt.recipes.support.chat_fields import Fields
+from decent_opt.recipes.support.rows import Row, same
+
+COLUMNS = ("label", "kto_tag", "desirable", "correct", "is_correct", "thumbs_up")
+BAD = {"false", "bad", "rejected", "undesirable", "incorrect"}
+BAD_OR_CLASS = {"0", "-1", "no"}
+GOOD = {"true", "1", "yes", "good", "chosen", "accepted", "desirable", "correct"}
+
+
+class BadAnswers:
+    """Find the column that marks a row's answer as bad.
+
+    Args:
+        read: returns a new iterator over all rows.
+    """
+
+    def __init__(self, read: Callable[[], Iterable[Row]]) -> None:
+        self._read = read
+
+    def column_of(self, place: str, row: dict[str, Any]) -> str | None:
+        """Return the column that marks this row as bad, if any does."""
+        for column, mark in _marks(row).items():
+            if mark in BAD or (mark in BAD_OR_CLASS and (_source(place), column) not in self._class_columns):
+                return column
+        return None
+
+    @cached_property
+    def _class_columns(self) -> set[tuple[str, str]]:
+        """The (file, column) pairs in which a value such as 0 is a class, and not a verdict on the answer."""
+        found = set()
+        for place, row in self._read():
+            for column, mark in _marks(row).items():
+                is_classified_text = column == "label" and "text" in Fields(row)
+                if is_classified_text or mark not in BAD | BAD_OR_CLASS | GOOD:
+                    found.add((_source(place), column))
+        return found
+
+
+def _marks(row: dict[str, Any]) -> dict[str, str]:
+    fields = Fields(row)
+    return {column: same(str(fields[column])) for column in COLUMNS if fields.has_content(column)}
+
+
+def _source(place: str) -> str:
+    """Return the file of a place such as "line 7 of a.jsonl"."""
+    return place.partition(" of ")[2]

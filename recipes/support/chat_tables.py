@@ -1,0 +1,78 @@
+"""Read the rows of chat data from files and datasets, including CSV files, whose columns are not known beforehand."""
+
+import ast
+import csv
+import io
+import json
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from decent_opt.errors import ConfigError
+from decent_opt.recipes.support.chat_formats import ANSWERS, CONVERSATIONS, PROMPTS
+from decent_opt.recipes.support.files import ending, find, text_of
+from decent_opt.recipes.support.preferences import SIDES
+from decent_opt.recipes.support.rows import HEADER_WITHIN, Row, csv_rows
+from decent_opt.recipes.support.tables import each_object
+
+CSV = (".csv", ".tsv", ".tab")
+KNOWN_COLUMNS = {*CONVERSATIONS, *PROMPTS, *ANSWERS, "text"}.union(*SIDES)
+_MESSAGES = re.compile(
+    r"""\s*(\[\s*)?\{(?=.*["'](role|from)["']:)(?=.*["'](content|value|tool_calls)["']:)""", re.DOTALL
+)
+
+
+def rows_in(data: Sequence[str]) -> Iterator[Row]:
+    """Yield the unconverted rows of files, glob patterns or Hub datasets, each with its place."""
+    for pattern in data:
+        files, encoding = find(pattern)
+        if not files:
+            yield from each_object(pattern)
+        for file in files:
+            if ending(file) in CSV:
+                yield from _csv_objects(file, encoding)
+            else:
+                yield from each_object(f"{file}:{encoding}" if encoding else str(file))
+
+
+def _csv_objects(file: Path, encoding: str) -> Iterator[Row]:
+    has_rows = False
+    try:
+        text = text_of(file, encoding).replace("\r\n", "\n")
+        for place, cells in csv_rows(text, _column_names(text)):
+            has_rows = True
+            yield f"{place} of {file}", {name: _cell_value(place, name, cell) for name, cell in cells.items()}
+    except ConfigError:
+        raise
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{file}: {error}") from None
+    if not has_rows:
+        raise ConfigError(f"{file} has no rows")
+
+
+def _column_names(text: str) -> list[str]:
+    """Return the header, which is the first row with the most known names, under any delimiter."""
+    top = text[: csv.field_size_limit()][: 2**20]
+    candidates: list[list[str]] = []
+    for delimiter in ",;\t|":
+        reader = csv.reader(io.StringIO(top, newline=""), delimiter=delimiter, skipinitialspace=True)
+        candidates += islice(reader, HEADER_WITHIN)
+    header = max(candidates, key=lambda row: len(KNOWN_COLUMNS & {name.strip().lower() for name in row}), default=[])
+    names = list(filter(str.strip, header))  # The index that pandas writes has no name.
+    if not names:
+        raise ValueError("a table must begin with a header such as prompt,completion, got none")
+    return names
+
+
+def _cell_value(place: str, column: str, cell: str) -> Any:
+    """Parse a cell that holds messages, as JSON or as the Python literal that pandas writes. Others stay text."""
+    if not _MESSAGES.match(cell):
+        return cell
+    with suppress(ValueError, RecursionError):
+        return json.loads(cell)
+    with suppress(SyntaxError, TypeError, ValueError):
+        return ast.literal_eval(cell)
+    raise ValueError(f"{place} must have its messages in {column!r} as JSON, got {cell!r:.60}")
