@@ -11,12 +11,18 @@ from typer.testing import CliRunner
 import decent_opt
 from decent_opt._version import __version__
 from decent_opt.cli import app, topology
-from decent_opt.cli.doctor import host_checks
+from decent_opt.cli.doctor import host_checks, import_checks
 from decent_opt.cli.tables import in_bytes
 from decent_opt.config.method import TITLES
 from decent_opt.topology import NAMES
 
 runner = CliRunner(env={"COLUMNS": "120", "NO_COLOR": "1", "TERM": "dumb"})
+
+
+@pytest.fixture(autouse=True)
+def skip_imports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They take seconds. tests/packaging/test_extras.py runs them."""
+    monkeypatch.setattr(import_checks, "import_errors", lambda groups: [""] * len(groups))
 
 
 def test_version() -> None:
@@ -223,7 +229,7 @@ def test_bytes_are_printed_in_a_unit_that_fits(count: float, text: str) -> None:
     [("2.13.0+cpu", (2, 13)), ("2.11", (2, 11)), ("2.12.0a0+git1", (2, 12)), ("3.0rc1", (3, 0)), ("2", (2,))],
 )
 def test_release_numbers(text: str, release: tuple[int, ...]) -> None:
-    assert host_checks._release(text) == release
+    assert host_checks.release_of(text) == release
 
 
 def test_compressors_are_listed_with_their_laws_and_speeds() -> None:

@@ -55,7 +55,7 @@ def doctor(
             typer.echo(f"decent-opt: {error}", err=True)
             raise typer.Exit(2) from None
 
-    from decent_opt.cli.doctor import host_checks  # imports torch, which `--version` and `--help` do not need
+    from decent_opt.cli.doctor import host_checks, import_checks  # They import torch, which `--help` does not need.
 
     if warning := host_checks.rdma_warning():
         typer.echo(f"{warning}\n")
@@ -63,11 +63,12 @@ def doctor(
     if gloo:
         checks.append(host_checks.live_check("gloo"))
     sections = {
-        "packages": host_checks.packages(),
+        "packages": [*host_checks.packages(), *host_checks.optional_packages()],
         "devices": [*host_checks.devices(), host_checks.compiled_code(), host_checks.host_memory()],
         "backends": host_checks.backends(),
         "network": [*host_checks.messages(), host_checks.rdma()],
         "live checks": checks,
+        "integrations": import_checks.check_integrations(),
     }
     console = plain_console()
     for title, findings in sections.items():
@@ -75,12 +76,6 @@ def doctor(
         for finding in findings:
             rows.add_row(finding.name, finding.value, style="bold red" if finding.problem else "")
         console.print(rows)
-    rows = table("integrations", "decent_opt.integrations", "framework", "installed")
-    for one in host_checks.integrations():
-        rows.add_row(one.name, one.distribution, one.installed or "no")
-    for distribution in host_checks.OTHER_FRAMEWORKS:
-        rows.add_row("(none needed)", distribution, host_checks.installed_version(distribution) or "no")
-    console.print(rows)
     if not patches:
         typer.echo(
             f"decent-opt has {sum(map(len, PATCHES.values()))} patches for other packages; --patches lists them."

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 import typer
 
-from decent_opt.cli.doctor import host_checks
+from decent_opt.cli.doctor import host_checks, import_checks
 from decent_opt.cli.tables import rounded
 from decent_opt.communication import Transport, bandwidth_test, connect, host_groups
 from decent_opt.communication.bandwidth_test import (
@@ -56,7 +56,13 @@ def run() -> bool:
         complain(f"{host_name()}: {' '.join(problems)}")
         return False
     with joined(_ONE_WAIT, _ALL_IN_ALL) as device:
-        return report(device)
+        can_train = report(device)
+    # After the last collective, because imports can take longer than the ranks wait for each other.
+    findings = import_checks.check_integrations() if can_train and os.environ["LOCAL_RANK"] == "0" else []
+    problems = [finding.problem for finding in findings if finding.problem]
+    for problem in problems:
+        complain(f"{host_name()}: {problem}")
+    return can_train and not problems
 
 
 def report(device: torch.device) -> bool:

@@ -1,7 +1,7 @@
 """The checks of `decent-opt doctor`: what is installed and what works on this machine.
 
-No framework is imported: versions come from the installed metadata, and an integration counts as shipped if its module
-can be found. The live checks start two real workers that average one number.
+Versions come from the installed metadata, and `import_checks.py` imports the frameworks. The live checks start two real
+workers that average one number.
 """
 
 from __future__ import annotations
@@ -92,11 +92,16 @@ def packages() -> list[Finding]:
         problem = None
         if found is None:
             problem = f"{name} is not installed. Run `pip install {name}`."
-        elif _release(found) < lowest:
+        elif release_of(found) < lowest:
             wanted = ".".join(map(str, lowest))
             problem = f"{name} must be version {wanted} or newer, got {found}. Run `pip install -U {name}`."
         findings.append(Finding(name, found or "not installed", problem))
     return findings
+
+
+def optional_packages() -> list[Finding]:
+    """Return the versions of the optional packages that are installed."""
+    return [Finding(name, found) for name in _OPTIONAL if (found := installed_version(name))]
 
 
 def versions() -> dict[str, str]:
@@ -108,7 +113,7 @@ def versions() -> dict[str, str]:
         found["CUDA"] = torch.version.cuda
     if torch.cuda.is_available() and dist.is_nccl_available():
         found["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
-    return found | {name: release for name in _OPTIONAL if (release := installed_version(name))}
+    return found | {finding.name: finding.value for finding in optional_packages()}
 
 
 def host_facts() -> dict[str, str]:
@@ -208,7 +213,7 @@ def integrations() -> list[Integration]:
 def deepspeed_warning() -> str:
     """Return a warning if the installed DeepSpeed may have bugs that corrupt training, and otherwise ""."""
     found = installed_version("deepspeed")
-    if found is None or _release(found) != (0, 18):
+    if found is None or release_of(found) != (0, 18):
         return ""
     return (
         f"Warning: DeepSpeed {found} may train incorrectly in stage 0 with bf16 and in stage 3 on CPUs, also without "
@@ -271,7 +276,7 @@ def _cause(error: Exception) -> str:
     return next(told, type(error).__name__)
 
 
-def _release(text: str) -> tuple[int, ...]:
+def release_of(text: str) -> tuple[int, ...]:
     """Return a version's major and minor numbers, such as (2, 13) for "2.13.0+cpu"."""
     numbers = []
     for part in text.split("+")[0].split(".")[:2]:
