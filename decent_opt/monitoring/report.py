@@ -89,6 +89,7 @@ class RunReport:
         self._measurement = Measurement(clock, Network(workers=1, hosts=1))
         self._method: Method | None = None
         self._keeps_layout = True
+        self._has_host_size = False
         self._sparse_options: dict[str, object] = {}
         self._slices = 1
         self._weight_share = 1.0
@@ -127,6 +128,7 @@ class RunReport:
         names = names - {"cache_device", "cache_gb"} if config.slices > 1 else names | {"weight_share"}
         self.sharding_options = sorted(config.active_options() & names)
         self._keeps_layout = config.shard_group_size is None
+        self._has_host_size = isinstance(config.host_size, int)
         self.configure_slices(config)
 
     def configure_slices(self, config: DecentConfig) -> None:
@@ -423,7 +425,7 @@ class RunReport:
         """Print the method and the reason, below the launcher's line if it has one for this model."""
         network = self._network
         reason = f"chosen because {method.reason}"
-        run = describe_run(method, network, self.is_sharded)
+        run = describe_run(method, network, self.is_sharded, self._emulates_hosts)
         lines = announcements.take_lines(self, method.algorithm)
         if self._prints and lines:
             lines[-1] = with_details(lines[-1], f"this method was {reason}", run)
@@ -454,6 +456,8 @@ class RunReport:
         total = Costs(sent_bytes=summary.sent_bytes, plain_bytes=summary.plain_bytes)
         traffic = f"{format_count(self._steps, 'step')} {when}: {self._describe_bytes(total)}"
         times = describe_times(self._measurement, summary, baseline(self.engine), is_lower_bound=self.plain_sends_more)
+        if self._emulates_hosts:
+            times = [*times[:1], "the hosts are emulated on one machine, so no speedup is expected or estimated"]
         self.note(with_details(traffic, *times))
         self._note_foreign_traffic()
 
@@ -493,7 +497,7 @@ class RunReport:
         self.note(foreign_traffic_notice(self.replicas_option if replicas_may_help else None))
 
     def _advice(self) -> str | None:
-        if self._method is None or not self._has_times:
+        if self._method is None or not self._has_times or self._emulates_hosts:
             return None
         return advice_for_run(self._measurement, self._method, self.usage, self.info, self.plain_sends_more)
 
@@ -501,6 +505,11 @@ class RunReport:
         self._is_advised = True
         if (sentence := self._advice()) is not None:
             self.note(f"advice: {sentence}")
+
+    @property
+    def _emulates_hosts(self) -> bool:
+        """Whether `host_size` divides one machine into several hosts, to try a job without a cluster."""
+        return self._has_host_size and self._network.hosts == 1 < self._network.workers
 
     @property
     def _has_only_weights(self) -> bool:

@@ -12,7 +12,7 @@ _NOTABLE_HOST_SHARE = 0.1  # of the time, from which the summary mentions the co
 _RECIPIENTS = {"pd": "each neighbor", "cpd": "each neighbor", "blocks": "each other worker"}
 
 
-def describe_run(method: Method, network: Network, is_sharded: bool) -> str:
+def describe_run(method: Method, network: Network, is_sharded: bool, emulates_hosts: bool = False) -> str:
     """Return who communicates, and how large the messages are."""
     workers = f"{network.workers} workers"
     if network.ranks_per_worker > 1:
@@ -33,7 +33,10 @@ def describe_run(method: Method, network: Network, is_sharded: bool) -> str:
         size += f", and {100 * method.weight_share:g}% of the weights move per step"
     elif method.has_weights:
         size += ", and weights are sent losslessly when they change"
-    return f"{'shards' if is_sharded else workers} on {format_count(network.hosts, 'host')}; {size}"
+    hosts = (
+        f"{network.workers} hosts, emulated on one machine" if emulates_hosts else format_count(network.hosts, "host")
+    )
+    return f"{'shards' if is_sharded else workers} on {hosts}; {size}"
 
 
 def describe_bytes(costs: Costs, network: Network, baseline: str, *, is_lower_bound: bool, only_weights: bool) -> str:
