@@ -10,9 +10,11 @@ from types import ModuleType
 
 _EXTRAS = {
     "accelerate": "accelerate",
+    "datasets": "recipes",
     "deepspeed": "deepspeed",
     "matplotlib": "recipes",
     "openpyxl": "recipes",
+    "peft": "recipes",
     "PIL": "recipes",
     "prometheus_client": "monitoring",
     "safetensors": "recipes",
@@ -21,6 +23,7 @@ _EXTRAS = {
     "tokenizers": "recipes",
     "tqdm": "recipes",
     "transformers": "transformers",
+    "trl": "recipes",
 }
 
 

@@ -60,7 +60,9 @@ def copy(
 
 def _print_commands(recipe: Recipe) -> None:
     for job in recipe.jobs:
-        typer.echo(f"  {job.about}\n  ({job.cluster}):\n    {job.commands[0]}")
+        typer.echo(f"  {job.about}\n  ({job.cluster}):")
+        *starts, _plan = job.commands
+        typer.echo("    " + "\n      or\n    ".join(starts))
     if recipe.jobs:
         typer.echo("  Without a job file:")
     for line in recipe.launches:

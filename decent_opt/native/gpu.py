@@ -36,7 +36,7 @@ _FALLBACK = (
     "The Triton kernels are not used on %s. The torch operations that replace them need far more launches, which can "
     "add seconds to each step of a large model. %s"
 )
-_REQUIREMENTS = "Triton needs a C compiler and Python.h (on Debian and Ubuntu, `apt install gcc python3-dev`)."
+REQUIREMENTS = "Triton needs a C compiler and Python.h (on Debian and Ubuntu, `apt install gcc python3-dev`)."
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -80,14 +80,14 @@ def usable(device: torch.device, alike: Callable[[torch.device], bool]) -> bool:
             return True
         reason = "Their results differ from torch's on this device."
     except Exception as error:  # Triton, its compiler and the driver raise many exception types
-        reason = f"{_REQUIREMENTS} It failed with {type(error).__name__}: {error}"
+        reason = f"{REQUIREMENTS} It failed with {type(error).__name__}: {error}"
     logger.warning(_FALLBACK, device, reason)
     return False
 
 
 @cache
 def _warn_of_missing_triton(device: torch.device) -> None:
-    logger.warning(_FALLBACK, device, f"Run `pip install triton`. {_REQUIREMENTS}")
+    logger.warning(_FALLBACK, device, f"Run `pip install triton`. {REQUIREMENTS}")
 
 
 def on(device: torch.device) -> AbstractContextManager[object]:

@@ -1,12 +1,14 @@
 """Find the mistakes that transformers and TRL ignore, or report only after a large model has been loaded."""
 
 import re
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import torch
-from transformers import get_scheduler
+from huggingface_hub import get_token
+from transformers import Trainer, get_scheduler
 from transformers.integrations.integration_utils import get_available_reporting_integrations
 
 from decent_opt.errors import ConfigError
@@ -26,7 +28,7 @@ def check_training_options(settings: Settings, arguments: Any) -> None:
     for name in ("per_device_train_batch_size", "per_device_eval_batch_size", "gradient_accumulation_steps"):
         if (value := getattr(arguments, name)) < 1:
             raise ConfigError(f"--{name} must be at least 1, got {value}.")
-    if arguments.eval_strategy != "no" and not (settings.test or settings.test_split_size):
+    if arguments.eval_strategy != "no" and not (settings.test or settings.test_datasets or settings.test_split_size):
         raise ConfigError(
             f"--eval_strategy must be no without --test or --test_split_size, got {arguments.eval_strategy.value}."
         )
@@ -43,6 +45,13 @@ def check_training_options(settings: Settings, arguments: Any) -> None:
     if arguments.fsdp:
         keys = [key for key in arguments.fsdp_config if not key.startswith("xla")]
         check_keys(keys, FSDP_KEYS, "an option of the Trainer in fsdp_config")
+    if settings.chat_template and "{" not in settings.chat_template:
+        raise ConfigError(f"--chat_template must be Jinja text, got {settings.chat_template!r:.60}.")
+    if settings.chat_template and getattr(arguments, "chat_template_path", None):
+        raise ConfigError("Only one of --chat_template and --chat_template_path may be set, got both.")
+    if arguments.push_to_hub and arguments.process_index == 0 and not (arguments.hub_token or get_token()):
+        raise ConfigError("--push_to_hub must be false without a login, got true. Run `hf auth login`.")
+    _check_optimizer(arguments)
     _check_scheduler(arguments)
     _check_dpo_losses(arguments)
 
@@ -58,6 +67,15 @@ def check_data_options(arguments: Any, tokenizer: Any, train_set: Any) -> None:
     # Another model's template brings its own tokens.
     if token and not arguments.chat_template_path and token not in tokenizer.get_vocab():
         raise ConfigError(f"--eos_token must be in the model's vocabulary, got {token!r}.")
+
+
+def _check_optimizer(arguments: Any) -> None:
+    try:
+        with suppress(ValueError, NotImplementedError):  # Some optimizers can be selected only with the model.
+            Trainer.get_optimizer_cls_and_kwargs(arguments)
+    except ImportError as error:
+        reason = " ".join(str(error).split())
+        raise ConfigError(f"--optim must be installed, got {arguments.optim.value!r} ({reason}).") from None
 
 
 def _check_scheduler(arguments: Any) -> None:

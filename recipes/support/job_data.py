@@ -22,6 +22,7 @@ from decent_opt.recipes.support.chat_formats import CONVERSATIONS, Chat, to_chat
 from decent_opt.recipes.support.chat_tables import rows_in
 from decent_opt.recipes.support.chats import Converter, chat_dataset, is_raw
 from decent_opt.recipes.support.job_checks import check_data_options, check_training_options
+from decent_opt.recipes.support.job_kernels import check_kernels
 from decent_opt.recipes.support.job_model import check_model_options, hub_options
 from decent_opt.recipes.support.job_options import Settings
 from decent_opt.recipes.support.models import pretrained
@@ -53,6 +54,9 @@ def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) ->
         check_training_options(settings, arguments)
         check_model_options(settings, arguments)
         tokenizer = pretrained(AutoTokenizer, settings.model, **hub_options(settings, arguments))
+        check_kernels(settings, arguments)
+        if settings.chat_template:
+            tokenizer.chat_template = settings.chat_template
         train_set, test_set, digests = load(settings, arguments, tokenizer)
         check_data_options(arguments, tokenizer, train_set)
     # Ranks with different data would take different numbers of steps, and wait for each other forever.
@@ -75,17 +79,21 @@ def load_data(
         skip_invalid=settings.skip_invalid_rows,
         text_format=settings.text_format,
     )
-    rows = partial(rows_in, settings.data) if settings.data else _mixture(settings)
-    train_set, train_digest = load(rows)
-    test_set, test_digest = load(partial(rows_in, settings.test)) if settings.test else (None, "")
+    train_set, train_digest = load(_reader(settings.data, settings.datasets))
+    has_test_data = settings.test or settings.test_datasets
+    test_set, test_digest = load(_reader(settings.test, settings.test_datasets)) if has_test_data else (None, "")
     _check_loss_options(arguments, train_set)
     train_set, test_set = _without_empty_reasoning(arguments, tokenizer, train_set, test_set)
     if size := settings.test_split_size:
-        if not 0 < size <= 1 - 1 / len(train_set):
-            raise ConfigError(f"--test_split_size must be a fraction that leaves rows to train on, got {size}.")
+        rows = size * len(train_set) if size < 1 else size
+        if not 0 < rows <= len(train_set) - 1:
+            raise ConfigError(
+                f"--test_split_size must be a fraction or a count that leaves some of the {len(train_set)} rows to "
+                f"train on, got {size:g}."
+            )
         # TRL's own split has no seed, so each rank would hold out other rows.
         order = np.random.default_rng(arguments.seed).permutation(len(train_set))
-        held_out = math.ceil(size * len(order))
+        held_out = math.ceil(rows)
         test_set = train_set.select(order[:held_out])
         train_set = train_set.select(order[held_out:])
     return train_set, test_set, (train_digest, test_digest)
@@ -166,11 +174,13 @@ def _without_empty_reasoning(arguments: Any, tokenizer: Any, train_set: Any, tes
     return exclude(train_set), test_set
 
 
-def _mixture(settings: Settings) -> Callable[[], Iterator[Row]]:
-    """Load the job's `datasets`, and return a function that iterates over their rows."""
+def _reader(files: list[str], datasets: list[Any]) -> Callable[[], Iterator[Row]]:
+    """Return a function that iterates over the rows of the files or, without any, of the datasets."""
+    if files:
+        return partial(rows_in, files)
     # TRL concatenates only datasets whose columns have the same types, but needs all of them to apply fractions.
-    has_fractions = any(getattr(entry, "fraction", None) is not None for entry in settings.datasets)
-    groups = [settings.datasets] if has_fractions else [[entry] for entry in settings.datasets]
+    has_fractions = any(entry.fraction is not None for entry in datasets)
+    groups = [datasets] if has_fractions else [[entry] for entry in datasets]
     parts = list(map(_load_datasets, groups))
     return lambda: ((f"row {number} of {name}", row) for name, rows in parts for number, row in enumerate(rows, 1))
 
@@ -179,7 +189,10 @@ def _load_datasets(entries: list[Any]) -> tuple[str, Any]:
     """Return the names of some datasets, and their concatenation."""
     names = " + ".join(str(entry.data_files or entry.path) for entry in entries)
     try:
-        return names, get_dataset(DatasetMixtureConfig(entries))["train"]
+        rows = get_dataset(DatasetMixtureConfig(entries))["train"]
+        if (weight := entries[0].weight) not in (None, 1):  # Such an entry has no fraction, so it is alone.
+            rows = rows.shuffle(seed=entries[0].seed).select(range(int(len(rows) * weight)))
+        return names, rows
     except Exception as error:  # many types: no network, an unknown name, subset or split, a malformed file
         reason = shorten(str(error.__cause__ or error), 250)
         raise ConfigError(f"datasets must be readable, got {names} ({reason})") from None

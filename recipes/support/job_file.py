@@ -7,7 +7,8 @@ become flags wherever a flag can express them.
 import os
 import sys
 from argparse import Action, Namespace
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import fields
 from datetime import date
 from difflib import get_close_matches
@@ -15,21 +16,22 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from trl import TrlParser
-from trl.scripts.utils import DatasetConfig
 
 from decent_opt.config.sources import read_mapping
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.support.job_options import Settings
+from decent_opt.recipes.support.job_dialects import ADVICE, translate
+from decent_opt.recipes.support.job_options import DatasetEntry, Settings
 from decent_opt.recipes.support.progress import hide_library_bars_in_pipes
 
-# Pairs of options that set the same thing. A flag for either one replaces both in the job file.
+# Groups of options that set the same thing. A flag for one of them replaces all in the job file.
 ALTERNATIVES = (
     ("model", "model_name_or_path"),
     ("data", "datasets"),
-    ("test", "test_split_size"),
+    ("test", "test_split_size", "test_datasets"),
     ("lora", "lora_r"),
     ("target_modules", "lora_target_modules"),
 )
+_TYPO_SIMILARITY = 0.85  # difflib's default suggests any option with the same first word.
 
 
 class JobParser(TrlParser):
@@ -54,27 +56,31 @@ class JobParser(TrlParser):
 
     def flags_with_job(self, flags: list[str]) -> list[str]:
         """Return the flags of the job file that `--config` names, followed by the given ones."""
-        given = self.parse_args(flags, Namespace(**{name: None for pair in ALTERNATIVES for name in pair}))
+        names = [*(name for group in ALTERNATIVES for name in group), "eval_strategy", "do_eval"]
+        given = self.parse_args(flags, Namespace(**dict.fromkeys(names)))
         job = dict(read_mapping("--config", Path(given.config), is_json=False)) if given.config else {}
+        with _naming(given.config):
+            job = translate(job, self._options, _evaluates(job, given))
         if given.lora is not None:
             job.pop("use_peft", None)
         elif given.lora_r is not None and job.get("lora"):  # The flag replaces only the rank.
             job["use_peft"] = True
-        for pair in ALTERNATIVES:
-            in_flags = [name for name in pair if getattr(given, name) is not None]
-            if len(in_flags) == 2 or all(job.get(name) for name in pair):
-                raise ConfigError(f"Only one of --{pair[0]} and --{pair[1]} may be set, got both.")
+        for group in ALTERNATIVES:
+            in_flags = [name for name in group if getattr(given, name) is not None]
+            for chosen in (in_flags, [name for name in group if job.get(name)]):
+                if len(chosen) > 1:
+                    raise ConfigError(f"Only one of --{chosen[0]} and --{chosen[1]} may be set, got both.")
             if in_flags:
-                job = {key: value for key, value in job.items() if key not in pair}
-        try:
+                job = {key: value for key, value in job.items() if key not in group}
+        with _naming(given.config):
             return self._flags_of(job) + flags
-        except ConfigError as error:
-            raise ConfigError(f"{given.config}: {error}") from None
 
     def _flags_of(self, job: dict[str, Any]) -> list[str]:
         """Convert a job's values to flags, and make the others defaults."""
-        check_keys(job, [*self._options, "env"], "a flag of --help")
-        _check_datasets(job.get("datasets", []))
+        problems = [_unknown_keys(job, [*self._options, "env"], "a flag of --help")]
+        problems += [_unknown_dataset_keys(name, job.get(name, [])) for name in ("datasets", "test_datasets")]
+        if any(problems):
+            raise ConfigError("; ".join(filter(None, problems)) + ".")
         variables = job.pop("env", {})
         if not isinstance(variables, dict):
             raise ConfigError(f"env must map environment variables to values, got {variables!r}.")
@@ -133,17 +139,40 @@ def _is_word(value: Any) -> bool:
     return isinstance(value, str | int | float | date) and not isinstance(value, bool)
 
 
-def _check_datasets(datasets: Any) -> None:
+def _evaluates(job: dict[str, Any], given: Namespace) -> bool:
+    """Return whether the flags or the job file ask for evaluation."""
+    strategy = given.eval_strategy or job.get("eval_strategy") or job.get("evaluation_strategy") or "no"
+    return strategy != "no" or bool(job.get("do_eval") if given.do_eval is None else given.do_eval)
+
+
+@contextmanager
+def _naming(file: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{file}: {error}") from None
+
+
+def _unknown_dataset_keys(name: str, datasets: Any) -> str:
     if not isinstance(datasets, list) or not all(isinstance(entry, dict) and "path" in entry for entry in datasets):
-        raise ConfigError(f"datasets must be a list of entries that each have a path, got {datasets!r}.")
-    known = [item.name for item in fields(DatasetConfig)]
-    for entry in datasets:
-        check_keys(entry, known, f"one of {', '.join(known)} in datasets")
+        return f"{name} must be a list of entries that each have a path, got {datasets!r}"
+    known = [item.name for item in fields(DatasetEntry)]
+    keys = dict.fromkeys(key for entry in datasets for key in entry)
+    return _unknown_keys(keys, known, f"one of {', '.join(known)} in {name}")
 
 
 def check_keys(keys: Iterable[str], known: list[str], allowed: str) -> None:
-    """Raise `ConfigError` for an unknown key, and suggest the closest one."""
+    """Raise one `ConfigError` that lists all unknown keys."""
+    if problem := _unknown_keys(keys, known, allowed):
+        raise ConfigError(f"{problem}.")
+
+
+def _unknown_keys(keys: Iterable[str], known: list[str], allowed: str) -> str:
+    """Return a sentence that lists the unknown keys with their replacements, or "" if there are none."""
+    unknown = []
     for key in keys:
         if key not in known:
-            hint = "".join(f" Did you mean {name}?" for name in get_close_matches(str(key), known, 1))
-            raise ConfigError(f"every key must be {allowed}, got {key!r}.{hint}")
+            similar = get_close_matches(str(key), known, 1, _TYPO_SIMILARITY)
+            hint = ADVICE.get(key) or "".join(f"did you mean {name}?" for name in similar)
+            unknown.append(f"{key!r} ({hint})" if hint else repr(key))
+    return f"every key must be {allowed}, got {', '.join(unknown)}" if unknown else ""

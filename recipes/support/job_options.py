@@ -7,12 +7,27 @@ from typing import Any
 
 import torch
 from trl import DatasetMixtureConfig, ModelConfig
+from trl.scripts.utils import DatasetConfig
 
 from decent_opt.config.sources import read_mapping
 from decent_opt.errors import ConfigError
 
 # Besides these, every option that starts with "lora_" requires adapters.
 NEED_ADAPTERS = ("target_modules", "freeze_lora_a", "use_rslora", "use_dora", "load_in_4bit", "load_in_8bit")
+
+
+@dataclass
+class DatasetEntry(DatasetConfig):
+    """An entry of `datasets`. Besides TRL's keys, `weight` keeps that share of its rows, drawn with `seed`."""
+
+    weight: float | None = None
+    seed: int = 0
+
+    def __post_init__(self) -> None:
+        if self.weight is not None and not (isinstance(self.weight, int | float) and 0 <= self.weight <= 1):
+            raise ConfigError(f"weight must be a number from 0 to 1, got {self.weight!r} for {self.path}.")
+        if self.weight is not None and self.fraction is not None:
+            raise ConfigError(f"Only one of weight and fraction may be set, got both for {self.path}.")
 
 
 @dataclass
@@ -40,6 +55,7 @@ class _OwnSettings:
     )
     text_format: str = field(
         default="auto",
+        kw_only=True,  # The positions of the later fields are released.
         metadata={
             "help": "how to read prompts and answers that are strings: chat applies the chat template, raw does not, "
             "as in plain TRL, and auto applies it unless the text already has one",
@@ -55,8 +71,14 @@ class Settings(DatasetMixtureConfig, ModelConfig, _OwnSettings):
     lora_r: int = field(default=0, metadata={"help": "LoRA's rank with --use_peft; 0 selects 16"})
     lora_alpha: int = field(default=0, metadata={"help": "LoRA's alpha; 0 selects twice the rank"})
     lora_dropout: float = field(default=0.0, metadata={"help": "LoRA's dropout"})
+    test_datasets: list[DatasetEntry] = field(
+        default_factory=list, metadata={"help": "in a job file, datasets to evaluate on, written like datasets"}
+    )
+    chat_template: str | None = field(default=None, metadata={"help": "Jinja text that replaces the model's template"})
 
     def __post_init__(self) -> None:
+        self.datasets = _entries(self.datasets)
+        self.test_datasets = _entries(self.test_datasets)
         DatasetMixtureConfig.__post_init__(self)
         ModelConfig.__post_init__(self)
         self.model = self.model_name_or_path or self.model
@@ -106,4 +128,12 @@ class JobArguments:
             raise ConfigError("--fsdp must be true with --fsdp_config, which has no effect otherwise, got false.")
         if self.use_cpu and (self.fsdp or self.deepspeed):
             raise ConfigError("--fsdp and --deepspeed need GPUs, because on CPUs the Trainer silently uses DDP.")
+        # TRL sets the old names by default, so transformers would warn of them in every job.
+        for name in ("checkpointing", "checkpointing_kwargs"):
+            if getattr(self, f"activation_{name}", False) is None:
+                setattr(self, f"activation_{name}", getattr(self, f"gradient_{name}", None))
         super().__post_init__()  # type: ignore[misc]
+
+
+def _entries(datasets: list[Any]) -> list[Any]:
+    return [DatasetEntry(**(entry if isinstance(entry, dict) else vars(entry))) for entry in datasets]

@@ -85,12 +85,14 @@ def one_first() -> Iterator[None]:
         yield
     except Exception as error:
         failure = error
-    if first:
-        dist.barrier()
     reasons: list[str | None] = [None] * dist.get_world_size()
-    dist.all_gather_object(reasons, str(failure) if failure else None)
-    if failure is not None:
-        raise failure
+    try:
+        if first:
+            dist.barrier()
+        dist.all_gather_object(reasons, str(failure) if failure else None)
+    finally:  # After a kernel has crashed, the collectives fail too, and must not hide the cause.
+        if failure is not None:
+            raise failure
     for rank, reason in enumerate(reasons):
         if reason is not None:
             raise ConfigError(f"rank {rank} failed: {reason}")

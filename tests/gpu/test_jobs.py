@@ -6,14 +6,17 @@ import json
 import os
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from decent_opt import DecentConfig
+from decent_opt import ConfigError, DecentConfig
 from tests.helpers.differential import launch
+from tests.packaging.extras import readme_block
 from tests.recipes.launching import ROOT
 from tests.recipes.sft_runs import last_log
 from tests.recipes.small_jobs import JOBS, SAVED_STEP, STEPS, copy_small_job
@@ -24,7 +27,8 @@ HOSTS = {"sft_8b_sparse": (2, 2), "sft_72b_zero3": (2, 2)}  # one job per engine
 
 
 @pytest.fixture(autouse=True)
-def offline_checkout(monkeypatch):
+def offline_checkout(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)  # Adapters name their base model, which is a folder here.
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
 
@@ -40,7 +44,8 @@ def weights_in(folder):
     model, problems = AutoModelForCausalLM.from_pretrained(folder, output_loading_info=True)
     assert not any(problems.values())
     assert model.dtype == torch.bfloat16
-    assert all(tensor.dtype == torch.bfloat16 for tensor in load_file(folder / "model.safetensors").values())
+    if not (folder / "adapter_config.json").exists():
+        assert all(tensor.dtype == torch.bfloat16 for tensor in load_file(folder / "model.safetensors").values())
     assert AutoTokenizer.from_pretrained(folder).eos_token == "<|im_end|>"
     return torch.nn.utils.parameters_to_vector(model.parameters()).detach().float()
 
@@ -74,7 +79,7 @@ def test_a_job_trains_saves_resumes_and_loads(name, tmp_path):
     expected = weights_in(output)
     assert not torch.equal(expected, weights_in(tmp_path / job["model_name_or_path"]))
 
-    (output / "model.safetensors").unlink()
+    (output / ("adapter_model.safetensors" if "lora" in job else "model.safetensors")).unlink()
     for last in tmp_path.glob(f"host*/checkpoint-{STEPS}"):
         shutil.rmtree(last)
     resumed = run_job(name, tmp_path, "--resume_from_checkpoint=true", hosts=hosts)
@@ -118,10 +123,31 @@ def test_dpo_with_fsdp2_and_the_default_dtype_loads_no_copy_per_rank(tmp_path):
     weights_in(tmp_path / "host0")
 
 
-def test_lora_on_a_job_with_sharded_checkpoints_exports_adapters_that_load(tmp_path, monkeypatch):
+def test_lora_on_a_job_with_sharded_checkpoints_exports_adapters_that_load(tmp_path):
     copy_small_job("sft_8b_sparse", tmp_path)
     run_job("sft_8b_sparse", tmp_path, "--lora=4", "--max_steps=3")
-    monkeypatch.chdir(tmp_path)  # The adapters name their base model, which is a folder here.
     model = AutoModelForCausalLM.from_pretrained("host0")
     trained = [matrix for name, matrix in model.named_parameters() if "lora_B" in name]
     assert trained and all(matrix.any() for matrix in trained)  # They start at zero.
+
+
+def test_the_readmes_deepspeed_file_trains_and_exports(tmp_path):
+    copy_small_job("sft_8b_zero3", tmp_path)
+    job = tmp_path / JOBS["sft_8b_zero3"].file
+    job.write_text(job.read_text("utf-8").replace("decent_opt: allreduce\n", ""), "utf-8")
+    (tmp_path / "readme.json").write_text(readme_block("json"), "utf-8")
+    ranks = run_job("sft_8b_zero3", tmp_path, "--deepspeed=readme.json")
+    assert all(rank["options"]["estimator"] == "cyclic" for rank in ranks)
+    check_learned(tmp_path / "host0")
+    weights_in(tmp_path / "host0")
+
+
+def test_a_missing_compiler_is_reported_before_the_model_loads():
+    from decent_opt.recipes.support.job_kernels import check_kernels
+
+    settings = SimpleNamespace(attn_implementation=None)
+    arguments = SimpleNamespace(device=torch.device("cuda", 0), model_init_kwargs=None)
+    check_kernels(settings, arguments)
+    broken = mock.patch("decent_opt.native.probe_triton._store_one.run", side_effect=RuntimeError("no C compiler"))
+    with broken, pytest.raises(ConfigError, match=r"got RuntimeError: no C compiler.*apt install gcc python3-dev"):
+        check_kernels(settings, arguments)

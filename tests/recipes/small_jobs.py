@@ -16,8 +16,8 @@ from decent_opt.testing import seeded
 from tests.recipes.toys import NUMBERS, write_lines
 
 JOBS = {Path(job.file).stem: job for recipe in RECIPES.values() for job in recipe.jobs}
-STEPS = 10  # more than one period of CPD-SGDM
-SAVED_STEP = 6
+STEPS = 25  # The fast path of sharded models begins after 20.
+SAVED_STEP = 22
 LAYERS = 2
 MLP_SHAPE = (176, 64)  # No shard and no other parameter has this shape.
 # The architecture, whether the embeddings are tied, and the chat template among TRL's copies.
@@ -41,8 +41,10 @@ def copy_small_job(name: str, folder: Path) -> dict[str, Any]:
     for data in job.get("data", []):
         write_lines(folder / data, [{"prompt": word, "completion": answer} for word, answer in NUMBERS.items()] * 8)
     job |= {"max_steps": STEPS, "save_steps": SAVED_STEP, "save_total_limit": 2, "logging_steps": 1, "warmup_steps": 1}
-    job |= {"max_length": 48, "per_device_train_batch_size": 1, "dataset_num_proc": None, "ddp_timeout": 200}
+    job |= {"max_length": 48, "per_device_train_batch_size": 1, "ddp_timeout": 200}
     job["gradient_accumulation_steps"] = min(2, job.get("gradient_accumulation_steps", 1))
+    if "dataset_num_proc" in job:
+        job["dataset_num_proc"] = 2
     job["learning_rate"] = 3e-3  # A narrow model needs a higher rate to learn anything in these few steps.
     job["attn_implementation"] = "sdpa"
     if name.startswith("dpo"):

@@ -79,7 +79,8 @@ def test_the_header_plans_this_job_and_it_fits(name: str) -> None:
         return
 
     hosts, gpus, gpu_gb, rate, host_gb = map(int, re.findall(r"\d+", header.cluster))
-    assert f"--nodes {hosts} --gpus-per-node {gpus} " in starts[0] and f"NODES={hosts} WORKERS={gpus} " in starts[1]
+    by_hand, by_slurm = sorted(starts)
+    assert f"--nodes {hosts} --gpus-per-node {gpus} " in by_slurm and f"NODES={hosts} WORKERS={gpus} " in by_hand
     assert f"--hosts {hosts} --gpus-per-host {gpus} " in plan and re.search(f"--bandwidth {rate}[gm]bit", plan)
     copies = 2 if name.startswith("dpo") else 1  # of the sequences in a batch, and of the cached model
     assert planned["job"]["micro_batch_tokens"] == copies * job["per_device_train_batch_size"] * job["max_length"]
@@ -113,7 +114,7 @@ def test_target_modules_take_the_usual_spellings(text: str, targets: object) -> 
 def test_a_misspelled_fsdp_option_is_named() -> None:
     settings, arguments = parsed("")
     vars(arguments).update(fsdp=True, fsdp_config={"xla": False, "activation_checkpoint": True})  # as on a GPU
-    with pytest.raises(ConfigError, match="Did you mean activation_checkpointing"):
+    with pytest.raises(ConfigError, match="did you mean activation_checkpointing"):
         check_training_options(settings, arguments)
 
 
@@ -155,7 +156,7 @@ def test_a_mixture_takes_subsets_and_slices_and_always_holds_out_the_same_rows()
 @pytest.mark.parametrize(
     ("recipe", "text", "message"),
     [
-        ("sft", "learning_rat: 1", "job.yaml: every key must be .* got 'learning_rat'. Did you mean learning_rate"),
+        ("sft", "learning_rat: 1", "job.yaml: every key must be .* got 'learning_rat' .did you mean learning_rate"),
         ("sft", "max_steps: 1.5", "job.yaml: .*max_steps.* '1.5'"),
         ("sft", "dtype: bf16", "dtype.*'bf16'.*bfloat16"),
         ("sft", "seed: 1\nseed: 2", "'seed' 2 times"),
