@@ -41,7 +41,7 @@ def check(
     file: Annotated[
         str,
         typer.Argument(
-            help="A file of options, Accelerate's or DeepSpeed's config file, JSON text, or a method's name.",
+            help="A file of options, a job file, Accelerate's or DeepSpeed's config, JSON text, or a method's name.",
             show_default=False,
         ),
     ],
@@ -77,6 +77,8 @@ def check(
     typer.echo(f"Method: {TITLES[job.method.name]}, because {job.method.reason}", err=True)
     typer.echo(f"Layout: {_describe_layout(job)}", err=True)
     typer.echo(json.dumps(_main_options(job.method), indent=2))
+    for warning in job.warnings:
+        typer.echo(f"Warning: {warning}", err=True)
     if takes_preset(config):
         typer.echo("This assumes Adam or SGD with momentum. Other optimizers get CPD-SGDM.", err=True)
     if job.is_sharded and not config.keeps_sharding and (size or job.workers) == 1:

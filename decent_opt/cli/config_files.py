@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
@@ -17,15 +17,21 @@ from decent_opt.config.accelerate_file import layer_in, read_settings
 from decent_opt.config.layers import Layers, as_layers
 from decent_opt.config.merge import merge_layers
 from decent_opt.config.method import EntryPoint, OptimizerTraits, ResolvedMethod, resolve_method
-from decent_opt.config.sources import LARGEST, OFF, as_written, short_repr
+from decent_opt.config.sources import LARGEST, OFF, as_written, read_mapping, short_repr
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.deepspeed.block_options import blocks_layer, stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 
 _ACCELERATE_KEYS = ("distributed_type", "compute_environment", "num_processes")
 _DEEPSPEED_KEYS = ("zero_optimization", "train_batch_size", "train_micro_batch_size_per_gpu", "bf16", "fp16")
+_RECIPE_KEYS = ("model", "model_name_or_path", "data", "datasets", "dataset_name", "output_dir", "learning_rate")
 _SCRIPTS_OWN = {"seed"}  # Scripts often keep it in DeepSpeed's file.
 _ACCELERATE_STAGE = 2  # Accelerate's default ZeRO stage
+# Not an error, because Lightning and many scripts add it.
+_NO_BATCH_SIZE = (
+    "DeepSpeed will not start with this config, unless your script adds a batch size. Set "
+    '"train_micro_batch_size_per_gpu" to a number, or to "auto" for the Trainer and Accelerate.'
+)
 _ADAM = OptimizerTraits("adam", "Adam")
 
 
@@ -35,6 +41,7 @@ class Job:
 
     Attributes:
         has_own_replicas: Whether the files define the shard groups, as for HSDP.
+        warnings: What may still stop the job, although its files are valid.
     """
 
     method: ResolvedMethod
@@ -43,6 +50,7 @@ class Job:
     has_own_replicas: bool = False
     ranks: int | None = None
     hosts: int | None = None
+    warnings: tuple[str, ...] = ()
 
     @property
     def workers(self) -> int | None:
@@ -62,7 +70,7 @@ class PlainJob:
 
 
 def read_job(source: str) -> Job | PlainJob:
-    """Return the job of Accelerate's file, DeepSpeed's file, or any value of `--config`.
+    """Return the job of a recipe's job file, Accelerate's file, DeepSpeed's file, or any value of `--config`.
 
     Raises:
         ConfigError: If training would reject the options, or their combination with the framework's settings.
@@ -70,6 +78,11 @@ def read_job(source: str) -> Job | PlainJob:
     if source == OFF:
         return PlainJob("decent-opt is turned off")
     is_yaml = Path(source).suffix.lower() in (".yaml", ".yml")
+    if is_yaml and _mentions(source, *_RECIPE_KEYS):
+        settings = read_mapping("The job file", Path(source), is_json=False)
+        if settings.keys() & _RECIPE_KEYS and "distributed_type" not in settings:
+            with _naming(source):
+                return _recipe_job(source, settings)
     if _mentions(source, *_ACCELERATE_KEYS) or (is_yaml and _mentions(source, BLOCK)):
         with _naming(source):
             return _accelerate_job(source)
@@ -112,6 +125,53 @@ def _fall_back(error: Unsupported, sources: Layers) -> PlainJob:
     if not is_default_method(sources):
         raise error
     return PlainJob(f"for compression, {as_written(str(error)).removesuffix('.')}")
+
+
+# -- recipes -----------------------------------------------------------------------------------------------------------
+
+
+def _recipe_job(file: str, settings: Mapping[str, Any]) -> Job | PlainJob:
+    warnings = _check_recipe_keys(file)
+    sources = Layers((layer_in(file),) if BLOCK in settings else ())
+    if sources.items and sources.items[0].source == OFF:
+        return PlainJob(f"decent-opt is turned off by {sources.items[0].name}")
+    if deepspeed := settings.get("deepspeed"):
+        if not isinstance(deepspeed, dict):
+            deepspeed = _read_deepspeed(str(_path_in_job(file, deepspeed)))
+        job = _deepspeed_job(deepspeed, sources)
+    elif settings.get("fsdp"):
+        fsdp = settings.get("fsdp_config") or {}
+        if not isinstance(fsdp, dict):
+            fsdp = read_mapping("fsdp_config", _path_in_job(file, fsdp), is_json=True)
+        job = _fsdp_job(_count(fsdp.get("version", fsdp.get("fsdp_version", 2))), sources)
+    else:
+        job = Job(_method(sources), "DDP")
+    return replace(job, warnings=job.warnings + warnings) if isinstance(job, Job) else job
+
+
+def _check_recipe_keys(file: str) -> tuple[str, ...]:
+    """Raise `ConfigError` unless sft or dpo accepts a job file's keys. Return a warning if they are not installed."""
+    try:
+        from decent_opt.recipes import dpo, sft
+        from decent_opt.recipes.support.job_file import JobParser
+    except ImportError as error:
+        return (f"The job's other keys were not checked: {error}",)
+    errors = []
+    for arguments in (sft.Arguments, dpo.Arguments):
+        try:
+            JobParser("check", arguments).flags_with_job([f"--config={file}"])
+            return ()
+        except ConfigError as error:
+            errors.append(str(error))
+    # Keys are checked before values, so the recipe that rejects the fewest keys is the one that the file is for.
+    raise ConfigError(min(errors, key=lambda text: ("every key must" in text, text.count("'"))))
+
+
+def _path_in_job(file: str, value: object) -> Path:
+    """Resolve a path as the job would, either here or in the copy of the recipe that has the file in `jobs/`."""
+    path = Path(str(value))
+    folder = Path(file).absolute().parent
+    return folder.parent / path if folder.name == "jobs" and not path.exists() else path
 
 
 # -- Accelerate --------------------------------------------------------------------------------------------------------
@@ -158,7 +218,6 @@ def _read_accelerate(file: str) -> tuple[Any, Layers]:
 
 def _engine_job(settings: Any, sources: Layers) -> Job | PlainJob:
     """Return the job of the engine that `distributed_type` selects."""
-    from decent_opt.integrations._internal.fsdp1.options import check_options
     from decent_opt.integrations._internal.hugging_face.checks import check_distributed_type
 
     if settings.compute_environment != "LOCAL_MACHINE":
@@ -175,8 +234,14 @@ def _engine_job(settings: Any, sources: Layers) -> Job | PlainJob:
     if kind != "FSDP":
         return Job(_method(sources), "DDP")
     fsdp = _section(settings, "fsdp_config")
-    if _count(fsdp.get("fsdp_version", fsdp.get("version"))) == 2:
-        has_replicas = _mesh_size(settings, "dp_replicate") > 1
+    version = _count(fsdp.get("fsdp_version", fsdp.get("version")))
+    return _fsdp_job(version, sources, has_replicas=_mesh_size(settings, "dp_replicate") > 1)
+
+
+def _fsdp_job(version: int | None, sources: Layers, has_replicas: bool = False) -> Job:
+    from decent_opt.integrations._internal.fsdp1.options import check_options
+
+    if version == 2:
         return Job(_method(sources), "FSDP2", is_sharded=True, has_own_replicas=has_replicas)
     method = _method(replace(sources, has_shards=True))
     check_options(method.config)
@@ -195,6 +260,7 @@ def _deepspeed_settings(settings: Any) -> dict[str, Any]:
     for name in ("offload_optimizer", "offload_param"):
         zero[name] = {"device": section.get(f"{name}_device")}
     return {
+        "train_batch_size": "auto",
         "zero_optimization": zero,
         "fp16": {"enabled": settings.mixed_precision == "fp16"},
         "gradient_accumulation_steps": section.get("gradient_accumulation_steps"),
@@ -241,7 +307,9 @@ def _deepspeed_job(settings: dict[str, Any], sources: Layers) -> Job | PlainJob:
     else:
         optimizer = None if checks.has_optimizer(settings, None) else object()  # The script may pass one.
         checks.check_settings(without_cross_host_sharding(settings), None, optimizer, method.config)
-    return Job(method, f"DeepSpeed ZeRO-{stage}", is_sharded=stage > 0)
+    has_batch_size = "train_batch_size" in settings or "train_micro_batch_size_per_gpu" in settings
+    warnings = () if has_batch_size else (_NO_BATCH_SIZE,)
+    return Job(method, f"DeepSpeed ZeRO-{stage}", is_sharded=stage > 0, warnings=warnings)
 
 
 def _read_deepspeed(file: str) -> dict[str, Any]:

@@ -212,3 +212,32 @@ def test_accelerate_files(
     assert result.exit_code == status, result.output
     assert told in result.stderr
     assert not status or "acc.yaml" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "algorithm", "engine"),
+    [
+        ("sft_8b_zero3", "allreduce", "DeepSpeed ZeRO-3"),
+        ("dpo_8b_zero3", "allreduce", "DeepSpeed ZeRO-3"),
+        ("sft_8b_sparse", "sparse", "FSDP2"),
+        ("sft_1.7b_cpd", "cpd", "DDP"),
+    ],
+)
+def test_a_job_file_gives_its_method_and_engine(name: str, algorithm: str, engine: str) -> None:
+    result = runner.invoke(app, ["config", "check", str(SHIPPED.parent / f"jobs/{name}.yaml")])
+    assert result.exit_code == 0, result.output
+    options = json.loads(result.stdout)
+    assert options["algorithm"] == algorithm and "warmup_steps" not in options  # That one is the learning rate's.
+    assert f"Layout: {engine}," in result.stderr and "Warning:" not in result.stderr
+
+
+def test_a_job_files_unknown_keys_are_listed(tmp_path: Path) -> None:
+    (tmp_path / "job.yaml").write_text("dataset_name: x\nbeta: 0.1\nfirst: 1\nsecond: 2\n", "utf-8")
+    result = runner.invoke(app, ["config", "check", str(tmp_path / "job.yaml")])
+    assert result.exit_code == 2 and "got 'first', 'second'." in result.stderr
+
+
+def test_a_deepspeed_file_without_a_batch_size_gets_a_warning(tmp_path: Path) -> None:
+    settings = {"decent_opt": "sparse", "zero_optimization": {"stage": 3}, "bf16": {"enabled": True}}
+    assert "DeepSpeed will not start" in checked(tmp_path, settings).stderr
+    assert "Warning:" not in checked(tmp_path, settings | {"train_batch_size": "auto"}).stderr
