@@ -12,7 +12,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo bench test test-rest test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
-.PHONY: test-short test-docs test-long-cpu test-long-docs test-long-emulated test-long-horovod venv-oldest venv-newest
+.PHONY: test-installs test-short test-docs test-long-cpu test-long-docs test-long-emulated test-long-horovod venv-oldest venv-newest
 
 help:  ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -49,7 +49,7 @@ SHARD := 1/1
 shard = $(or $(shell printf '%s\n' $(sort $(1)) | awk 'BEGIN { split("$(SHARD)", s, "/") } (NR - 1) % s[2] == s[1] - 1'),\
 	$(error SHARD must be INDEX/COUNT and select at least one file, got $(SHARD)))
 test_files = $(foreach path,$(1),$(or $(shell find $(path) -name 'test_*.py' -o -name '*_test.py'),$(error $(path) has no tests)))
-SEPARATE := tests/gpu tests/horovod tests/programs
+SEPARATE := tests/gpu tests/horovod tests/programs tests/installs
 CPU_TESTS = $(filter-out $(addsuffix /%,$(SEPARATE)),$(call test_files,tests))
 # A file counts as reading the docs if it has a string that ends in .md, or imports from tests/docs.
 DOCS_TESTS = $(shell grep -lE '\.md"|tests\.docs' $(CPU_TESTS))
@@ -98,7 +98,7 @@ test-long-emulated: $(HOROVOD)  ## run the long tests on the emulated GPU
 test-long-horovod: $(HOROVOD)  ## run Horovod's long tests
 	$(BIN)/python -m pytest $(call report) -m long $(call shard,$(call test_files,tests/horovod))
 
-test-all: test-short test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs
+test-all: test-short test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs and test-installs
 
 # The tests that depend on other packages. For Linux x86-64, PyPI has torch 2.8 only with CUDA, which takes 7 GB of disk.
 OLDEST := tests/integrations tests/differential tests/optim/test_contract.py tests/cli tests/config tests/monitoring \
@@ -137,12 +137,16 @@ $(EXAMPLES): .venv-programs/llamafactory/.installed
 	tar -xzf $(@D)/llamafactory-*.tar.gz -C $(@D) --strip-components 1
 	touch $@
 
-# An expression for pytest's -k, which selects among the programs.
+# An expression for pytest's -k, which selects among the programs or the installations.
 KEYWORDS :=
 
 test-programs: programs  ## train with those programs and TRL on two emulated hosts, with and without decent-opt (needs root)
 	$(BIN)/python -m pytest $(call report,$(if $(KEYWORDS),-$(shell printf %s '$(KEYWORDS)' | tr -cs a-z0-9 _))) \
 		-k '$(KEYWORDS)' -m long -rsP tests/programs
+
+# Each Python downloads torch's CUDA build, which takes 7 GB of disk.
+test-installs: $(STAMP)  ## install each extra unpinned, as the manual says, with the oldest and the newest Python
+	$(BIN)/python -m pytest $(call report,$(KEYWORDS)) -k '$(KEYWORDS)' -m long -rP tests/installs
 
 horovod: $(HOROVOD)  ## install Horovod for the torch in .venv; building it takes minutes unless it is cached
 

@@ -25,6 +25,7 @@ STAGES = {
     "install": "make horovod",
     "docs": "make --keep-going docs test-docs",
     **shards("docs-long", "test-long-docs", 2),
+    **{f"python-{which}": f"make test-installs KEYWORDS={which}" for which in ("oldest", "newest")},
     "install-newest": "make venv-newest",
     **shards("newest", "test-newest", 3),
     "install-oldest": "make venv-oldest",

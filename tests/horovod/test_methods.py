@@ -1,9 +1,12 @@
 """The compression classes that select a method, the manual's example, and Horovod's row in the table of methods."""
 
 import copy
+import re
 
 import pytest
 import torch
+
+from tests.docs.blocks import PROGRAMS
 
 pytest.importorskip("horovod.torch", reason="Horovod is not installed; run `make horovod`")
 
@@ -143,3 +146,10 @@ def misuses(rank):
 
 def test_mistakes_raise_and_the_class_itself_works_too(worlds):
     assert worlds[2].run(misuses) == ["cpd"] * 2
+
+
+def test_the_readmes_lines_give_the_weights_of_the_ddp_hook(worlds, ranks):
+    (lines,) = (block.text for block in PROGRAMS if block.page == "README.md" and "hvd." in block.text)
+    script, count = re.subn(r"compression = .*\noptimizer = hvd.*\n", lines, EXAMPLES["sparse"].script)
+    assert count == 1
+    torch.testing.assert_close(worlds[2].run(outcome_of, script, None), with_hook(ranks, "sparse"), atol=1e-5, rtol=0)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 import sysconfig
 import tarfile
@@ -21,72 +20,19 @@ from decent_opt import __version__
 from decent_opt.recipes.support import catalogue
 from tests.docs import quickstart
 from tests.helpers.ports import reserve_port
+from tests.packaging.building import BUILD_FILES, LINKED_FOLDERS, OFFLINE, build_wheel, copy_checkout, run, write
 from tests.recipes.sft_runs import last_log
 
-CHECKOUT = Path(__file__).resolve().parents[2]
 TRAINING_SCRIPT = Path(__file__).with_name("train_installed.py")
-BUILD_FILES = ("pyproject.toml", "setup.py", "MANIFEST.in", "LICENSE", "README.md", "CHANGELOG.md", "SECURITY.md")
-LINKED_FOLDERS = ("integrations", "recipes")
-# Added to the copy: new subpackages and data files must be packaged without a change to the configuration.
-NEW_FILES = (
-    "decent_opt/added/__init__.py",
-    "integrations/_added/__init__.py",
-    "integrations/_added/nested/__init__.py",
-    "recipes/added/__init__.py",
-    "recipes/added_data/two_nodes.yaml",
-    "recipes/added_data/run.sh",
-)
 RECIPE_FILES = {file for name in catalogue.RECIPES for file in catalogue.files_of(name)}
-# With build isolation, pip would download setuptools.
-OFFLINE = ("--no-deps", "--no-build-isolation", "--no-index", "--no-cache-dir", "--quiet")
 
 pytestmark = pytest.mark.timeout(300)
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 
 
-def run(*command: object, cwd: Path, timeout: float = 200) -> str:
-    """Run a command without the PYTHONPATH and the git settings of the caller, and return its output."""
-    env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH" and not name.startswith("GIT_")}
-    env["GIT_CONFIG_GLOBAL"] = os.devnull
-    env["GIT_CONFIG_NOSYSTEM"] = "1"
-    done = subprocess.run(list(map(str, command)), cwd=cwd, env=env, capture_output=True, text=True, timeout=timeout)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
 def files_in(folder: Path) -> set[str]:
     paths = (path for path in folder.rglob("*") if path.is_file() and "__pycache__" not in path.parts)
     return {path.relative_to(folder).as_posix() for path in paths}
-
-
-def write(file: Path, text: str = "") -> None:
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(text, "utf-8")
-
-
-def copy_checkout(target: Path, *, symlinks: bool) -> Path:
-    """Copy the files that a build reads. Without symlinks, write the text files that git creates in their place."""
-    for name in ("decent_opt", *LINKED_FOLDERS):
-        ignore = shutil.ignore_patterns("__pycache__", ".*", "*~")
-        shutil.copytree(CHECKOUT / name, target / name, symlinks=True, ignore=ignore)
-    for name in BUILD_FILES:
-        shutil.copy(CHECKOUT / name, target)
-    for name in NEW_FILES:
-        write(target / name)
-    for name in LINKED_FOLDERS:
-        link = target / "decent_opt" / name
-        link.unlink()
-        if symlinks:
-            link.symlink_to(f"../{name}")
-        else:
-            write(link, f"../{name}")
-    return target
-
-
-def build_wheel(source: Path, into: Path) -> Path:
-    run(sys.executable, "-m", "pip", "wheel", *OFFLINE, "--wheel-dir", into, source, cwd=into)
-    (wheel,) = into.glob("decent_opt-*.whl")
-    return wheel
 
 
 def build_sdist(source: Path, into: Path) -> Path:
