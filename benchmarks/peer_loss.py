@@ -76,11 +76,17 @@ def train(
     loss = float((model(x).squeeze(1) - y).square().mean().detach())
     kinds = [record.kind for record in optimizer.monitor.records]
     finite = all(bool(p.isfinite().all()) for p in model.parameters())
-    told = {"loss": loss, "longest": longest, "kinds": kinds, "finite": finite, "size": optimizer.rounds.transport.size}
-    Path(folder, f"{rank}.json").write_text(json.dumps(told))
+    rank_results = {
+        "loss": loss,
+        "longest": longest,
+        "kinds": kinds,
+        "finite": finite,
+        "size": optimizer.rounds.transport.size,
+    }
+    Path(folder, f"{rank}.json").write_text(json.dumps(rank_results))
 
 
-def told(folder: str, ranks: range) -> list[dict[str, Any]]:
+def rank_results(folder: str, ranks: range) -> list[dict[str, Any]]:
     """Return the results that the surviving ranks have written, in rank order."""
     files = [Path(folder, f"{rank}.json") for rank in ranks]
     return [json.loads(file.read_text()) for file in files if file.exists()]
@@ -96,7 +102,7 @@ def main() -> None:
         others = [rank for rank in range(n) if rank not in deaths]
         with tempfile.TemporaryDirectory() as folder:
             run_ranks(train, len(others), "loopback", (folder, {}, {"topology": "ring"}, others))
-            undisturbed = told(folder, range(n))[0]["loss"]
+            undisturbed = rank_results(folder, range(n))[0]["loss"]
         with tempfile.TemporaryDirectory() as folder:
             try:
                 options = {"topology": "ring", "on_peer_loss": "continue"}
@@ -104,7 +110,7 @@ def main() -> None:
             except RankFailed as error:
                 if sorted(error.reports) != sorted(deaths):
                     raise
-            left = told(folder, range(n))
+            left = rank_results(folder, range(n))
         longest = max(one["longest"] for one in left)
         losses = {one["loss"] for one in left}
         assert len(losses) == 1

@@ -19,7 +19,7 @@ from decent_opt.algorithms.onebit.algorithm import MOMENTUM_RAMP
 from decent_opt.algorithms.onebit.first_moment import (
     BOUND,
     FEW_WORKERS,
-    MOST,
+    MAX_PULL,
     longest,
     lookahead_factor,
     max_reducer_gain,
@@ -215,7 +215,7 @@ class Common(Clipping):
         m, root, bound = self.m[:, part], self.root[:, part], BOUND * longest(self.n)
         apart = late.div_(self.lr * self.period).clamp_(-bound, bound)
         limit = m.abs().clamp_(min=longest(self.n) * root)
-        move = apart.mul_(self.pull[part].clamp(max=MOST * (1 - B1**self.t)))
+        move = apart.mul_(self.pull[part].clamp(max=MAX_PULL * (1 - B1**self.t)))
         m.addcmul_(move, root, value=-1).clamp_(-limit, limit)
         self.X[:, part].add_(move, alpha=lookahead_factor(self.n, not self.waits, self.sends_signs) * B1 * self.lr)
 

@@ -182,7 +182,7 @@ def _read(
             replicas = [source.open(folder, found, here) for source in shares]
             state = resized(replicas, len(saved_replicas(found)), across, model, optimizer)
             state["extra"] = replica.part_of_state("extra")
-            _say_what_begins_anew(found, here)
+            _log_reinitialized_state(found, here)
     if not own and state["hook"] is not None and "workers" in state["hook"]:
         state["hook"] = {**state["hook"], "workers": here.ranks, "rank": here.rank}
     return state
@@ -211,7 +211,7 @@ def _has_its_host(found: Found, here: RankLayout, optimizer: torch.optim.Optimiz
     return here.replica in saved.hosts if saved.hosts else len(saved.replica) == len(here.replica)
 
 
-def _say_what_begins_anew(found: Found, here: RankLayout) -> None:
+def _log_reinitialized_state(found: Found, here: RankLayout) -> None:
     if here.rank == 0:
         logger.warning(
             "Resumed with %d workers from a checkpoint of %d. All workers start from the mean of the saved models and "

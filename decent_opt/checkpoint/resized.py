@@ -55,8 +55,8 @@ def resized(
     """
     with agreement(across):
         outlines_here = [_outline(replica) for replica in own]
-    told = cast("list[list[tuple[int, dict[str, Any]]]]", across.gather(outlines_here))
-    outlines = sorted((outline for some in told for outline in some), key=itemgetter(0))
+    gathered = cast("list[list[tuple[int, dict[str, Any]]]]", across.gather(outlines_here))
+    outlines = sorted((outline for some in gathered for outline in some), key=itemgetter(0))
     rest, tensors = emptied(_merged([outline for _, outline in outlines]))
     sizes = {name: tensor for name, tensor in tensors.items() if tensor.is_meta}
     failure: ConfigError | None = None

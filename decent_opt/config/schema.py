@@ -12,7 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 
 from decent_opt.config.values import (
     COMPRESSOR_SCHEMA,
-    MOST,
+    MAX_INTEGER,
     PERIOD_SCHEMA,
     TOPOLOGY_SCHEMA,
     plain_period,
@@ -98,10 +98,10 @@ class OptionSchema(BaseModel):
     a graph or a `Topology`. It is validated once the number of workers is known.
     """
 
-    warmup_steps: int = Field(default=0, ge=0, le=MOST)
+    warmup_steps: int = Field(default=0, ge=0, le=MAX_INTEGER)
     """The number of initial steps that average gradients exactly, as plain DDP does. Rounds start after them."""
 
-    global_every: int | None = Field(default=None, ge=1, le=MOST)
+    global_every: int | None = Field(default=None, ge=1, le=MAX_INTEGER)
     """If set to H, every H-th round is an exact average over all workers (Gossip-PGA, arXiv 2105.09080)."""
 
     outer_momentum: float = Field(default=0.0, ge=0.0, lt=1.0, allow_inf_nan=False)
@@ -136,7 +136,7 @@ class OptionSchema(BaseModel):
     workers' mean. SGD with momentum steps as if its momentum had moved in that way.
     """
 
-    waiting_rounds: int | None = Field(default=None, ge=0, le=MOST)
+    waiting_rounds: int | None = Field(default=None, ge=0, le=MAX_INTEGER)
     """With a global model, the number of initial rounds that block instead of overlapping with compute.
 
     None means 64. With Adam, `momentum_pull` and more than 8 workers, it means the square of the number of workers, up
@@ -160,7 +160,7 @@ class OptionSchema(BaseModel):
     lossless: bool = False
     """For "allreduce", whether gradients are sent unquantized. A sharded model still gains from its weight cache."""
 
-    micro_batches: int | None = Field(default=None, ge=1, le=MOST)
+    micro_batches: int | None = Field(default=None, ge=1, le=MAX_INTEGER)
     """For a model that is sharded across hosts, the number of backward passes per optimizer step.
 
     Gradients then cross the network only in the last one, or when the script accesses them. None follows the framework,
@@ -246,13 +246,13 @@ class OptionSchema(BaseModel):
     `consensus_()`.
     """
 
-    overlap_steps: int = Field(default=0, ge=0, le=MOST)
+    overlap_steps: int = Field(default=0, ge=0, le=MAX_INTEGER)
     """The number of local steps that a round's exchange may overlap with.
 
     The round's correction is applied after these steps. With 0, rounds block.
     """
 
-    parts: int = Field(default=1, ge=1, le=MOST)
+    parts: int = Field(default=1, ge=1, le=MAX_INTEGER)
     """The number of fragments in which the model is exchanged.
 
     The fragments are sent in turn, evenly spaced over the period. Their number must divide the period. `global_every`
@@ -297,7 +297,7 @@ class OptionSchema(BaseModel):
     If False, they save only the workers' average, which takes as much space as a plain checkpoint.
     """
 
-    host_size: Annotated[int, Field(ge=1, le=MOST)] | Literal["auto"] | None = None
+    host_size: Annotated[int, Field(ge=1, le=MAX_INTEGER)] | Literal["auto"] | None = None
     """The number of consecutive ranks that average their gradients and act as one worker.
 
     "auto" groups the ranks of each host, and 1 makes each rank a worker. For the quantized all-reduce, None means
@@ -312,7 +312,7 @@ class OptionSchema(BaseModel):
     waits for a broadcast of the updated parameters inside the host, which sends half the bytes of DDP's all-reduce.
     """
 
-    shard_group_size: Annotated[int, Field(ge=1, le=MOST)] | Literal["host"] | None = None
+    shard_group_size: Annotated[int, Field(ge=1, le=MAX_INTEGER)] | Literal["host"] | None = None
     """With ZeRO stages 1 to 3 or FSDP2, the number of consecutive ranks that together hold one replica.
 
     "host" means the ranks of each host. With None, the launcher's "allreduce" keeps the script's own sharding, and all

@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 
 # The limit for counts, which checkpoints store as 64-bit integers. It is far above the length of any run.
-MOST = 10**15
+MAX_INTEGER = 10**15
 
 PERIOD_SCHEMA = {
     "anyOf": [
-        {"type": "integer", "minimum": 1, "maximum": MOST},
+        {"type": "integer", "minimum": 1, "maximum": MAX_INTEGER},
         {
             "type": "array",
             "minItems": 1,
@@ -43,7 +43,7 @@ def plain_period(value: Any) -> object:
         if not isinstance(segment, (list, tuple)) or len(segment) != 2:
             raise ValueError
         start, period = (v.item() if isinstance(v, np.generic) else v for v in segment)
-        if not (type(start) is type(period) is int and 0 <= start <= MOST and 1 <= period <= MOST):
+        if not (type(start) is type(period) is int and 0 <= start <= MAX_INTEGER and 1 <= period <= MAX_INTEGER):
             raise ValueError
         checked.append((start, period))
     starts = [start for start, _ in checked]

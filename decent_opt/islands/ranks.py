@@ -62,8 +62,8 @@ class CopiedModel:
         gives = self._inside.rank == 0
         text, tensors = serialize(share_of(self._model, self._optimizer.base, 0, 1))
         layouts = [(tuple(tensor.shape), tensor.dtype) for tensor in tensors]
-        told = self._inside.gather((text, layouts) if gives else None)[0]
-        text, layouts = cast("tuple[str, list[Any]]", told)
+        received = self._inside.gather((text, layouts) if gives else None)[0]
+        text, layouts = cast("tuple[str, list[Any]]", received)
         if not gives:
             tensors = [torch.empty(shape, dtype=dtype) for shape, dtype in layouts]
         tensors = [tensor.cpu().contiguous() for tensor in tensors]

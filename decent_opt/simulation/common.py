@@ -74,13 +74,13 @@ class GlobalModelSimulator(CompressedSimulator):
             return torch.cat([chunk.abs().mean().copysign(chunk) for chunk in chunks])
 
         rule = MeanSquareAdamW(adamw.lr, adamw.betas, adamw.eps, adamw.weight_decay, pull=0.4)
-        twin = cls(x0, gradient, rule, make_topology("complete", workers), sign, gamma=1.0, period=1)
-        twin.waiting = min(max(64, workers**2), 256)
-        twin.momentum_pull = rule.pull
-        twin.signs = True
-        twin.gain = 1.35
-        twin.bucket_sizes = bucket_sizes
-        return twin
+        simulator = cls(x0, gradient, rule, make_topology("complete", workers), sign, gamma=1.0, period=1)
+        simulator.waiting = min(max(64, workers**2), 256)
+        simulator.momentum_pull = rule.pull
+        simulator.signs = True
+        simulator.gain = 1.35
+        simulator.bucket_sizes = bucket_sizes
+        return simulator
 
     def restart(self, X: Tensor) -> None:
         """Set the global model to X, and clear the pending corrections, the residual and the momenta of the rounds."""

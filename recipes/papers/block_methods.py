@@ -80,11 +80,11 @@ def steps_to_optimum(
     problem = DATA[data](workers, seed)
     d = problem.features.shape[2]
     mask: Mask = everything(d) if kept == d else coordinate_mask(workers, d, kept, masks=masks, seed=seed)  # type: ignore[arg-type]
-    twin = make_twin(method, problem, kept / d, mask, independent=masks == "independent")
-    steps = steps_until(twin, problem.optimum, below=1e-8, limit=200_000)
+    simulator = make_twin(method, problem, kept / d, mask, independent=masks == "independent")
+    steps = steps_until(simulator, problem.optimum, below=1e-8, limit=200_000)
     if steps is None:
         raise RuntimeError(f"{method} on {data} with {kept} of {d} coordinates did not converge in 200000 steps")
-    return {"steps": steps, "numbers sent": twin.sent}
+    return {"steps": steps, "numbers sent": simulator.sent}
 
 
 def make_twin(
@@ -123,8 +123,8 @@ def noise_floor(method: str, kept: int, seed: int = 0) -> dict[str, float]:
     oracle = one_sample(problem, shared=True, seed=seed)
     mask = everything(d) if kept == d else coordinate_mask(n, d, kept, seed=seed)
     kind, lr = (ISGD, 0.01 * d / kept) if method == "ISGD" else (ErrorFeedback, 0.01)
-    twin, total, steps = kind(problem.optimum, oracle, n, mask, lr=lr), 0.0, 6000
+    simulator, total, steps = kind(problem.optimum, oracle, n, mask, lr=lr), 0.0, 6000
     for step in range(-1000, steps):
-        twin.step()
-        total += float((twin.x - problem.optimum).square().sum()) * (step >= 0)
+        simulator.step()
+        total += float((simulator.x - problem.optimum).square().sum()) * (step >= 0)
     return {"left": total / steps}

@@ -123,11 +123,11 @@ def noise_left(workers: int, period: int, differ: float, seed: int, steps: int =
     """
     problem = noisy_quadratics(workers, 50, heterogeneity=differ, sigma=1.0, seed=seed)
     ring = make_topology("ring", workers)
-    twin = PeriodicSimulator(problem.optimum, problem.gradient, SGDM(0.004, momentum=0.9), ring, period=period)
+    simulator = PeriodicSimulator(problem.optimum, problem.gradient, SGDM(0.004, momentum=0.9), ring, period=period)
     total = 0.0
     for step in range(-500, steps):  # negative steps are the burn-in
-        twin.step()
-        total += float(problem.mean_gradient(twin.mean).square().sum()) * (step >= 0)
+        simulator.step()
+        total += float(problem.mean_gradient(simulator.mean).square().sum()) * (step >= 0)
     return {"left": total / steps}
 
 

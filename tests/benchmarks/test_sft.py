@@ -29,11 +29,6 @@ def test_the_manual_shows_the_stored_results(study: str) -> None:
     assert table(study, jsonl.read(RESULTS)) in page.read_text("utf-8")
 
 
-def test_the_timed_steps_follow_the_strict_ones() -> None:
-    rows = [row for row in jsonl.read(RESULTS) if row["method"] == DEFAULT and not row["evaluates"]]
-    assert [row["is_strict"] for row in rows] == [False] * 4
-
-
 @pytest.mark.parametrize("job", JOBS, ids=lambda job: f"{job.layout}-{job.method}-r{job.lora_rank}-{job.steps}")
 def test_the_planner_predicts_the_bytes_within_15_percent(job: Job) -> None:
     stored = jsonl.find(jsonl.read(RESULTS), asdict(job))

@@ -44,7 +44,7 @@ def _host(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def told() -> str | None:
+def selected_interface() -> str | None:
     with network_interface.told_to_gloo():
         name = os.environ.get(network_interface.VARIABLE)
     assert network_interface.VARIABLE not in os.environ
@@ -54,12 +54,12 @@ def told() -> str | None:
 @pytest.mark.parametrize(("master", "name"), [("node0", "ib0"), ("login", "eth0"), ("elsewhere", "eth0")])
 def test_the_interface_towards_the_first_machine(monkeypatch: pytest.MonkeyPatch, master: str, name: str) -> None:
     monkeypatch.setenv("MASTER_ADDR", master)
-    assert told() == name
+    assert selected_interface() == name
     monkeypatch.setenv("WORLD_SIZE", "16")
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
-    assert told() == name
+    assert selected_interface() == name
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "16")
-    assert told() is None
+    assert selected_interface() is None
 
 
 def test_the_first_machine_is_known_without_a_launcher() -> None:
@@ -69,9 +69,9 @@ def test_the_first_machine_is_known_without_a_launcher() -> None:
         mock.patch.object(dist, "is_initialized", return_value=True),
         mock.patch.object(dist.distributed_c10d, "_get_default_store", return_value=store),
     ):
-        assert told() == "ib0"
+        assert selected_interface() == "ib0"
         store.host = "127.0.0.1"
-        assert told() is None
+        assert selected_interface() is None
 
 
 def test_the_first_machine_is_reached_though_its_name_stands_for_the_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,15 +85,15 @@ def test_the_first_machine_is_reached_though_its_name_stands_for_the_loopback(mo
 
 
 def test_gloo_is_unchanged_where_it_finds_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert told() is None  # nobody speaks of other machines
+    assert selected_interface() is None  # nobody speaks of other machines
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-    assert told() is None
+    assert selected_interface() is None
     monkeypatch.setenv("MASTER_ADDR", "node0")
     monkeypatch.setattr(network_interface, "own_address", lambda: IPv4Address("10.1.0.5"))
-    assert told() is None
+    assert selected_interface() is None
     monkeypatch.setattr(network_interface, "ROUTES", Path("no such file"))
     monkeypatch.setattr(network_interface, "own_address", lambda: IPv4Address("127.0.0.1"))
-    assert told() is None
+    assert selected_interface() is None
 
 
 def test_user_setting_takes_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,7 +136,7 @@ def test_gloo_follows_nccl(monkeypatch: pytest.MonkeyPatch, value: str, name: st
     monkeypatch.setattr(host_checks, "own_address", network_interface.own_address)
     monkeypatch.setenv("MASTER_ADDR", "login")
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", value)
-    assert told() == name
+    assert selected_interface() == name
     assert (name or "192.168.0.5") in host_checks.messages()[1].value
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "wg0")
     assert network_interface.missing_interface("login") is None
@@ -163,7 +163,7 @@ def test_the_first_machine_routes_towards_a_peer(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("MASTER_ADDR", master)
     monkeypatch.setattr(network_interface, "address_towards", lambda other: "127.0.0.1")
     network_interface.note_peers(["127.0.0.1", "10.1.0.5"])
-    assert told() == "ib0"
+    assert selected_interface() == "ib0"
 
 
 @pytest.mark.parametrize(("own", "name"), [({}, "ib0"), ({"GLOO_SOCKET_IFNAME": "ib1"}, "ib1")])

@@ -46,7 +46,7 @@ def main(folder: str, cut: int) -> None:
         topology="ring",
         on_peer_loss="continue",
     )
-    told: dict[str, Any] = {"longest": 0.0}
+    result: dict[str, Any] = {"longest": 0.0}
     try:
         for step in range(STEPS):
             if rank == cut and step == CUT_AT:
@@ -58,14 +58,14 @@ def main(folder: str, cut: int) -> None:
             try:
                 optimizer.step()
             finally:
-                told["longest"] = max(told["longest"], time.monotonic() - began)
+                result["longest"] = max(result["longest"], time.monotonic() - began)
         optimizer.consensus_()
-        told.update(size=optimizer.rounds.transport.size, seen=losses.seen)
+        result.update(size=optimizer.rounds.transport.size, seen=losses.seen)
     except PeerLost as error:
-        told.update(error=str(error), rank=error.rank, round=error.round)
+        result.update(error=str(error), rank=error.rank, round=error.round)
     x, y = problem(99, 0, rows=1000)
-    told["loss"] = float((model(x).squeeze(1) - y).square().mean().detach())
-    Path(folder, f"{rank}.json").write_text(json.dumps(told))
+    result["loss"] = float((model(x).squeeze(1) - y).square().mean().detach())
+    Path(folder, f"{rank}.json").write_text(json.dumps(result))
 
 
 if __name__ == "__main__":

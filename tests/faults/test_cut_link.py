@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from benchmarks.cluster import Cluster, wait_for, why_not
-from benchmarks.peer_loss import TIMEOUT, told
+from benchmarks.peer_loss import TIMEOUT, rank_results
 from tests.faults.cut_link_run import CUT_AT
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -23,7 +23,7 @@ def cut(folder: Path, host: int) -> list[dict[str, Any]]:
         command = [sys.executable, str(script), str(folder), str(host)]
         started = [cluster.start(i, command, PYTHONPATH=str(ROOT)) for i in range(HOSTS)]
         wait_for(started, timeout=90)
-    left = told(str(folder), range(HOSTS))
+    left = rank_results(str(folder), range(HOSTS))
     assert len(left) == HOSTS
     return left
 

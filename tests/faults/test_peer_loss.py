@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.peer_loss import TIMEOUT, problem, told, train
+from benchmarks.peer_loss import TIMEOUT, problem, rank_results, train
 from decent_opt import ConfigError, Decentralized, LocalAdamW, checkpoint
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
 
@@ -24,7 +24,7 @@ def undisturbed(folder: Path, workers: list[int], options: dict[str, Any]) -> fl
         folder.mkdir()
         arguments = (str(folder), {}, {"topology": "ring", **options}, workers)
         run_ranks(train, len(workers), "loopback", arguments, timeout=60)
-        _undisturbed[run] = told(str(folder), range(1))[0]["loss"]
+        _undisturbed[run] = rank_results(str(folder), range(1))[0]["loss"]
     return _undisturbed[run]
 
 
@@ -37,7 +37,7 @@ def survive(folder: Path, n: int, deaths: dict[int, int], options: dict[str, Any
     with pytest.raises(RankFailed) as error:
         run_ranks(train, n, args=(str(folder), deaths, options), timeout=60, patience=60)
     assert sorted(error.value.reports) == sorted(deaths), error.value
-    left = told(str(folder), range(n))
+    left = rank_results(str(folder), range(n))
     assert len(left) == n - len(deaths)
     for one in left:
         assert one["finite"] and one["size"] == n - len(deaths)
@@ -112,7 +112,7 @@ def test_peer_loss_in_different_phases(tmp_path: Path) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(interrupted, 5, args=(str(tmp_path),), timeout=60, patience=60)
     assert sorted(error.value.reports) == [1, 3, 4], error.value
-    (losses, first, weight), (others, second, same) = told(str(tmp_path), range(5))
+    (losses, first, weight), (others, second, same) = rank_results(str(tmp_path), range(5))
     assert losses == others == 2  # an exact average after each, the last two count as one
     assert first[:2] == second[:2] and (first[2:], second[2:]) == ([0, 2], [1, 2])
     assert weight == same

@@ -61,11 +61,11 @@ def under_launcher(**options: Any) -> Iterator[StringIO]:
     with (
         mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps({"timeout": 20, **options})),
         mock.patch.object(process, "is_active", False),
-        redirect_stderr(StringIO()) as told,
+        redirect_stderr(StringIO()) as messages,
     ):
         apply_patches()
         try:
-            yield told
+            yield messages
         finally:
             revert_patches()
 
@@ -86,17 +86,17 @@ def update_of_script(rank: int, arguments: dict[str, Any]) -> Tensor:
 
 
 def summary(rank: int, arguments: dict[str, Any]) -> str:
-    with fresh_reports(), under_launcher() as told:
+    with fresh_reports(), under_launcher() as messages:
         update_of_script(rank, arguments)
         report._finish_at_exit()
-    return told.getvalue()
+    return messages.getvalue()
 
 
 def test_the_report_compares_optimizer_steps_with_horovod(worlds: Worlds) -> None:
     cases = [{"backward_passes_per_step": 2}, {"compression": hvd.Compression.fp16}]
-    told = [worlds[2].run(summary, arguments)[0] for arguments in cases]
-    assert all("3 steps in total" in text for text in told), told
-    full, half = (float(text.partition("where plain Horovod sends ")[2].split()[0]) for text in told)
+    messages = [worlds[2].run(summary, arguments)[0] for arguments in cases]
+    assert all("3 steps in total" in text for text in messages), messages
+    full, half = (float(text.partition("where plain Horovod sends ")[2].split()[0]) for text in messages)
     assert half == pytest.approx(full * 2 / flat(net()).itemsize, rel=0.01)
 
 
@@ -141,21 +141,25 @@ def with_compare(rank: int) -> tuple[float, str]:
         return flat(model) - flat(net())
 
     plain = updates()
-    with fresh_reports(), mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"), under_launcher(lossless=True) as told:
-        return error_of(updates(), plain), told.getvalue()
+    with (
+        fresh_reports(),
+        mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"),
+        under_launcher(lossless=True) as messages,
+    ):
+        return error_of(updates(), plain), messages.getvalue()
 
 
 def test_compare_pauses_the_optimizer_and_changes_no_result(worlds: Worlds) -> None:
-    (error, told), _ = worlds[2].run(with_compare)
+    (error, messages), _ = worlds[2].run(with_compare)
     assert error < 1e-5
-    assert "steps 12 to 18 will use plain Horovod" in told
-    assert "times as fast" in told
+    assert "steps 12 to 18 will use plain Horovod" in messages
+    assert "times as fast" in messages
 
 
 def two_optimizers_with_compare(rank: int) -> str:
     model = net()
     named = list(model.named_parameters())
-    with fresh_reports(), mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"), under_launcher() as told:
+    with fresh_reports(), mock.patch.dict(os.environ, DECENT_OPT_COMPARE="1"), under_launcher() as messages:
         optimizers = [
             hvd.DistributedOptimizer(torch.optim.SGD(dict(part).values(), 0.01), part, hvd.Compression.fp16)
             for part in (named[:2], named[2:])
@@ -165,20 +169,20 @@ def two_optimizers_with_compare(rank: int) -> str:
             backward(model, rank, step)
             for optimizer in optimizers:
                 optimizer.step()
-    return told.getvalue()
+    return messages.getvalue()
 
 
 def test_compare_does_not_switch_an_optimizer_whose_gradients_are_in_flight(worlds: Worlds) -> None:
-    told, _ = worlds[2].run(two_optimizers_with_compare)
-    assert "--compare cannot measure this run, because it has several Horovod optimizers" in told
+    messages, _ = worlds[2].run(two_optimizers_with_compare)
+    assert "--compare cannot measure this run, because it has several Horovod optimizers" in messages
 
 
 def compared(rank: int, options: dict[str, Any], arguments: dict[str, Any]) -> tuple[Tensor, float, str]:
     # Horovod's own groups need all gradients on all ranks.
     plain = update_of_script(rank, arguments | {"groups": None})
-    with under_launcher(**options) as told:
+    with under_launcher(**options) as messages:
         ours = update_of_script(rank, arguments)
-    return ours, error_of(ours, plain), told.getvalue()
+    return ours, error_of(ours, plain), messages.getvalue()
 
 
 @pytest.mark.parametrize(
@@ -186,12 +190,12 @@ def compared(rank: int, options: dict[str, Any], arguments: dict[str, Any]) -> t
     [{}, {"compression": hvd.Compression.fp16}, {"backward_passes_per_step": 2}, {"groups": 2, "op": hvd.Sum}],
 )
 def test_a_script_trains_as_without_us(worlds: Worlds, arguments: dict[str, Any]) -> None:
-    updates, errors, told = zip(*worlds[2].run(compared, {}, arguments), strict=True)
+    updates, errors, messages = zip(*worlds[2].run(compared, {}, arguments), strict=True)
     common(updates)
     assert 0.005 < errors[0] < TOLERANCE
-    assert told[0].count("SGD with Horovod: 2 ranks average their gradients with the 4-bit all-reduce") == 1
-    assert ("ignoring hvd.Compression.fp16" in told[0]) == ("compression" in arguments)
-    assert told[1] == ""
+    assert messages[0].count("SGD with Horovod: 2 ranks average their gradients with the 4-bit all-reduce") == 1
+    assert ("ignoring hvd.Compression.fp16" in messages[0]) == ("compression" in arguments)
+    assert messages[1] == ""
 
 
 @pytest.mark.long
@@ -204,10 +208,10 @@ def test_exact_methods_match_horovod(worlds: Worlds, options: dict[str, Any]) ->
 
 @pytest.mark.long
 def test_blocks_keep_the_replicas_identical(worlds: Worlds) -> None:
-    updates, errors, told = zip(*worlds[4].run(compared, {"tau": 0.25, "bucket_mb": 0.002}, {}), strict=True)
+    updates, errors, messages = zip(*worlds[4].run(compared, {"tau": 0.25, "bucket_mb": 0.002}, {}), strict=True)
     common(updates)
     assert 0.01 < errors[0] < 1
-    assert "omit the state of m/n blocks" in told[0]
+    assert "omit the state of m/n blocks" in messages[0]
 
 
 def clipping_too_early(rank: int) -> Tensor:
@@ -320,17 +324,17 @@ class Halved(hvd.Compression.none):
 
 def left_plain(rank: int, arguments: dict[str, Any]) -> str:
     plain = update_of_script(rank, arguments)
-    with fresh_reports(), under_launcher() as told:
+    with fresh_reports(), under_launcher() as messages:
         assert torch.equal(update_of_script(rank, arguments), plain)
-    return told.getvalue()
+    return messages.getvalue()
 
 
 @pytest.mark.parametrize(
     ("arguments", "reason"), [({"op": hvd.Max}, "got hvd.Max"), ({"compression": Halved}, "got Halved")]
 )
 def test_an_unsupported_optimizer_trains_as_without_us(worlds: Worlds, arguments: dict[str, Any], reason: str) -> None:
-    told, quiet = worlds[2].run(left_plain, arguments)
-    (warning,) = told.splitlines()
+    messages, quiet = worlds[2].run(left_plain, arguments)
+    (warning,) = messages.splitlines()
     assert warning.startswith("decent-opt: SGD with Horovod trains uncompressed.")
     assert reason in warning
     assert quiet == ""
@@ -405,13 +409,13 @@ def test_horovodrun(tmp_path: Path, loses_path: bool) -> None:
     command = [sys.executable, "-m", "decent_opt.cli", "run", "--config", '{"bits": 3}', "--"]
     command += ["horovodrun", "-np", "2", "--gloo", "-H", "localhost:2"]
     command += ["env", f"PYTHONPATH={Path(__file__).parents[2]}"] if loses_path else []
-    told = run(["sh", "-c", '"$@" 2>&1', "sh", *command, "python", "train.py"], tmp_path)
-    assert told.count("<stderr>:decent-opt:") == 2, told
-    assert "never became active" not in told
-    assert "SGD with Horovod: 2 ranks average their gradients with the 3-bit all-reduce" in told
-    assert "2 workers on 1 host" in told
-    assert "4 steps in total: sent" in told
-    assert "where plain Horovod sends 1.05 MB" in told
+    messages = run(["sh", "-c", '"$@" 2>&1', "sh", *command, "python", "train.py"], tmp_path)
+    assert messages.count("<stderr>:decent-opt:") == 2, messages
+    assert "never became active" not in messages
+    assert "SGD with Horovod: 2 ranks average their gradients with the 3-bit all-reduce" in messages
+    assert "2 workers on 1 host" in messages
+    assert "4 steps in total: sent" in messages
+    assert "where plain Horovod sends 1.05 MB" in messages
 
 
 def sparse_steps(rank: int, repeats: bool) -> Tensor:

@@ -187,11 +187,11 @@ def test_a_pickled_run_keeps_the_all_reduce():
     def work(rank):
         model, optimizer = start(wrap=lambda module: module)
         train(model, optimizer, rank, range(2))
-        twin, copied = pickle.loads(pickle.dumps((model, optimizer)))
+        simulator, copied = pickle.loads(pickle.dumps((model, optimizer)))
         train(model, optimizer, rank, range(2, 4))
-        train(twin, copied, rank, range(2, 4))
+        train(simulator, copied, rank, range(2, 4))
         assert copied.defaulted_to_allreduce
-        assert torch.equal(flat(model), flat(twin))
+        assert torch.equal(flat(model), flat(simulator))
 
     run_ranks(work, 2, backend="loopback")
 

@@ -49,7 +49,7 @@ def train(rank: int, kind: str, address: str, folder: str, options: dict[str, An
     saved, stop = Path(folder) / "saved", Path(folder) / f"stop {again}"
     model, optimizer = make(kind, address, options)
     extra = checkpoint.load(saved, model=model, optimizer=optimizer) if again else None
-    told = {"began": optimizer.decent_step, "extra": extra, "loaded": flat(model.parameters())}
+    result = {"began": optimizer.decent_step, "extra": extra, "loaded": flat(model.parameters())}
     if again and rank == 0:
         (Path(folder) / "begun").touch()
     random = torch.Generator().manual_seed(rank)
@@ -62,9 +62,9 @@ def train(rank: int, kind: str, address: str, folder: str, options: dict[str, An
         optimizer.consensus_()
     else:
         checkpoint.save(saved, model=model, optimizer=optimizer, extra=optimizer.decent_step)
-    told |= {"steps": optimizer.decent_step, "islands": shard(optimizer)[1], "after": flat(model.parameters())}
+    result |= {"steps": optimizer.decent_step, "islands": shard(optimizer)[1], "after": flat(model.parameters())}
     optimizer.close()
-    return told
+    return result
 
 
 @pytest.mark.parametrize(

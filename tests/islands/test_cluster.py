@@ -53,7 +53,7 @@ class Machines:
             for worker in (2 * host, 2 * host + 1):
                 (self.folder / f"{worker}.json").unlink()
 
-    def told(self, host: int) -> list[dict[str, Any]]:
+    def records_of(self, host: int) -> list[dict[str, Any]]:
         """What the workers of a host have said last."""
         files = [self.folder / f"{worker}.json" for worker in (2 * host, 2 * host + 1)]
         return [json.loads(file.read_text()) if file.exists() else {"step": 0, "islands": 0} for file in files]
@@ -61,8 +61,8 @@ class Machines:
     def wait_until(self, islands: dict[int, int], patience: float = 600) -> None:
         """Each of these hosts sees so many islands."""
         until = time.monotonic() + patience
-        while any(said["islands"] != islands[host] for host in islands for said in self.told(host)):
-            assert time.monotonic() < until, {host: self.told(host) for host in islands}
+        while any(said["islands"] != islands[host] for host in islands for said in self.records_of(host)):
+            assert time.monotonic() < until, {host: self.records_of(host) for host in islands}
             codes = [process.poll() for host in self.running for process in self.running[host]]
             assert not any(codes), f"a worker has failed: {codes}"
             time.sleep(0.1)
@@ -91,13 +91,13 @@ def test_elastic_training(tmp_path: Path) -> None:
             machines.wait_until({0: 3, 1: 3, 3: 1, 4: 3})
             cluster.link(3, up=True)
             machines.wait_until(dict.fromkeys(stay, 4))
-            stop = max(machines.told(host)[0]["step"] for host in stay) + cluster_worker.LAST + 50
+            stop = max(machines.records_of(host)[0]["step"] for host in stay) + cluster_worker.LAST + 50
             cluster_worker.say(tmp_path / "stop", stop)
         finally:
             left = [process for host in sorted(machines.running) for process in machines.running[host]]
             codes = wait_for(left, timeout=400 if sys.exc_info()[0] is None else 1)
     assert codes == [0] * 8  # so nobody was started again who was not killed
-    ends = {host: machines.told(host) for host in stay}
+    ends = {host: machines.records_of(host) for host in stay}
     assert {end["step"] for pair in ends.values() for end in pair} == {stop}
     # Host 0 came back with its own run, and host 3 was disconnected. Both rejoin the others, which lose no steps.
     assert [end["jumps"] for host in (1, 4) for end in ends[host]] == [0] * 4

@@ -34,7 +34,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
     engine, optimizer, _, _ = initialize(model=model, optimizer=base, config=SETTINGS, meet=address)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, 0.9)
     hand_over(engine.decent, scheduler=scheduler)
-    told: dict[str, Any] = {"began": optimizer.decent_step, "shard": shard(optimizer)}
+    result: dict[str, Any] = {"began": optimizer.decent_step, "shard": shard(optimizer)}
     random = torch.Generator().manual_seed(rank)
     while not Path(last).exists() or optimizer.decent_step < int(Path(last).read_text()):
         for _ in range(2):
@@ -48,8 +48,8 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
     assert flat(model.parameters()) == before != average
     engine.consensus_()
     engine.decent.close()
-    told |= {"steps": optimizer.decent_step, "epoch": scheduler.last_epoch, "average": average}
-    return told | {"after": flat(model.parameters()), "moments": flat(base.state[p]["exp_avg"] for p in base.state)}
+    result |= {"steps": optimizer.decent_step, "epoch": scheduler.last_epoch, "average": average}
+    return result | {"after": flat(model.parameters()), "moments": flat(base.state[p]["exp_avg"] for p in base.state)}
 
 
 def test_deepspeed_ranks_form_one_island(deepspeed_ranks: RankPool, tmp_path: Path) -> None:

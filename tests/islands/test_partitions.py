@@ -33,7 +33,7 @@ def test_one_side_joins_and_the_other_does_not(one: dict[str, Any], other: dict[
 
 def test_sides_never_both_join() -> None:
     draw = random.Random(0)
-    told = 0
+    merges = 0
     for _ in range(3000):
         names = draw.sample("abcdefgh", 6)
         cut = draw.randint(1, 5)
@@ -41,6 +41,6 @@ def test_sides_never_both_join() -> None:
         one = side("".join(names[:cut]), "".join(known[0]), draw.choice([0, 1, 10, 11, 99]), "a:1")
         other = side("".join(names[cut:]), "".join(known[1]), draw.choice([0, 1, 10, 11, 99]), "a:2")
         assert not (joins(one, other) and joins(other, one))
-        told += joins(one, other) or joins(other, one)
-    assert told == 3000  # one of them always does
+        merges += joins(one, other) or joins(other, one)
+    assert merges == 3000  # one of them always does
     assert not joins(side("ab", "ab"), side("bc", "abc"))  # the members are just changing

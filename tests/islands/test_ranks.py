@@ -46,8 +46,8 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
     optimizer.consensus_()
     optimizer.close()
     moments = flat(base.state[p][name] for p in model.parameters() for name in ("exp_avg", "exp_avg_sq"))
-    told = {"began": began, "shard": seen, "steps": optimizer.decent_step, "epoch": scheduler.last_epoch}
-    return {**told, "before": before, "average": average, "after": flat(model.parameters()), "moments": moments}
+    result = {"began": began, "shard": seen, "steps": optimizer.decent_step, "epoch": scheduler.last_epoch}
+    return {**result, "before": before, "average": average, "after": flat(model.parameters()), "moments": moments}
 
 
 def test_the_ranks_of_an_island_stay_equal(ranks: RankPool, tmp_path: Path) -> None:

@@ -54,8 +54,8 @@ def train(rank: int, address: str, last: str, options: dict[str, Any]) -> dict[s
     optimizer.consensus_()
     optimizer.close()
     assert base.param_groups[0]["lr"] == pytest.approx(1e-2 * 0.9 ** (optimizer.decent_step // 20))
-    told = {"began": began, "shard": seen, "steps": optimizer.decent_step, "epoch": scheduler.last_epoch}
-    return {**told, "average": average, "after": flat(model.parameters()), "moments": moments}
+    result = {"began": began, "shard": seen, "steps": optimizer.decent_step, "epoch": scheduler.last_epoch}
+    return {**result, "average": average, "after": flat(model.parameters()), "moments": moments}
 
 
 @pytest.mark.parametrize("name", quick(["signs"], OPTIONS))

@@ -197,5 +197,5 @@ def test_members_lost_together_learn_only_their_own_loss() -> None:
     members = Membership(everybody[3], first=False)
     members.receive("a", {"kind": "view", "view": View(1, everybody).as_message()})
     members.lose_all(["b", "c"])
-    told = [(receiver, message["who"]) for receiver, message in members.outbox]
-    assert sorted(told) == [("a", "b"), ("a", "c"), ("b", "b"), ("c", "c")]
+    messages = [(receiver, message["who"]) for receiver, message in members.outbox]
+    assert sorted(messages) == [("a", "b"), ("a", "c"), ("b", "b"), ("c", "c")]

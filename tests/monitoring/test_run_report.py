@@ -69,7 +69,7 @@ def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest
     run.report.finish()
     # DDP would take 0.3 s, and 0.8 s for its messages, of which 0.2 s overlap: 0.9 s against 0.4 s.
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
-    start, early, told, end = lines(capsys)
+    start, early, report_text, end = lines(capsys)
     assert start == (
         "quantized all-reduce, chosen because the options ask for it\n"
         "  2 workers on 2 hosts; about 4 bits per parameter and step"
@@ -81,7 +81,7 @@ def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest
         "  bandwidth 80 Mbit/s per rank\n"
         "  estimated speed 2."
     )
-    assert told == "advice: bandwidth limits this run; try bits=2, which sends less at a slightly higher loss"
+    assert report_text == "advice: bandwidth limits this run; try bits=2, which sends less at a slightly higher loss"
     assert end.startswith("100 steps in total: sent 100 MB where plain DDP sends 800 MB, per rank\n")
 
 
@@ -98,8 +98,8 @@ def test_advice_follows_the_blocking_steps_if_overlap_is_not_enough(capsys: pyte
     run.train(64, compute=0.1, wait=0.5, is_steady=False)
     assert len(lines(capsys)) == 2
     run.train(200, compute=0.1, wait=0.4, overlapped=0.1)
-    (told,) = lines(capsys)
-    assert 'try algorithm="onebit", period="auto",' in told
+    (report_text,) = lines(capsys)
+    assert 'try algorithm="onebit", period="auto",' in report_text
 
 
 def test_messages_that_overlap_fully_do_not_look_like_a_fast_network(capsys: pytest.CaptureFixture[str]) -> None:
@@ -113,17 +113,17 @@ def test_slow_peer_is_not_mistaken_for_slow_network(capsys: pytest.CaptureFixtur
     run = Simulated(network=replace(NETWORK, share=lambda _: None, shared=lambda: [1e-7, 1e-10]))
     run.train(50, compute=0.1, wait=0.1)
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.5, "decent/estimated_speedup": 1}, abs=1e-3)
-    _, early, told = lines(capsys)
+    _, early, report_text = lines(capsys)
     assert "50% of the time (mostly for a slower rank)" in early
-    assert told.startswith("advice: the network is fast enough for plain DDP")
+    assert report_text.startswith("advice: the network is fast enough for plain DDP")
 
 
 def test_waits_for_a_busy_core_are_not_mistaken_for_bandwidth(capsys) -> None:
     run = Simulated(network=replace(NETWORK, hosts=1, latency=0.001))
     run.train(50, compute=0.03, wait=0.02)
-    _, summary, told = lines(capsys)
+    _, summary, report_text = lines(capsys)
     assert "estimated speed" not in summary
-    assert told.startswith("advice: the network is fast enough for plain DDP")
+    assert report_text.startswith("advice: the network is fast enough for plain DDP")
 
 
 @pytest.mark.parametrize(
@@ -344,8 +344,8 @@ def test_an_engine_that_overlaps_its_transfers_is_advised(capsys: pytest.Capture
     run.train(50, compute=1.0, wait=0.02, overlapped=0.03)  # Plain transfers would take 40% of the compute.
     # They overlap fully, and the assumed extra work is gone.
     assert run.report.metrics()["decent/estimated_speedup"] == pytest.approx(0.9 / 1.02)
-    told = lines(capsys)[-1]
-    assert told.startswith("advice: plain DDP is probably at least as fast") and "--compare" in told
+    report_text = lines(capsys)[-1]
+    assert report_text.startswith("advice: plain DDP is probably at least as fast") and "--compare" in report_text
 
 
 @pytest.mark.parametrize(("info", "options"), [(HOROVOD, {}), (HSDP, {"shard_group_size": "host"})])
@@ -514,7 +514,7 @@ def test_only_ctrl_c_is_followed_by_a_summary(error: BaseException, context: Any
     assert ("200 ms per step" in lines(capsys)[-1]) == is_printed
 
 
-def told(
+def report_text(
     rank: int,
     kind: str,
     options: dict[str, Any],
@@ -563,7 +563,7 @@ def told(
     ],
 )
 def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], start: str, bits: str) -> None:
-    (first, last), quiet = ranks.run(told, 2, (kind, options))
+    (first, last), quiet = ranks.run(report_text, 2, (kind, options))
     assert first.startswith(f"decent-opt: {start}\n  2 workers on 1 host; about {bits}")
     # Eight steps of 65536 floats.
     assert "steps in total: sent " in last and (kind == "resumed" or "plain DDP sends 2.1 MB" in last)
@@ -583,7 +583,7 @@ def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], sta
 def test_a_resumed_run_reports_why_it_uses_its_method(
     ranks: RankPool, saved: dict[str, Any], resumed: dict[str, Any], start: str
 ) -> None:
-    (first, _), _ = ranks.run(told, 2, ("resumed", saved, "", 8, resumed))
+    (first, _), _ = ranks.run(report_text, 2, ("resumed", saved, "", 8, resumed))
     assert first.startswith(f"decent-opt: {start}\n")
 
 
@@ -593,31 +593,31 @@ def test_a_resumed_run_reports_why_it_uses_its_method(
     ids=str,
 )
 def test_the_plain_total_includes_the_steps_after_the_last_round(ranks: RankPool, options: dict[str, Any]) -> None:
-    (*_, last), _ = ranks.run(told, 2, ("AdamW", options | {"period": 4}, "", 10))
+    (*_, last), _ = ranks.run(report_text, 2, ("AdamW", options | {"period": 4}, "", 10))
     assert "plain DDP sends 2.62 MB" in last  # ten steps of 65536 floats
 
 
 @pytest.mark.parametrize("algorithm", ["pd", "cpd"])
 def test_the_plain_total_counts_the_whole_model_for_each_fragment(ranks: RankPool, algorithm: str) -> None:
-    (*_, last), _ = ranks.run(told, 2, ("AdamW", {"algorithm": algorithm, "period": 4, "parts": 4}, "", 10))
+    (*_, last), _ = ranks.run(report_text, 2, ("AdamW", {"algorithm": algorithm, "period": 4, "parts": 4}, "", 10))
     assert "plain DDP sends 2.62 MB" in last
 
 
 def silenced_on_rank_0(rank: int) -> list[str]:
-    return told(rank, "AdamW", {"report": rank != 0})
+    return report_text(rank, "AdamW", {"report": rank != 0})
 
 
 def test_option_and_variable_disable_report(ranks: RankPool) -> None:
     assert ranks.run(silenced_on_rank_0, 2) == [[], []]
-    assert ranks.run(told, 2, ("AdamW", {"bits": 4, "report": False})) == [[], []]
-    assert ranks.run(told, 2, ("hook", {"report": False})) == [[], []]
-    assert ranks.run(told, 2, ("AdamW", {}, "0")) == [[], []]
+    assert ranks.run(report_text, 2, ("AdamW", {"bits": 4, "report": False})) == [[], []]
+    assert ranks.run(report_text, 2, ("hook", {"report": False})) == [[], []]
+    assert ranks.run(report_text, 2, ("AdamW", {}, "0")) == [[], []]
     assert repr(DecentConfig(report=False)) == repr(DecentConfig())
 
 
 @pytest.mark.parametrize("algorithm", ["onebit", "pd", "cpd"])
 def test_the_advised_period_is_accepted(ranks: RankPool, algorithm: str) -> None:
-    (first, *_), _ = ranks.run(told, 2, ("AdamW", {"algorithm": algorithm, "period": "auto"}, "", 1))
+    (first, *_), _ = ranks.run(report_text, 2, ("AdamW", {"algorithm": algorithm, "period": "auto"}, "", 1))
     assert first.endswith("message size adapts to the network")
 
 
@@ -663,7 +663,7 @@ def test_trackers_get_the_numbers_of_the_report() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["allreduce", "onebit"])
 def test_a_small_model_on_loopback_is_advised_to_use_plain_ddp(ranks: RankPool, algorithm: str) -> None:
-    printed, _ = ranks.run(told, 2, ("AdamW", {"algorithm": algorithm}, "", 60))
+    printed, _ = ranks.run(report_text, 2, ("AdamW", {"algorithm": algorithm}, "", 60))
     assert printed[2].startswith("decent-opt: advice: the network is fast enough for plain DDP"), printed
 
 

@@ -206,15 +206,15 @@ def copies(rank: int) -> Tensor:
     loss_of(model, rank, 0).backward()
     optimizer.step()
     scheduler.step()
-    twin, twin_optimizer = copy.deepcopy((model, optimizer))
-    assert twin_optimizer.decent_step == 1
-    for one, its_optimizer in ((model, optimizer), (twin, twin_optimizer)):
+    simulator, reference_optimizer = copy.deepcopy((model, optimizer))
+    assert reference_optimizer.decent_step == 1
+    for one, its_optimizer in ((model, optimizer), (simulator, reference_optimizer)):
         its_optimizer.zero_grad()
         loss_of(one, rank, 1).backward()
         its_optimizer.step()
         assert (its_optimizer.decent_step, its_optimizer.param_groups[1]["lr"]) == (2, 0.05)
         its_optimizer.close()
-    assert torch.equal(flat(model), flat(twin))
+    assert torch.equal(flat(model), flat(simulator))
     return flat(model)
 
 

@@ -93,12 +93,12 @@ def test_copies_continue_exactly(make: Make) -> None:
     model = model_of()
     optimizer = make(model.parameters())
     train(model, optimizer, 0, range(3))
-    twin_model, twin = copy.deepcopy((model, optimizer))
+    copied_model, copied_optimizer = copy.deepcopy((model, optimizer))
     pickled_model, pickled = pickle.loads(pickle.dumps((model, optimizer)))
     expected = train(model, optimizer, 0, range(3, 6))
-    assert torch.equal(train(twin_model, twin, 0, range(3, 6)), expected)
+    assert torch.equal(train(copied_model, copied_optimizer, 0, range(3, 6)), expected)
     assert torch.equal(train(pickled_model, pickled, 0, range(3, 6)), expected)
-    assert optimizer.decent_step == twin.decent_step == pickled.decent_step == 6
+    assert optimizer.decent_step == copied_optimizer.decent_step == pickled.decent_step == 6
 
 
 @every_optimizer

@@ -236,7 +236,7 @@ class Case:
             topology=self.topology,
             bucket_mb=self.bucket_mb,
             sync_init=self.sync_init,
-            gamma=1.0 if self.options["overlap_steps"] else None,  # corrections as they are, like the twin's
+            gamma=1.0 if self.options["overlap_steps"] else None,  # corrections as they are, like the simulator's
             **self.options,
         )
         return holders, optimizer
@@ -278,7 +278,7 @@ def cases(draw: st.DrawFn, kind: str, dtypes: list[torch.dtype], steps: int = ST
     )
 
 
-# -- workers against the twin -----------------------------------------------------------------------------------
+# -- workers against the simulator -----------------------------------------------------------------------------------
 
 
 def train(rank: int, case: Case) -> Tensor:
@@ -302,7 +302,7 @@ def starts(case: Case) -> Tensor:
     return torch.stack([case.start(0 if case.sync_init else k) for k in range(case.n)])
 
 
-def twin(case: Case) -> tuple[Tensor, Tensor]:
+def simulator(case: Case) -> tuple[Tensor, Tensor]:
     """All workers as one array, (steps, n, d), and the largest momentum of each coordinate."""
     topology = make_topology(case.topology, case.n)
     matrix_form = PeriodicSimulator(
@@ -374,7 +374,7 @@ def check(case: Case) -> None:
         np.testing.assert_allclose(W.sum(axis=0), 1, atol=1e-14)
         np.testing.assert_allclose(W.sum(axis=1), 1, atol=1e-14)
     paths = torch.stack(run_ranks(train, case.n, "loopback", (case,), timeout=60), dim=1)
-    reference, momentum = twin(case)
+    reference, momentum = simulator(case)
     error = (paths - reference).abs()
     allowed = tolerance(case, reference, momentum)
     mixed = case.mixed

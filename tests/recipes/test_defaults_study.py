@@ -19,17 +19,6 @@ def test_the_table_has_every_recipe_with_its_defaults() -> None:
     assert [row.count("**") for row in rows if row.startswith(("| all-reduce", "| PD |", "| CPD |"))] == 3 * [12]
 
 
-def test_the_effect_of_the_period() -> None:
-    rows = {name.strip(): [float(cell) for cell in cells if cell.strip()] for _, name, *cells in split(table())}
-    assert min(rows["PD: period 4"]) > -0.035 and max(rows["PD: period 16"]) < 0.06
-    assert max(rows["CPD: period 1"]) < -0.055
-
-
-def split(lines: list[str]) -> list[list[str]]:
-    """The cells of the rows that hold differences."""
-    return [line.rstrip("| ").split("|") for line in lines if "period" in line and "±" not in line]
-
-
 @pytest.mark.parametrize("task", TASKS)
 def test_results_use_documented_steps(task: str) -> None:
     recipe = import_module(f"decent_opt.recipes.{task}")

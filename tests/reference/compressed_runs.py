@@ -83,8 +83,8 @@ OPTIONS: list[dict[str, Any]] = [
 ]
 
 
-def twin_rows(n: int, steps: int, spec: str, dtype: torch.dtype, options: dict[str, Any]) -> Tensor:
-    twin = CompressedSimulator(
+def simulated_rows(n: int, steps: int, spec: str, dtype: torch.dtype, options: dict[str, Any]) -> Tensor:
+    simulator = CompressedSimulator(
         start().to(dtype).double(),
         problem(n).gradient,
         SGDM(0.05, 0.9, weight_decay=1e-3),
@@ -94,8 +94,8 @@ def twin_rows(n: int, steps: int, spec: str, dtype: torch.dtype, options: dict[s
     )
     rows = []
     for _ in range(steps):
-        twin.step()
-        rows.append(twin.X)
+        simulator.step()
+        rows.append(simulator.X)
     return torch.stack(rows, 1)
 
 

@@ -23,7 +23,7 @@ def optimizer_of(rule: str, model: torch.nn.Module, topology: Any, options: dict
     # A bucket limit of 3000 bytes is below the embedding and the MLP, so that tensors are cut.
     options = {"period": 3, "bucket_mb": 3e-3, "topology": topology, "model": model, **options}
     if "overlap_steps" in options:
-        options["gamma"] = 1.0  # the twin adds corrections as they are
+        options["gamma"] = 1.0  # the simulator adds corrections as they are
     if rule == "sgdm":
         return PDSGDM(gpt2.groups(model, LR[rule]), momentum=0.9, **options)
     if rule == "adamw":
@@ -46,7 +46,7 @@ def train(rank: int, rule: str, topology: Any, options: dict[str, Any], steps: i
     return np.stack(path)
 
 
-def twin(rule: str, n: int, topology: Any, options: dict[str, Any], steps: int = STEPS) -> np.ndarray:
+def simulator(rule: str, n: int, topology: Any, options: dict[str, Any], steps: int = STEPS) -> np.ndarray:
     """All workers in one array: (steps, n, d)."""
     model = gpt2.build(DTYPE[rule])
     rates, decays = gpt2.coordinates(model, LR[rule], DTYPE[rule])
@@ -69,7 +69,7 @@ def twin(rule: str, n: int, topology: Any, options: dict[str, Any], steps: int =
 
 
 def worst_error(path: np.ndarray, reference: np.ndarray) -> float:
-    """max over steps and workers of ||x - x_twin|| / ||x_twin||."""
+    """max over steps and workers of ||x - x_simulated|| / ||x_simulated||."""
     error = np.linalg.norm(path - reference, axis=-1) / np.linalg.norm(reference, axis=-1)
     return float(error.max())
 

@@ -13,7 +13,7 @@ from decent_opt.compression import names
 from decent_opt.simulation import noisy_quadratics
 from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.combinations import each_once, quick
-from tests.reference.compressed_runs import OPTIONS, train, twin_rows, worst
+from tests.reference.compressed_runs import OPTIONS, simulated_rows, train, worst
 
 SPECS = [
     "identity",
@@ -69,7 +69,7 @@ def test_loopback_matches_reference(spec: str, options: dict[str, Any]) -> None:
     options = {"period": 3, "gamma": 0.4, **options}
     found = run_ranks(train, 4, "loopback", (4, 24, torch.float64, {"compressor": spec, **options}), timeout=60)
     # Rounding in another order; a sign of a difference that is rounding alone could flip, but none is here.
-    assert worst(found, twin_rows(4, 24, spec, torch.float64, options)) < 1e-10
+    assert worst(found, simulated_rows(4, 24, spec, torch.float64, options)) < 1e-10
 
 
 @pytest.mark.parametrize(("order", "n", "spec"), each_once(["paper", "fresh"], [2, 3, 4, 8], SPECS))

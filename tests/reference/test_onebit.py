@@ -99,12 +99,12 @@ def test_threads_match_reference(n: int, spec: str, options: dict[str, Any], mon
     start = torch.ones(n * SIZE, dtype=torch.float64)
     attributes = {name: options[name] for name in ("outer_rate", "owner_momentum", "momentum_pull") if name in options}
     others = {name: value for name, value in options.items() if name not in attributes}
-    twin = GlobalModelSimulator(start, problem(n).gradient, rule, graph, operator(spec, n), gamma=1.0, **others)
-    vars(twin).update(attributes)
+    simulator = GlobalModelSimulator(start, problem(n).gradient, rule, graph, operator(spec, n), gamma=1.0, **others)
+    vars(simulator).update(attributes)
     rows = []
     for _ in range(steps):
-        twin.step()
-        rows.append(twin.X)
+        simulator.step()
+        rows.append(simulator.X)
     assert worst(found, torch.stack(rows, 1)) < 1e-10  # rounding in another order
 
 
@@ -118,17 +118,19 @@ def test_threads_match_reference(n: int, spec: str, options: dict[str, Any], mon
     ids=str,
 )
 def test_first_moments_match_reference(n: int, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("before_step", "receive"):  # the twin's second moments are Adam's own
+    for name in ("before_step", "receive"):  # the simulator's second moments are Adam's own
         monkeypatch.setattr(SecondMomentEstimator, name, lambda *_: None)
     steps, spec = (WAITING_ROUNDS + 10) * options["period"], "sign:chunk=64"
     asked = {"compressor": spec, "averaged_moment": True, "momentum_pull": 0.4, **options}
     found = run_ranks(train, n, "loopback", (n, steps, torch.float64, asked), timeout=60)
     start, graph = torch.ones(n * SIZE, dtype=torch.float64), make_topology("complete", n)
-    twin = GlobalModelSimulator(start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, **options)
-    twin.momentum_pull, rows = 0.4, []
+    simulator = GlobalModelSimulator(
+        start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, **options
+    )
+    simulator.momentum_pull, rows = 0.4, []
     for _ in range(steps):
-        twin.step()
-        rows.append(twin.X)
+        simulator.step()
+        rows.append(simulator.X)
     assert worst(found, torch.stack(rows, 1)) < 1e-10  # rounding in another order
 
 
@@ -146,11 +148,13 @@ def test_blocking_rounds_with_many_workers_match_reference(n: int, spec: str, mo
     asked = {"compressor": spec, "averaged_moment": True, "momentum_pull": 0.4, "period": 1, "waiting_rounds": 5}
     found = run_ranks(train, n, "loopback", (n, 8, torch.float64, asked), timeout=60)
     start, graph = torch.ones(n * SIZE, dtype=torch.float64), make_topology("complete", n)
-    twin = GlobalModelSimulator(start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, period=1)
-    twin.momentum_pull, twin.waiting, twin.signs, rows = 0.4, 5, spec != "int8", []
+    simulator = GlobalModelSimulator(
+        start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, period=1
+    )
+    simulator.momentum_pull, simulator.waiting, simulator.signs, rows = 0.4, 5, spec != "int8", []
     for _ in range(8):
-        twin.step()
-        rows.append(twin.X)
+        simulator.step()
+        rows.append(simulator.X)
     assert worst(found, torch.stack(rows, 1)) < 1e-10
 
 
@@ -259,27 +263,27 @@ def test_default_with_adamw_equals_the_reference(scenario: Scenario) -> None:
     found = {name: torch.stack([worker[name] for worker in workers], dim=1) for name in workers[0]}
 
     adamw = AdamW(lr=0.0, betas=scenario.betas)
-    twin = GlobalModelSimulator.one_bit_sync(
+    simulator = GlobalModelSimulator.one_bit_sync(
         scenario.start(), scenario.gradient, adamw, workers=n, bucket_sizes=[BUCKET] * n
     )
     for step in range(1, scenario.steps + 1):
-        twin.rule.lr = SCHEDULES[scenario.schedule](step)
-        twin.step()
+        simulator.rule.lr = SCHEDULES[scenario.schedule](step)
+        simulator.step()
 
         # One flipped sign moves a parameter by about the learning rate, and one flipped 8-bit code changes a second
         # moment by 9 %; the runs would then diverge. So both run in float64, where a flip is very unlikely, and the
         # reference rounds to float32 wherever the wire format does. What remains is float64 rounding in a different
         # order, about 1e-12 at most. Parameters are of size 1; moments are compared relative to each element's scale.
-        M = twin.rule.state["m"]
-        V = twin.rule.state["v"]
+        M = simulator.rule.state["m"]
+        V = simulator.rule.state["v"]
         errors = {
-            "parameters": found["parameters"][step - 1] - twin.X,
-            "first moments": (found["first moments"][step - 1] - M) / twin.rule.corrected_v().sqrt(),
+            "parameters": found["parameters"][step - 1] - simulator.X,
+            "first moments": (found["first moments"][step - 1] - M) / simulator.rule.corrected_v().sqrt(),
             "second moments": (found["second moments"][step - 1] - V) / V,
         }
         if scenario.saves:
-            errors["global model"] = found["global model"][step - 1] - twin.copies
+            errors["global model"] = found["global model"][step - 1] - simulator.copies
         for name, error in errors.items():
             assert float(error.abs().max()) < 1e-10, f"{name} after step {step}"
 
-    assert twin.rule.ramp == scenario.ramp
+    assert simulator.rule.ramp == scenario.ramp

@@ -12,7 +12,7 @@ import torch
 from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.combinations import quick
 from tests.reference import gpt2
-from tests.reference.gossip_runs import FEW_STEPS, LR, OPTIONS, STEPS, TOLERANCE, train, twin, worst_error
+from tests.reference.gossip_runs import FEW_STEPS, LR, OPTIONS, STEPS, TOLERANCE, simulator, train, worst_error
 
 SIZES = (1, 2, 3, 4, 5, 8)
 NAMES = ("ring", "complete", "star", "hypercube", "exponential", "one-peer-exponential", "matrix")
@@ -36,7 +36,7 @@ QUICK += [(5, "ring")]
 
 
 def check(ranks: RankPool, rule: str, n: int, topology: Any, options: dict[str, Any], steps: int = STEPS) -> None:
-    reference = twin(rule, n, topology, options, steps)
+    reference = simulator(rule, n, topology, options, steps)
     arguments = (rule, topology, options, steps)
     for backend in ("gloo", "loopback"):
         run = ranks.run(train, n, arguments) if backend == "gloo" else run_ranks(train, n, backend, arguments)

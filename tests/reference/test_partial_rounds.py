@@ -43,11 +43,11 @@ def train(rank: int, kind: type[PDSGDM], options: dict[str, Any], stop_after: in
     return torch.stack(rows)
 
 
-def follow(twin: PeriodicSimulator) -> Tensor:
+def follow(simulator: PeriodicSimulator) -> Tensor:
     rows = []
     for _ in range(STEPS):
-        twin.step()
-        rows.append(twin.X)
+        simulator.step()
+        rows.append(simulator.X)
     return torch.stack(rows, 1)
 
 
@@ -67,11 +67,11 @@ PLAIN: list[dict[str, Any]] = [
 @pytest.mark.parametrize("options", PLAIN, ids=str)
 @pytest.mark.parametrize("topology", [pytest.param("ring", marks=pytest.mark.long), "one-peer-exponential"])
 def test_parameter_gossip_matches_reference(topology: str, options: dict[str, Any]) -> None:
-    twin = PeriodicSimulator(START, TASK.gradient, SGDM(0.05, 0.9), make_topology(topology, WORKERS), **options)
+    simulator = PeriodicSimulator(START, TASK.gradient, SGDM(0.05, 0.9), make_topology(topology, WORKERS), **options)
     if options.get("overlap_steps"):
         options = {**options, "gamma": 1.0}
     found = run_ranks(train, WORKERS, "loopback", (PDSGDM, {"topology": topology, **options}), timeout=60)
-    assert worst(found, follow(twin)) < 1e-12
+    assert worst(found, follow(simulator)) < 1e-12
 
 
 def scaled_sign(worker: int, x: Tensor, round: int) -> Tensor:
@@ -87,9 +87,9 @@ def scaled_sign(worker: int, x: Tensor, round: int) -> Tensor:
 def test_sign_gossip_matches_reference(order: Any, more: dict[str, Any]) -> None:
     options = {"parts": 3, "period": 3, "order": order, "gamma": 0.3, **more}
     ring = make_topology("ring", WORKERS)
-    twin = CompressedSimulator(START, TASK.gradient, SGDM(0.05, 0.9), ring, scaled_sign, **options)
+    simulator = CompressedSimulator(START, TASK.gradient, SGDM(0.05, 0.9), ring, scaled_sign, **options)
     found = run_ranks(train, WORKERS, "loopback", (CPDSGDM, {"topology": "ring", **options}), timeout=60)
-    assert worst(found, follow(twin)) < 1e-10
+    assert worst(found, follow(simulator)) < 1e-10
 
 
 @pytest.mark.parametrize(

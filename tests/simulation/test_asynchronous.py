@@ -43,12 +43,12 @@ def test_matches_full_history_recursion() -> None:
         w = min(1.0, (1 + 0.25 * 3) / (1 + 0.25 * (t - s)))
         gradient = problem.gradient(i, past[s])
         past.append(past[t] - w * lr / 4 * mask(i, s) * gradient)
-    twin = AsynchronousISGD(START, problem.gradients, 4, mask, tau=0.25, lr=lr, order=order)
+    simulator = AsynchronousISGD(START, problem.gradients, 4, mask, tau=0.25, lr=lr, order=order)
     for t in range(80):
-        twin.step()
-        torch.testing.assert_close(twin.x, past[t + 1], **CLOSE)
-    assert twin.sent == 80 * 4 / 4
-    assert (twin.x - START).norm() > 0.1
+        simulator.step()
+        torch.testing.assert_close(simulator.x, past[t + 1], **CLOSE)
+    assert simulator.sent == 80 * 4 / 4
+    assert (simulator.x - START).norm() > 0.1
 
 
 def test_one_worker_alone_is_isgd() -> None:
@@ -66,8 +66,8 @@ def seconds_until(seconds: list[float], problem: LeastSquares = AGREE, below: fl
     """Time until ||x - x*||^2 has fallen so far, with tau = 1/n and the step of the theory."""
     lr = asynchronous_step(problem.L, N, 1 / N)
     mask = coordinate_mask(N, D, D // N)
-    twin = AsynchronousISGD(START, problem.gradients, N, mask, tau=1 / N, lr=lr, order=arrivals(seconds))
-    steps = steps_until(twin, problem.optimum, below=below, limit=60_000)
+    simulator = AsynchronousISGD(START, problem.gradients, N, mask, tau=1 / N, lr=lr, order=arrivals(seconds))
+    steps = steps_until(simulator, problem.optimum, below=below, limit=60_000)
     assert steps is not None
     return steps / sum(1 / s for s in seconds)
 
@@ -83,8 +83,8 @@ def test_meets_proven_rate() -> None:
     mu = min(float(torch.linalg.eigvalsh(a.T @ a / len(a)).min()) for a in AGREE.features)  # of the worst f_i
     rate = asynchronous_rate(mu, N, 0.25, lr)
     order = arrivals([1.0] * (N - 1) + [4.0])
-    twin = AsynchronousISGD(START, AGREE.gradients, N, coordinate_mask(N, D, 4), tau=0.25, lr=lr, order=order)
-    steps = steps_until(twin, AGREE.optimum, below=1e-6, limit=20_000)
+    simulator = AsynchronousISGD(START, AGREE.gradients, N, coordinate_mask(N, D, 4), tau=0.25, lr=lr, order=order)
+    steps = steps_until(simulator, AGREE.optimum, below=1e-6, limit=20_000)
     assert steps is not None
     assert rate**steps > 1e-6  # as fast, or faster
 
@@ -94,14 +94,14 @@ def test_the_noise_stays_below_its_floor(slow: float) -> None:
     problem = least_squares(N, 50, D, noise=1.0, seed=6)
     variance = float(problem.sample_gradients(problem.optimum, torch.arange(50 * N)).square().sum(dim=1).mean())
     lr = asynchronous_step(problem.sample_L, N, 0.25)
-    twin = AsynchronousISGD(
+    simulator = AsynchronousISGD(
         problem.optimum, one_sample(problem, shared=True), N, coordinate_mask(N, D, 4),
         tau=0.25, lr=lr, order=arrivals([1.0] * (N - 1) + [slow]),
     )  # fmt: skip
     errors = []
     for _ in range(2500):
-        twin.step()
-        errors.append(float((twin.x - problem.optimum).square().sum()))
+        simulator.step()
+        errors.append(float((simulator.x - problem.optimum).square().sum()))
     floor = asynchronous_noise_floor(lr, problem.mu, variance, N)
     assert floor / 100 < sum(errors[500:]) / 2000 <= floor  # mu for every direction, and constants of 16 for 2
 
@@ -110,14 +110,14 @@ def test_where_data_differ_workers_count_by_their_speed() -> None:
     """x ends where sum_i (messages of i) w_i grad f_i(x) = 0, which is not the optimum of the mean."""
     problem, seconds = least_squares(N, 200, 4, heterogeneity=1.0, seed=7), [1.0] * (N - 1) + [5.0]
     lr = 0.1 * asynchronous_step(problem.L, N, 1.0)
-    twin = AsynchronousISGD(
+    simulator = AsynchronousISGD(
         problem.optimum, problem.gradients, N, everything(4), tau=1.0, lr=lr, order=arrivals(seconds)
     )
     for _ in range(4000):
-        twin.step()
+        simulator.step()
     delay = round(5.0 * (N - 1))
     shares = torch.tensor([1.0] * (N - 1) + [late_weight(N, 1.0, delay) / 5], dtype=torch.float64)
     gram = torch.einsum("i,ijk,ijl->kl", shares, problem.features, problem.features)
     weighted = torch.linalg.solve(gram, torch.einsum("i,ijk,ij->k", shares, problem.features, problem.targets))
     # 10 %: it goes round the point, by a step and a delay
-    assert (twin.x - weighted).norm() < 0.1 * (weighted - problem.optimum).norm()
+    assert (simulator.x - weighted).norm() < 0.1 * (weighted - problem.optimum).norm()

@@ -57,7 +57,7 @@ class TestIdentities:
     @pytest.mark.parametrize("kind", ["IBCD", "ISEGA", "DIANA", "error feedback"])
     def test_sending_all_blocks_is_gradient_descent(self, kind) -> None:
         x = START
-        twin = {
+        simulator = {
             "IBCD": lambda: IBCD(x, PROBLEM.gradients, N, ALL, lr=LR),
             "ISEGA": lambda: ISEGA(x, PROBLEM.gradients, N, ALL, tau=1.0, lr=LR),
             "DIANA": lambda: DIANA(x, PROBLEM.gradients, N, ALL, tau=1.0, lr=LR, alpha=1.0),
@@ -65,29 +65,29 @@ class TestIdentities:
         }[kind]()
         for _ in range(100):
             x = x - LR * PROBLEM.gradients(x).mean(dim=0)
-            twin.step()
-            torch.testing.assert_close(twin.x, x, **CLOSE)
-        assert twin.sent == 100 * D
+            simulator.step()
+            torch.testing.assert_close(simulator.x, x, **CLOSE)
+        assert simulator.sent == 100 * D
 
     def test_with_everything_sent_isgd_is_sgd(self) -> None:
         x, oracle = START, one_sample(PROBLEM, shared=True, seed=3)
-        twin = ISGD(x, oracle, N, ALL, lr=lambda t: LR / (1 + t))
+        simulator = ISGD(x, oracle, N, ALL, lr=lambda t: LR / (1 + t))
         for t in range(100):
             x = x - LR / (1 + t) * oracle(x, t + 1).mean(dim=0)
-            twin.step()
-            torch.testing.assert_close(twin.x, x, **CLOSE)
+            simulator.step()
+            torch.testing.assert_close(simulator.x, x, **CLOSE)
 
     def test_with_everything_sent_iasgd_is_accelerated_gradient_descent(self) -> None:
         """In its usual form y = x + (1 - theta)/(1 + theta) (x - x_previous), x <- y - grad f(y) / L."""
         constants = nesterov_constants(PROBLEM.mean_L, PROBLEM.mu, growth=1.0)
-        twin = IASGD(START, PROBLEM.gradients, N, ALL, tau=1.0, constants=constants)
+        simulator = IASGD(START, PROBLEM.gradients, N, ALL, tau=1.0, constants=constants)
         theta = (PROBLEM.mu / PROBLEM.mean_L) ** 0.5
         x = previous = START
         for _ in range(100):
             y = x + (1 - theta) / (1 + theta) * (x - previous)
             x, previous = y - PROBLEM.gradients(y).mean(dim=0) / PROBLEM.mean_L, x
-            twin.step()
-            torch.testing.assert_close(twin.x, x, **CLOSE)
+            simulator.step()
+            torch.testing.assert_close(simulator.x, x, **CLOSE)
 
     @pytest.mark.parametrize("refresh", ["full", "masked"])
     def test_with_everything_sent_by_one_worker_isaga_is_saga(self, refresh) -> None:
@@ -122,13 +122,13 @@ class TestIdentities:
 
     def test_error_feedback_loses_nothing(self) -> None:
         """x - lr mean(e) moves by all gradients, whatever is sent."""
-        twin = ErrorFeedback(START, PROBLEM.gradients, N, coordinate_mask(N, D, 3), lr=LR)
+        simulator = ErrorFeedback(START, PROBLEM.gradients, N, coordinate_mask(N, D, 3), lr=LR)
         virtual = START
         for _ in range(100):
-            virtual = virtual - LR * PROBLEM.gradients(twin.x).mean(dim=0)
-            twin.step()
-            torch.testing.assert_close(twin.x - LR * twin.errors.mean(dim=0), virtual, **CLOSE)
-        assert twin.errors.norm() > 0.1
+            virtual = virtual - LR * PROBLEM.gradients(simulator.x).mean(dim=0)
+            simulator.step()
+            torch.testing.assert_close(simulator.x - LR * simulator.errors.mean(dim=0), virtual, **CLOSE)
+        assert simulator.errors.norm() > 0.1
 
     def test_masked_table_rows_are_renewed_only_where_they_are_sent(self) -> None:
         """Two workers draw the same sample and send different coordinates of it."""
@@ -154,12 +154,12 @@ class TestIdentities:
         weight = 0.4 * float(PROBLEM.gradients(zeros(D)).mean(dim=0).abs().max())
         mask = coordinate_mask(N, D, 3)
         lr = isega_practical_step(PROBLEM.L, N, 0.25)
-        twin = ISEGA(zeros(D), PROBLEM.gradients, N, mask, tau=0.25, lr=lr, prox=l1_prox(weight))
+        simulator = ISEGA(zeros(D), PROBLEM.gradients, N, mask, tau=0.25, lr=lr, prox=l1_prox(weight))
         for _ in range(6000):
-            twin.step()
-        g, zero = PROBLEM.gradients(twin.x).mean(dim=0), twin.x == 0
+            simulator.step()
+        g, zero = PROBLEM.gradients(simulator.x).mean(dim=0), simulator.x == 0
         assert 0 < zero.sum() < D
-        torch.testing.assert_close(g[~zero], -weight * twin.x[~zero].sign(), rtol=0, atol=1e-8)
+        torch.testing.assert_close(g[~zero], -weight * simulator.x[~zero].sign(), rtol=0, atol=1e-8)
         assert g[zero].abs().max() <= weight
 
 
@@ -189,10 +189,10 @@ def iterations(problem, kept: int, *, masks="independent", seed: int = 0) -> tup
     tau = kept / d
     lr = 1 / problem.L if masks == "shared" else ibcd_step(problem.L, n, tau)
     mask = everything(d) if kept == d else coordinate_mask(n, d, kept, masks=masks, seed=seed)
-    twin = IBCD(zeros(d), problem.gradients, n, mask, lr=lr)
-    steps = steps_until(twin, problem.optimum, below=1e-8, limit=30000)
+    simulator = IBCD(zeros(d), problem.gradients, n, mask, lr=lr)
+    steps = steps_until(simulator, problem.optimum, below=1e-8, limit=30000)
     assert steps is not None
-    return steps, twin.sent
+    return steps, simulator.sent
 
 
 class TestIBCD:
@@ -230,8 +230,10 @@ class TestIBCD:
         steps = []
         for tau in (1.0, 1 / n):
             mask = coordinate_mask(n, n, round(tau * n))
-            twin = IBCD(zeros(n), problem.gradients, n, mask, lr=ibcd_step(problem.L, n, tau, mean_L=problem.mean_L))
-            steps.append(steps_until(twin, problem.optimum, below=1e-8, limit=9999))
+            simulator = IBCD(
+                zeros(n), problem.gradients, n, mask, lr=ibcd_step(problem.L, n, tau, mean_L=problem.mean_L)
+            )
+            steps.append(steps_until(simulator, problem.optimum, below=1e-8, limit=9999))
         assert 4 < steps[1] / steps[0] < ibcd_slowdown(n, 1 / n, spread)
 
 
@@ -267,13 +269,13 @@ class TestISEGA:
 class TestISAGA:
     N, D, KEPT = 10, 20, 2
 
-    def slopes(self, twin, optimum: Tensor, steps: int) -> list[float]:
+    def slopes(self, simulator, optimum: Tensor, steps: int) -> list[float]:
         """By how much log10 ||x - x*||^2 falls in each third of these steps."""
-        logs = [float((twin.x - optimum).square().sum().log10())]
+        logs = [float((simulator.x - optimum).square().sum().log10())]
         for _ in range(3):
             for _ in range(steps // 3):
-                twin.step()
-            logs.append(float((twin.x - optimum).square().sum().log10()))
+                simulator.step()
+            logs.append(float((simulator.x - optimum).square().sum().log10()))
         return [a - b for a, b in pairwise(logs)]
 
     @pytest.mark.parametrize("refresh", quick(["full"], ["full", "masked"]))
@@ -281,24 +283,24 @@ class TestISAGA:
         problem = least_squares(self.N, 30, self.D, noise=1.0, orthogonal=True, seed=7)
         lr = isaga_step(problem.sample_L, self.N, self.KEPT / self.D)
         mask = coordinate_mask(self.N, self.D, self.KEPT)
-        twin = ISAGA(zeros(self.D), problem, mask, lr=lr, refresh=refresh)
-        slopes = self.slopes(twin, problem.optimum, 3000 if refresh == "full" else 6000)
+        simulator = ISAGA(zeros(self.D), problem, mask, lr=lr, refresh=refresh)
+        slopes = self.slopes(simulator, problem.optimum, 3000 if refresh == "full" else 6000)
         assert sum(slopes) > 8 and min(slopes) > 0.5 * max(slopes)
 
     @pytest.mark.long
     def test_linear_convergence_with_shared_data(self) -> None:
         problem = least_squares(self.N, 10, self.D, noise=1.0, heterogeneity=0.5, seed=7)
         lr = isaga_step(problem.sample_L, self.N, self.KEPT / self.D)
-        twin = SharedISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, self.KEPT), lr=lr)
-        slopes = self.slopes(twin, problem.optimum, 6000)
+        simulator = SharedISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, self.KEPT), lr=lr)
+        slopes = self.slopes(simulator, problem.optimum, 6000)
         assert sum(slopes) > 8 and min(slopes) > 0.5 * max(slopes)
 
     @pytest.mark.long
     def test_stalls_with_heterogeneous_local_data(self) -> None:
         problem = least_squares(self.N, 30, self.D, heterogeneity=0.5, seed=7)
         lr = isaga_step(problem.sample_L, self.N, self.KEPT / self.D)
-        twin = ISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, self.KEPT), lr=lr)
-        assert steps_until(twin, problem.optimum, below=1e-4, limit=4000) is None
+        simulator = ISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, self.KEPT), lr=lr)
+        assert steps_until(simulator, problem.optimum, below=1e-4, limit=4000) is None
 
     @pytest.mark.long
     def test_slow_with_many_samples_and_small_kappa(self) -> None:
@@ -307,8 +309,8 @@ class TestISAGA:
         steps = []
         for kept in (self.D, self.KEPT):
             lr = isaga_step(problem.sample_L, self.N, kept / self.D)
-            twin = SharedISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, kept), lr=lr)
-            steps.append(steps_until(twin, problem.optimum, below=1e-8, limit=20000))
+            simulator = SharedISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, kept), lr=lr)
+            steps.append(steps_until(simulator, problem.optimum, below=1e-8, limit=20000))
         assert 5 < steps[1] / steps[0] < 15
 
     @pytest.mark.long
@@ -317,8 +319,8 @@ class TestISAGA:
         steps = []
         for kept in (self.D, self.KEPT):
             lr = isaga_step(problem.sample_L, self.N, kept / self.D)
-            twin = ISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, kept), lr=lr)
-            steps.append(steps_until(twin, problem.optimum, below=1e-8, limit=20000))
+            simulator = ISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, kept), lr=lr)
+            steps.append(steps_until(simulator, problem.optimum, below=1e-8, limit=20000))
         assert steps[1] / steps[0] < 5
 
 
@@ -339,8 +341,8 @@ def test_error_feedback_beats_ibcd_but_misses_optimum() -> None:
     problem = least_squares(10, 6, 10, heterogeneity=1.0, seed=8)
     left = {}
     for kind, lr in ((IBCD, ibcd_step(problem.L, 10, 0.1)), (ErrorFeedback, 0.1 / problem.L)):
-        twin = kind(zeros(10), problem.gradients, 10, coordinate_mask(10, 10, 1), lr=lr)
+        simulator = kind(zeros(10), problem.gradients, 10, coordinate_mask(10, 10, 1), lr=lr)
         for _ in range(3000):
-            twin.step()
-        left[kind] = float((twin.x - problem.optimum).square().sum() / problem.optimum.square().sum())
+            simulator.step()
+        left[kind] = float((simulator.x - problem.optimum).square().sum() / problem.optimum.square().sum())
     assert 1e-12 < left[ErrorFeedback] < left[IBCD] / 10

@@ -41,7 +41,7 @@ def zero_gradient(worker: int, x: Tensor, step: int) -> Tensor:
     return torch.zeros_like(x)
 
 
-def twin_of(
+def simulator_for(
     kind=CompressedSimulator, operator=sign, *, topology="ring", size=6, lr=0.02, **options
 ) -> CompressedSimulator:
     return kind(
@@ -66,12 +66,12 @@ OPTIONS = [
 def test_identity_with_gamma_one_in_fresh_order_is_pd_sgdm(options):
     options = {"period": 2} | options
     dense = PeriodicSimulator(START, PROBLEM.gradient, SGDM(0.02, momentum=0.9), make_topology("ring", 6), **options)
-    twin = twin_of(operator=identity, gamma=1.0, order="fresh", **options)
+    simulator = simulator_for(operator=identity, gamma=1.0, order="fresh", **options)
     for _ in range(40):
         dense.step()
-        twin.step()
-        torch.testing.assert_close(twin.X, dense.X, **CLOSE)
-    assert twin.consensus_error > 1e-3
+        simulator.step()
+        torch.testing.assert_close(simulator.X, dense.X, **CLOSE)
+    assert simulator.consensus_error > 1e-3
 
 
 @pytest.mark.parametrize(
@@ -81,8 +81,8 @@ def test_identity_with_gamma_one_in_fresh_order_is_pd_sgdm(options):
 def test_local_copies_match_shared_copies(order, topology, operator, options):
     options = options | {"order": order, "topology": topology}
     agreed, own = (
-        twin_of(CompressedSimulator, operator, **options),
-        twin_of(ExplicitCopiesSimulator, operator, **options),
+        simulator_for(CompressedSimulator, operator, **options),
+        simulator_for(ExplicitCopiesSimulator, operator, **options),
     )
     for _ in range(40):
         agreed.step()
@@ -95,14 +95,14 @@ def test_local_copies_match_shared_copies(order, topology, operator, options):
 @pytest.mark.parametrize("operator", [sign, random_quarter])
 @pytest.mark.parametrize("order", ORDERS)
 def test_no_round_moves_the_average(order, operator):
-    twin = twin_of(operator=operator, order=order, period=1)
-    twin.gradient = zero_gradient
-    twin.X = twin.X_prev = torch.from_numpy(np.random.default_rng(0).standard_normal((6, 12)))
-    mean, distance = twin.mean, twin.consensus_error
+    simulator = simulator_for(operator=operator, order=order, period=1)
+    simulator.gradient = zero_gradient
+    simulator.X = simulator.X_prev = torch.from_numpy(np.random.default_rng(0).standard_normal((6, 12)))
+    mean, distance = simulator.mean, simulator.consensus_error
     for _ in range(100):
-        twin.step()
-        torch.testing.assert_close(twin.mean, mean, **CLOSE)
-    assert twin.consensus_error < distance / 100  # and yet they mix
+        simulator.step()
+        torch.testing.assert_close(simulator.mean, mean, **CLOSE)
+    assert simulator.consensus_error < distance / 100  # and yet they mix
 
 
 def test_known_values():
@@ -110,7 +110,7 @@ def test_known_values():
     half = {0: 1.0, 1: 0.5}
     rows = {"paper": [], "fresh": []}
     for order, seen in rows.items():
-        twin = CompressedSimulator(
+        simulator = CompressedSimulator(
             torch.zeros(1, dtype=torch.float64),
             lambda k, x, t: torch.full_like(x, -4.0 * k * (t == 1)),
             SGDM(1.0),
@@ -121,8 +121,8 @@ def test_known_values():
             period=1,
         )
         for _ in range(2):
-            twin.step()
-            seen.append((twin.X.flatten().tolist(), twin.copies.flatten().tolist(), twin.error))
+            simulator.step()
+            seen.append((simulator.X.flatten().tolist(), simulator.copies.flatten().tolist(), simulator.error))
     # X = (0, 4). Paper: the copies are still x_0, so nothing moves and then all is sent. Fresh: sent, then mixed.
     assert rows["paper"][0] == ([0, 4], [0, 4], 8)
     assert rows["fresh"][0] == ([1, 3], [0, 4], 8)
@@ -132,23 +132,23 @@ def test_known_values():
 
 @pytest.mark.parametrize("order", ORDERS)
 def test_copies_restart_where_all_are_equal(order):
-    twin = twin_of(order=order, warmup_steps=4, global_every=3)
+    simulator = simulator_for(order=order, warmup_steps=4, global_every=3)
     for t in range(1, 41):
-        twin.step()
+        simulator.step()
         # Steps 2 and 4 belong to the warm-up; rounds are at 6, 8, 10, ... and every third is exact.
         if t == 4 or (t > 4 and t % 2 == 0 and (t - 4) // 2 % 3 == 0):
-            torch.testing.assert_close(twin.copies, twin.X, rtol=0, atol=0)
-            assert twin.consensus_error < 1e-28
+            torch.testing.assert_close(simulator.copies, simulator.X, rtol=0, atol=0)
+            assert simulator.consensus_error < 1e-28
         elif t > 4:
-            assert twin.consensus_error > 1e-8
+            assert simulator.consensus_error > 1e-8
 
 
 def test_copies_agree_after_exact_average_with_outer_momentum():
-    twin = twin_of(global_every=2, outer_momentum=0.5)
+    simulator = simulator_for(global_every=2, outer_momentum=0.5)
     for _ in range(4):
-        twin.step()
-    assert twin.copies.std(dim=0).max() < 1e-15
-    assert twin.X.std(dim=0).max() > 1e-6
+        simulator.step()
+    assert simulator.copies.std(dim=0).max() < 1e-15
+    assert simulator.X.std(dim=0).max() > 1e-6
 
 
 @pytest.mark.parametrize("order", ORDERS)
@@ -159,26 +159,26 @@ def test_the_operator_sees_worker_and_round(order):
         seen.append((worker, round))
         return x
 
-    twin = twin_of(operator=watched, order=order, size=3, global_every=3)
+    simulator = simulator_for(operator=watched, order=order, size=3, global_every=3)
     for _ in range(8):
-        twin.step()
+        simulator.step()
     assert seen == [(k, r) for r in (0, 1, 3) for k in range(3)]  # the third round is exact and sends no difference
 
 
 def test_a_single_worker_has_no_rounds():
-    twin = twin_of(size=1, operator=lambda k, x, r: pytest.fail("a message to nobody"), outer_momentum=0.5)
+    simulator = simulator_for(size=1, operator=lambda k, x, r: pytest.fail("a message to nobody"), outer_momentum=0.5)
     alone = PeriodicSimulator(START, PROBLEM.gradient, SGDM(0.02, momentum=0.9), make_topology("ring", 1))
     for _ in range(20):
-        twin.step()
+        simulator.step()
         alone.step()
-    assert torch.equal(twin.X, alone.X)
-    assert twin.rounds == 0
+    assert torch.equal(simulator.X, alone.X)
+    assert simulator.rounds == 0
 
 
 @pytest.mark.parametrize(("gamma", "beta", "stable"), [(1.0, 0.0, True), (1.0, 0.5, False), (0.4, 0.5, True)])
 def test_outer_momentum_multiplies_gamma_too(gamma, beta, stable) -> None:
     """What it adds up is the movement of a round, mixing included: gamma / (1 - beta) has to be below the edge."""
-    twin = twin_of(gamma=gamma, outer_momentum=beta, order="fresh", period=1)
+    simulator = simulator_for(gamma=gamma, outer_momentum=beta, order="fresh", period=1)
     for _ in range(300):
-        twin.step()
-    assert (twin.consensus_error < 1.0) == stable
+        simulator.step()
+    assert (simulator.consensus_error < 1.0) == stable

@@ -33,11 +33,11 @@ class TestIdentities:
     def test_complete_graph_every_step_is_sgd_on_the_mean_gradient(self):
         problem = noisy_quadratics(5, 6, sigma=1.0, seed=1)
         x = torch.ones(6, dtype=torch.float64)
-        twin = PeriodicSimulator(x, problem.gradient, SGDM(0.1), make_topology("complete", 5), period=1)
+        simulator = PeriodicSimulator(x, problem.gradient, SGDM(0.1), make_topology("complete", 5), period=1)
         for t in range(1, 101):
             x = x - 0.1 * torch.stack([problem.gradient(k, x, t) for k in range(5)]).mean(dim=0)
-            twin.step()
-            torch.testing.assert_close(twin.X, x.expand(5, -1), **CLOSE)
+            simulator.step()
+            torch.testing.assert_close(simulator.X, x.expand(5, -1), **CLOSE)
 
     @pytest.mark.parametrize("nesterov", [False, True])
     @pytest.mark.parametrize("momentum_sync", ["local", "average"])
@@ -56,7 +56,7 @@ class TestIdentities:
         options = {"momentum": 0.9, "weight_decay": 0.01, "nesterov": nesterov}
         average = torch.ones(6, dtype=torch.float64)
         sgd = torch.optim.SGD([average], lr=0.02, **options)
-        twin = PeriodicSimulator(
+        simulator = PeriodicSimulator(
             average,
             recorded,
             SGDM(0.02, **options),
@@ -66,17 +66,17 @@ class TestIdentities:
             momentum_sync=momentum_sync,
         )
         for t in range(100):
-            twin.step()
+            simulator.step()
             average.grad = means[t]
             sgd.step()
-            torch.testing.assert_close(twin.mean, average, **CLOSE)
-        assert twin.consensus_error > 1e-3  # the workers themselves are elsewhere
+            torch.testing.assert_close(simulator.mean, average, **CLOSE)
+        assert simulator.consensus_error > 1e-3  # the workers themselves are elsewhere
 
     def test_averaged_moments_agree_after_a_round_of_the_complete_graph(self):
         problem = noisy_quadratics(4, 6, sigma=1.0, seed=2)
         topology = make_topology("complete", 4)
         rule = SGDM(0.02, momentum=0.9)
-        twin = PeriodicSimulator(
+        simulator = PeriodicSimulator(
             torch.ones(6, dtype=torch.float64),
             problem.gradient,
             rule,
@@ -85,9 +85,9 @@ class TestIdentities:
             momentum_sync="average",
         )
         for _ in range(10):
-            twin.step()
+            simulator.step()
             spread = (rule.state["m"] - rule.state["m"].mean(dim=0)).abs().max()
-            assert (spread < 1e-12) == (twin.steps % 2 == 0)
+            assert (spread < 1e-12) == (simulator.steps % 2 == 0)
 
     def test_adamw_moments_are_mixed_with_the_same_matrix(self):
         problem, topology = noisy_quadratics(3, 6, sigma=1.0), random_topology(3, 1, seed=0)
@@ -115,7 +115,7 @@ class TestSchedule:
         ],
     )
     def test_rounds_fall_on_these_steps(self, period, warmup_steps, due):
-        twin = PeriodicSimulator(
+        simulator = PeriodicSimulator(
             torch.zeros(2),
             zero_gradient,
             SGDM(0.1),
@@ -125,52 +125,54 @@ class TestSchedule:
         )
         seen, rounds = [], 0
         for t in range(1, 13):
-            twin.step()
-            if twin.rounds > rounds:
+            simulator.step()
+            if simulator.rounds > rounds:
                 seen.append(t)
-            rounds = twin.rounds
+            rounds = simulator.rounds
         assert seen == due
 
     def test_round_r_uses_the_rth_matrix_and_the_period_of_the_topology(self):
         topology = make_topology("one-peer-exponential", 8)
         x0 = torch.eye(8, dtype=torch.float64)  # row k shows whom worker k has heard of
-        twin = PeriodicSimulator(x0, zero_gradient, SGDM(0.1), topology, period=2)
+        simulator = PeriodicSimulator(x0, zero_gradient, SGDM(0.1), topology, period=2)
         heard_of = []
         for _ in range(6):
-            twin.step()
-            heard_of.append(int((twin.X[0] > 0).sum()))
+            simulator.step()
+            heard_of.append(int((simulator.X[0] > 0).sum()))
         assert heard_of == [1, 2, 2, 4, 4, 8]
-        torch.testing.assert_close(twin.X, torch.full((8, 8), 1 / 8, dtype=torch.float64), **CLOSE)
+        torch.testing.assert_close(simulator.X, torch.full((8, 8), 1 / 8, dtype=torch.float64), **CLOSE)
 
     def test_every_hth_round_is_an_exact_average_and_counts_as_a_round(self):
         hops = make_topology("one-peer-exponential", 4)
         x0 = torch.eye(4, dtype=torch.float64)
-        twin = PeriodicSimulator(x0, zero_gradient, SGDM(0.1), hops, period=1, global_every=3)
+        simulator = PeriodicSimulator(x0, zero_gradient, SGDM(0.1), hops, period=1, global_every=3)
         J = np.full((4, 4), 1 / 4)
         for W in (hops.matrix(0), hops.matrix(1), J, hops.matrix(3), hops.matrix(4), J):
-            twin.X = x0  # so that W x0 = W
-            twin.step()
-            np.testing.assert_allclose(twin.X, W, atol=1e-15)
+            simulator.X = x0  # so that W x0 = W
+            simulator.step()
+            np.testing.assert_allclose(simulator.X, W, atol=1e-15)
 
     def test_in_the_warmup_all_workers_are_one_worker_with_the_mean_gradient(self):
         problem = noisy_quadratics(4, 6, sigma=1.0, seed=5)
         x = torch.ones(6, dtype=torch.float64)
-        twin = PeriodicSimulator(x, problem.gradient, AdamW(0.05), make_topology("ring", 4), period=2, warmup_steps=20)
+        simulator = PeriodicSimulator(
+            x, problem.gradient, AdamW(0.05), make_topology("ring", 4), period=2, warmup_steps=20
+        )
         adamw = torch.optim.AdamW([x], lr=0.05)
         for t in range(1, 21):
             x.grad = torch.stack([problem.gradient(k, x, t) for k in range(4)]).mean(dim=0)
             adamw.step()
-            twin.step()
-            torch.testing.assert_close(twin.X, x.expand(4, -1), **CLOSE)
-        assert twin.rounds == 0
-        twin.step()
-        assert twin.consensus_error > 1e-6
+            simulator.step()
+            torch.testing.assert_close(simulator.X, x.expand(4, -1), **CLOSE)
+        assert simulator.rounds == 0
+        simulator.step()
+        assert simulator.consensus_error > 1e-6
 
 
 class TestOuterMomentum:
     def test_known_values(self):
         # Gradient 1, lr 1, beta 0.5, p = 1. Mixed -1: d = 1, v = 1, x = -1.5. Mixed -2.5: d = 1, v = 1.5, ...
-        twin = PeriodicSimulator(
+        simulator = PeriodicSimulator(
             torch.zeros(1),
             lambda k, x, t: torch.ones_like(x),
             SGDM(1.0),
@@ -180,12 +182,12 @@ class TestOuterMomentum:
         )
         seen = []
         for _ in range(3):
-            twin.step()
-            seen.append(twin.mean.item())
+            simulator.step()
+            seen.append(simulator.mean.item())
         assert seen == pytest.approx([-1.5, -3.25, -5.125])
 
     def test_starts_after_warmup(self):
-        twin = PeriodicSimulator(
+        simulator = PeriodicSimulator(
             torch.zeros(1),
             lambda k, x, t: torch.ones_like(x),
             SGDM(1.0),
@@ -195,17 +197,17 @@ class TestOuterMomentum:
             outer_momentum=0.5,
         )
         for _ in range(4):
-            twin.step()
+            simulator.step()
         # Only the fourth step lies between x_prev = -3 and the round: d = 1, not 4.
-        assert twin.mean.item() == pytest.approx(-4.5)
+        assert simulator.mean.item() == pytest.approx(-4.5)
 
     def test_works_on_each_workers_own_parameters(self):
         topology = make_topology("ring", 4)
         x0 = torch.tensor([[0.0], [1.0], [5.0], [2.0]], dtype=torch.float64)
-        twin = PeriodicSimulator(x0, zero_gradient, SGDM(1.0), topology, period=1, outer_momentum=0.5)
-        twin.step()
+        simulator = PeriodicSimulator(x0, zero_gradient, SGDM(1.0), topology, period=1, outer_momentum=0.5)
+        simulator.step()
         mixed = torch.from_numpy(topology.matrix(0).copy()) @ x0
-        torch.testing.assert_close(twin.X, mixed - 0.5 * (x0 - mixed), **CLOSE)
+        torch.testing.assert_close(simulator.X, mixed - 0.5 * (x0 - mixed), **CLOSE)
 
 
 class TestRates:
@@ -225,12 +227,12 @@ class TestRates:
         for size in (1, 2, 4, 8, 16):
             problem = noisy_quadratics(size, d, mu=0.3, common_curvature=True, sigma=sigma, seed=11)
             topology = make_topology("ring", size)
-            twin = PeriodicSimulator(problem.optimum, problem.gradient, SGDM(lr, momentum), topology, period=4)
+            simulator = PeriodicSimulator(problem.optimum, problem.gradient, SGDM(lr, momentum), topology, period=4)
             total, burn_in, steps = 0.0, 100, 500
             for t in range(burn_in + steps):
-                twin.step()
+                simulator.step()
                 if t >= burn_in:
-                    total += problem.mean_gradient(twin.mean).square().sum().item() / steps
+                    total += problem.mean_gradient(simulator.mean).square().sum().item() / steps
             # 10 %: four times the sampling error (150 coordinates, some 30 independent times).
             assert total * size == pytest.approx(expected, rel=0.1)
 
@@ -249,11 +251,11 @@ class TestRates:
                 return g
 
             rule = SGDM(ratio * (1 - momentum), momentum)
-            twin = PeriodicSimulator(torch.zeros(20, dtype=torch.float64), watched, rule, topology, period=p)
+            simulator = PeriodicSimulator(torch.zeros(20, dtype=torch.float64), watched, rule, topology, period=p)
             errors = []
             for _ in range(600):
-                twin.step()
-                errors.append(twin.consensus_error)
+                simulator.step()
+                errors.append(simulator.consensus_error)
             assert max(errors) <= 2 * (ratio * p) ** 2 * largest * (1 + 4 / rho**2)
             tails.append(np.mean(errors[300:]))
         assert tails[1] == pytest.approx(tails[0], rel=0.1)  # both see the same noise: 2 % apart

@@ -32,13 +32,13 @@ def torch_after(steps: int, make) -> Tensor:
     return torch.cat(params)
 
 
-def twin_after(steps: int, rule) -> Tensor:
+def simulator_after(steps: int, rule) -> Tensor:
     # One worker has no rounds: whatever concerns them must change nothing.
-    twin = PeriodicSimulator(START, PROBLEM.gradient, rule, ALONE, period=1, global_every=2, outer_momentum=0.5)
+    simulator = PeriodicSimulator(START, PROBLEM.gradient, rule, ALONE, period=1, global_every=2, outer_momentum=0.5)
     for _ in range(steps):
-        twin.step()
-    assert twin.rounds == 0
-    return twin.X[0]
+        simulator.step()
+    assert simulator.rounds == 0
+    return simulator.X[0]
 
 
 SGD_OPTIONS = [
@@ -54,23 +54,23 @@ SGD_OPTIONS = [
 def test_sgdm_matches_torch(options):
     rule = SGDM(per_coordinate(LR), weight_decay=per_coordinate(DECAY), **options)
     expected = torch_after(100, lambda groups: torch.optim.SGD(groups, **options))
-    torch.testing.assert_close(twin_after(100, rule), expected, rtol=0, atol=1e-13)
+    torch.testing.assert_close(simulator_after(100, rule), expected, rtol=0, atol=1e-13)
 
 
 @pytest.mark.parametrize("options", [{}, {"betas": (0.5, 0.8), "eps": 1e-3}], ids=str)
 def test_adamw_matches_torch(options):
     rule = AdamW(per_coordinate(LR), weight_decay=per_coordinate(DECAY), **options)
     expected = torch_after(100, lambda groups: torch.optim.AdamW(groups, **options))
-    torch.testing.assert_close(twin_after(100, rule), expected, rtol=0, atol=1e-13)
+    torch.testing.assert_close(simulator_after(100, rule), expected, rtol=0, atol=1e-13)
 
 
 def test_a_learning_rate_may_change_between_steps():
     rule = SGDM(0.1)
-    twin = PeriodicSimulator(START, lambda k, x, t: torch.ones_like(x), rule, ALONE)
-    twin.step()
+    simulator = PeriodicSimulator(START, lambda k, x, t: torch.ones_like(x), rule, ALONE)
+    simulator.step()
     rule.lr = 0.01
-    twin.step()
-    torch.testing.assert_close(twin.X[0], START - 0.11)
+    simulator.step()
+    torch.testing.assert_close(simulator.X[0], START - 0.11)
 
 
 def test_frozen_adamw_keeps_the_corrected_second_moment_of_the_warmup():
@@ -78,21 +78,21 @@ def test_frozen_adamw_keeps_the_corrected_second_moment_of_the_warmup():
     rule = WarmupMomentAdamW(lr, (b1, b2), eps, weight_decay=0.0, sizes=[1], second_moment="frozen", floor=0.0)
     gradients = [3.0, -1.0, 2.0, 50.0, 0.5]  # three of the warm-up, two afterwards
     x0 = torch.zeros(1, dtype=torch.float64)
-    twin = PeriodicSimulator(x0, lambda k, x, t: torch.full_like(x, gradients[t - 1]), rule, ALONE, warmup_steps=3)
+    simulator = PeriodicSimulator(x0, lambda k, x, t: torch.full_like(x, gradients[t - 1]), rule, ALONE, warmup_steps=3)
 
     x, m, v = 0.0, 0.0, 0.0
     for t, g in enumerate(gradients, start=1):
-        twin.step()
+        simulator.step()
         m = b1 * m + (1 - b1) * g
         if t <= 3:
             v = b2 * v + (1 - b2) * g**2
         x -= lr * m / (1 - b1**t) / ((v / (1 - b2 ** min(t, 3))) ** 0.5 + eps)
-        assert twin.X.item() == pytest.approx(x, rel=1e-13)
+        assert simulator.X.item() == pytest.approx(x, rel=1e-13)
 
 
 @pytest.mark.parametrize("rule", [SGDM(0.1, momentum=0.9), AdamW(0.1)], ids=lambda rule: type(rule).__name__)
 def test_reference_keeps_initial_dtype(rule):
-    twin = PeriodicSimulator(START.float(), PROBLEM.gradient, rule, ALONE)
-    twin.step()
-    assert twin.X.dtype == torch.float32
+    simulator = PeriodicSimulator(START.float(), PROBLEM.gradient, rule, ALONE)
+    simulator.step()
+    assert simulator.X.dtype == torch.float32
     assert {moment.dtype for moment in rule.state.values()} == {torch.float32}

@@ -12,14 +12,14 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import AsynchronousISGD, ConfigError
-from decent_opt import simulation as twins
+from decent_opt import simulation as simulators
 from decent_opt.communication import connect
 from decent_opt.sparsification import BlockSampler
 from decent_opt.testing import RankFailed, RankPool, run_ranks
 
 D, N, LR, SEED = 12, 4, 0.1, 3
-PROBLEM = twins.noisy_quadratics(N, D, sigma=0.3, seed=5)
-ORDER = list(islice(twins.arrivals([1.0, 1.3, 1.6, 10.0]), 60))
+PROBLEM = simulators.noisy_quadratics(N, D, sigma=0.3, seed=5)
+ORDER = list(islice(simulators.arrivals([1.0, 1.3, 1.6, 10.0]), 60))
 
 
 def parameter(value: float = 0.0, dtype: torch.dtype = torch.float64) -> nn.Parameter:
@@ -52,16 +52,16 @@ def gradients(x: Tensor, step: int) -> Tensor:
 @pytest.mark.parametrize("tau", [0.25, 1.0])
 def test_matches_reference_for_given_arrival_order(ranks: RankPool, backend: str, tau: float) -> None:
     sampler = BlockSampler.over(D, tau, block=1, seed=SEED)
-    mask, lr = twins.mask_of(sampler, D), LR * sampler.scale
-    twin = twins.AsynchronousISGD(parameter().data, gradients, N, mask, tau=tau, lr=lr, order=ORDER)
+    mask, lr = simulators.mask_of(sampler, D), LR * sampler.scale
+    simulator = simulators.AsynchronousISGD(parameter().data, gradients, N, mask, tau=tau, lr=lr, order=ORDER)
     args = ({"tau": tau},)
     results = ranks.run(in_order, N, args) if backend == "gloo" else run_ranks(in_order, N, "loopback", args)
     found = {t: x for path, _, _ in results for t, x in path.items()}
     for t in range(len(ORDER)):
-        twin.step()
-        torch.testing.assert_close(found[t], twin.x, rtol=0, atol=1e-13)  # sums in another order
+        simulator.step()
+        torch.testing.assert_close(found[t], simulator.x, rtol=0, atol=1e-13)  # sums in another order
     assert all(torch.equal(x, found[len(ORDER) - 1]) and messages == len(ORDER) for _, x, messages in results)
-    assert twin.x.norm() > 0.1
+    assert simulator.x.norm() > 0.1
 
 
 def arrive(rank: int, seconds: list[float]) -> tuple[int, float]:

@@ -16,7 +16,7 @@ from decent_opt.testing import RankFailed, RankPool, run_ranks
 from tests.helpers.combinations import each_once
 
 STEPS, D, LR = 12, 50, 0.02
-# Float64; the twins add in another order, and contracting steps do not let 1e-16 grow.
+# Float64; the simulators add in another order, and contracting steps do not let 1e-16 grow.
 TOLERANCE = 1e-10
 AGGREGATIONS = ("gather", "server")
 ESTIMATORS = ("unbiased", "error_feedback", "control_variate")
@@ -40,21 +40,21 @@ def descend(rank: int, n: int, options: dict[str, Any]) -> tuple[Tensor, list[tu
     return torch.stack(path), bytes_
 
 
-def twin_of(n: int, estimator: str, tau: float, masks: Any) -> Tensor:
+def simulator_for(n: int, estimator: str, tau: float, masks: Any) -> Tensor:
     problem, x0 = problem_of(n), torch.zeros(D, dtype=torch.float64)
     sampler = BlockSampler.over(D, tau, block=3, masks=masks)
     mask, exact = mask_of(sampler, D), sampler.kept / sampler.blocks.count
-    twin: Any
+    simulator: Any
     if estimator == "unbiased":
-        twin = IBCD(x0, problem.gradients, n, mask, lr=LR / exact)
+        simulator = IBCD(x0, problem.gradients, n, mask, lr=LR / exact)
     elif estimator == "error_feedback":
-        twin = ErrorFeedback(x0, problem.gradients, n, mask, lr=LR)
+        simulator = ErrorFeedback(x0, problem.gradients, n, mask, lr=LR)
     else:
-        twin = ISEGA(x0, problem.gradients, n, mask, tau=exact, lr=LR)
+        simulator = ISEGA(x0, problem.gradients, n, mask, tau=exact, lr=LR)
     path = []
     for _ in range(STEPS):
-        twin.step()
-        path.append(twin.x)
+        simulator.step()
+        path.append(simulator.x)
     return torch.stack(path)
 
 
@@ -64,22 +64,22 @@ def twin_of(n: int, estimator: str, tau: float, masks: Any) -> Tensor:
 )
 @pytest.mark.parametrize("estimator", ESTIMATORS)
 def test_virtual_ranks_match_reference(n: int, estimator: str, masks: str) -> None:
-    twin = twin_of(n, estimator, 1 / n, masks)
+    simulator = simulator_for(n, estimator, 1 / n, masks)
     for aggregation in AGGREGATIONS:
         options = {"estimator": estimator, "masks": masks, "aggregation": aggregation}
         for path, _ in run_ranks(descend, n, "loopback", (n, options), timeout=60):
-            assert float((path - twin).abs().max()) <= TOLERANCE
+            assert float((path - simulator).abs().max()) <= TOLERANCE
 
 
 @pytest.mark.parametrize(("n", "estimator"), each_once([2, 4, 8], ESTIMATORS))
 def test_real_ranks_and_both_routes_are_bit_identical(ranks: RankPool, n: int, estimator: str) -> None:
-    twin = twin_of(n, estimator, 0.3, "independent")
+    simulator = simulator_for(n, estimator, 0.3, "independent")
     found = []
     for aggregation in AGGREGATIONS:
         args = (n, {"estimator": estimator, "tau": 0.3, "aggregation": aggregation})
         found += [p for p, _ in ranks.run(descend, n, args) + run_ranks(descend, n, "loopback", args, timeout=60)]
     assert all(torch.equal(path, found[0]) for path in found)
-    assert float((found[0] - twin).abs().max()) <= TOLERANCE
+    assert float((found[0] - simulator).abs().max()) <= TOLERANCE
 
 
 @pytest.mark.parametrize("n", [2, 4])
@@ -97,11 +97,11 @@ def test_bytes(ranks: RankPool, n: int) -> None:
 @pytest.mark.parametrize("estimator", ESTIMATORS)
 def test_sending_all_blocks_is_gradient_descent(estimator: str) -> None:
     problem, x0 = problem_of(4), torch.zeros(D, dtype=torch.float64)
-    twin = IBCD(x0, problem.gradients, 4, everything(D), lr=LR)
+    simulator = IBCD(x0, problem.gradients, 4, everything(D), lr=LR)
     for _ in range(STEPS):
-        twin.step()
+        simulator.step()
     for path, _ in run_ranks(descend, 4, "loopback", (4, {"tau": 1.0, "estimator": estimator})):
-        assert float((path[-1] - twin.x).abs().max()) <= TOLERANCE
+        assert float((path[-1] - simulator.x).abs().max()) <= TOLERANCE
 
 
 def test_one_worker_leaves_a_vector_as_it_is() -> None:

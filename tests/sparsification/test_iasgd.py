@@ -14,7 +14,7 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, se
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import IASGD, ConfigError
-from decent_opt import simulation as twins
+from decent_opt import simulation as simulators
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.sparsification import BlockMean, BlockSampler
 from decent_opt.testing import RankPool, run_ranks
@@ -26,8 +26,8 @@ D, STEPS = 20, 12
 TOLERANCE = 1e-10  # float64; sums in another order
 
 
-def problem_of(n: int) -> twins.LeastSquares:
-    return twins.least_squares(n, 40, D, seed=2)
+def problem_of(n: int) -> simulators.LeastSquares:
+    return simulators.least_squares(n, 40, D, seed=2)
 
 
 def constants_for(n: int, tau: float) -> dict[str, float]:
@@ -36,18 +36,20 @@ def constants_for(n: int, tau: float) -> dict[str, float]:
     return {"L": problem.mean_L, "mu": problem.mu, "growth": growth}
 
 
-def twin_of(n: int, tau: float, first_draw: int = 0, block: int = 2) -> tuple[Tensor, Tensor]:
+def simulator_for(n: int, tau: float, first_draw: int = 0, block: int = 2) -> tuple[Tensor, Tensor]:
     """z and v after every step."""
     problem, sampler = problem_of(n), BlockSampler.over(D, tau, block=block)
-    mask, exact = twins.mask_of(sampler, D), sampler.kept / sampler.blocks.count
+    mask, exact = simulators.mask_of(sampler, D), sampler.kept / sampler.blocks.count
     c = nesterov_constants(**constants_for(n, tau))
     x0 = torch.zeros(D, dtype=torch.float64)
-    twin = twins.IASGD(x0, problem.gradients, n, lambda i, step: mask(i, step + first_draw), tau=exact, constants=c)
+    simulator = simulators.IASGD(
+        x0, problem.gradients, n, lambda i, step: mask(i, step + first_draw), tau=exact, constants=c
+    )
     z, v = [], []
     for _ in range(STEPS):
-        twin.step()
-        z.append(c.alpha * twin.v + (1 - c.alpha) * twin.x)
-        v.append(twin.v)
+        simulator.step()
+        z.append(c.alpha * simulator.v + (1 - c.alpha) * simulator.x)
+        v.append(simulator.v)
     return torch.stack(z), torch.stack(v)
 
 
@@ -70,7 +72,7 @@ def descend(rank: int, n: int, tau: float, aggregation: Any) -> tuple[Tensor, Te
 @pytest.mark.parametrize("n", quick([1, 2, 4], [1, 2, 4, 8]))
 @pytest.mark.parametrize("aggregation", ["gather", "server"])
 def test_matches_reference(ranks: RankPool, n: int, aggregation: str) -> None:
-    z, v = twin_of(n, 0.4)
+    z, v = simulator_for(n, 0.4)
     virtual = run_ranks(descend, n, "loopback", (n, 0.4, aggregation), timeout=60)
     for own_z, own_v in virtual:
         assert float((own_z - z).abs().max()) <= TOLERANCE and float((own_v - v).abs().max()) <= TOLERANCE
@@ -104,7 +106,7 @@ def under_ddp(rank: int, n: int, tau: float) -> Tensor:
 
 
 def test_ddp_hook_matches_reference(ranks: RankPool) -> None:
-    z, _ = twin_of(4, 0.4, first_draw=1)  # the hook counts its steps from 1
+    z, _ = simulator_for(4, 0.4, first_draw=1)  # the hook counts its steps from 1
     for path in ranks.run(under_ddp, 4, (4, 0.4)):
         assert float((path - z).abs().max()) <= TOLERANCE
 
@@ -157,8 +159,8 @@ def test_copies_and_checkpoints_continue_exactly(dtype: torch.dtype) -> None:
     assert all(set(entry) == {"v"} for entry in saved["optimizer"]["state"].values())
     expected = train(model, optimizer, 0, range(3, 6))
     assert not torch.equal(expected, start)
-    for twin_model, twin in [*copies, (other, resumed)]:
-        assert torch.equal(train(twin_model, twin, 0, range(3, 6)), expected)
+    for reference_model, simulator in [*copies, (other, resumed)]:
+        assert torch.equal(train(reference_model, simulator, 0, range(3, 6)), expected)
 
 
 def test_closures_run_once_with_gradients_enabled() -> None:

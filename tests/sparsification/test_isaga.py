@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decent_opt import ISAGA, ConfigError
-from decent_opt import simulation as twins
+from decent_opt import simulation as simulators
 from decent_opt.compression.base import Key
 from decent_opt.simulation import control_variates
 from decent_opt.sparsification import BlockSampler
@@ -21,14 +21,14 @@ D, ROWS, STEPS, SEED = 12, 5, 15, 4  # rows of a worker: tables are gone through
 TOLERANCE = 1e-10  # float64; sums in another order
 
 
-def problem_of(n: int, loss: str, ridge: float = 0.0) -> twins.FiniteSum:
-    problem = twins.least_squares(n, ROWS, D, noise=1.0, heterogeneity=1.0, seed=3)
+def problem_of(n: int, loss: str, ridge: float = 0.0) -> simulators.FiniteSum:
+    problem = simulators.least_squares(n, ROWS, D, noise=1.0, heterogeneity=1.0, seed=3)
     if loss == "squared":
-        return twins.LeastSquares(problem.features, problem.targets, ridge)
-    return twins.Logistic(problem.features, problem.targets.sign(), ridge)
+        return simulators.LeastSquares(problem.features, problem.targets, ridge)
+    return simulators.Logistic(problem.features, problem.targets.sign(), ridge)
 
 
-def data_of(problem: twins.FiniteSum, rank: int, data: str) -> tuple[Tensor, Tensor]:
+def data_of(problem: simulators.FiniteSum, rank: int, data: str) -> tuple[Tensor, Tensor]:
     if data == "shared":
         return problem.features.flatten(0, 1), problem.targets.flatten()
     return problem.features[rank], problem.targets[rank]
@@ -54,10 +54,10 @@ def sampler_of(tau: float) -> BlockSampler:
     return BlockSampler.over(D, tau, block=1, seed=SEED)
 
 
-def reference(n: int, problem: twins.FiniteSum, data: str, tau: float, lr: float) -> Tensor:
+def reference(n: int, problem: simulators.FiniteSum, data: str, tau: float, lr: float) -> Tensor:
     """Run ISAGA with tables of full gradients, without the ridge term, and recompute their means in every step."""
     sampler, x, path = sampler_of(tau), torch.zeros(D, dtype=torch.float64), []
-    mask = twins.mask_of(sampler, D)
+    mask = simulators.mask_of(sampler, D)
     rows, targets = problem.features.flatten(0, 1), problem.targets.flatten()
     table = torch.zeros_like(rows)
     for step in range(STEPS):
@@ -74,7 +74,7 @@ def reference(n: int, problem: twins.FiniteSum, data: str, tau: float, lr: float
     return torch.stack(path)
 
 
-def default_lr(problem: twins.FiniteSum, n: int, tau: float) -> float:
+def default_lr(problem: simulators.FiniteSum, n: int, tau: float) -> float:
     sampler = sampler_of(tau)
     return isaga_step(problem.sample_L, n, sampler.kept / sampler.blocks.count)
 
@@ -99,7 +99,7 @@ def test_virtual_ranks_match_plain_reference(n: int, loss: str, data: str) -> No
 @pytest.mark.parametrize("loss", ["squared", "logistic"])
 @pytest.mark.parametrize("data", ["distributed", "shared"])
 def test_virtual_ranks_match_matrix_reference(loss: Any, data: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The twin's shared table is refreshed where blocks are sent: the same with tau = 1."""
+    """The simulator's shared table is refreshed where blocks are sent: the same with tau = 1."""
 
     def draws(workers: int, count: int, seed: int, step: int) -> Tensor:
         return torch.tensor([draw(count, step - 1, i) for i in range(workers)])
@@ -107,12 +107,12 @@ def test_virtual_ranks_match_matrix_reference(loss: Any, data: str, monkeypatch:
     monkeypatch.setattr(control_variates, "draw_samples", draws)
     n, tau = 4, 0.3 if data == "distributed" else 1.0
     problem, x0 = problem_of(n, loss), torch.zeros(D, dtype=torch.float64)
-    kind: Any = twins.ISAGA if data == "distributed" else twins.SharedISAGA
-    twin = kind(x0, problem, twins.mask_of(sampler_of(tau), D), lr=default_lr(problem, n, tau))
+    kind: Any = simulators.ISAGA if data == "distributed" else simulators.SharedISAGA
+    simulator = kind(x0, problem, simulators.mask_of(sampler_of(tau), D), lr=default_lr(problem, n, tau))
     expected = []
     for _ in range(STEPS):
-        twin.step()
-        expected.append(twin.x)
+        simulator.step()
+        expected.append(simulator.x)
     for path, _ in run_ranks(solve, n, "loopback", (n, loss, 0.0, data, {"tau": tau})):
         assert float((path - torch.stack(expected)).abs().max()) <= TOLERANCE
 
@@ -128,7 +128,7 @@ def test_real_ranks_and_both_routes_are_bit_identical(ranks: RankPool, n: int, d
 
 
 def _long(rank: int, data: Any, orthogonal: bool) -> float:
-    problem = twins.least_squares(2, 10, 4, noise=1.0, orthogonal=orthogonal, heterogeneity=0.0, seed=5)
+    problem = simulators.least_squares(2, 10, 4, noise=1.0, orthogonal=orthogonal, heterogeneity=0.0, seed=5)
     solver = ISAGA(*data_of(problem, rank, data), data=data, block=1)
     for _ in range(1500):
         solver.step()

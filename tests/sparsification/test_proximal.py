@@ -60,11 +60,11 @@ def test_sgd_with_prox_matches_isega(ranks: RankPool, n: int) -> None:
     problem = least_squares(n, 8, D, noise=1.0, heterogeneity=1.0, seed=1)
     sampler = BlockSampler.over(D, 0.3, block=2)
     tau, x0 = sampler.kept / sampler.blocks.count, torch.zeros(D, dtype=torch.float64)
-    twin = ISEGA(x0, problem.gradients, n, mask_of(sampler, D), tau=tau, lr=LR, prox=l1_prox(WEIGHT))
+    simulator = ISEGA(x0, problem.gradients, n, mask_of(sampler, D), tau=tau, lr=LR, prox=l1_prox(WEIGHT))
     expected = []
     for _ in range(STEPS):
-        twin.step()
-        expected.append(twin.x)
+        simulator.step()
+        expected.append(simulator.x)
     assert bool((expected[-1] == 0).any()) and bool((expected[-1] != 0).any())
     virtual = run_ranks(_isega, n, "loopback", (n,))
     for path in virtual:
@@ -107,8 +107,8 @@ def test_some_parameters_only_and_removal() -> None:
     assert a.tolist() == [0.5] * 3 and b.tolist() == [1.0] * 3
     with torch.no_grad():
         a.fill_(1.0)
-    other, (twin, _) = copy.deepcopy((optimizer, [a, b]))
-    del twin
+    other, (simulator, _) = copy.deepcopy((optimizer, [a, b]))
+    del simulator
     other.step()  # a copy comes without
     assert other.param_groups[0]["params"][0].tolist() == [1.0] * 3
     handle.remove()

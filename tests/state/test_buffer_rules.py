@@ -110,9 +110,9 @@ def test_named_rules_take_precedence_and_are_reported(caplog: pytest.LogCaptureF
         torch.testing.assert_close(after["queue"], (own[0]["queue"] + own[1]["queue"]) / 2)
         assert torch.equal(after["mean"], own[0]["mean"])
         assert torch.equal(after["seen"], own[rank]["seen"])
-    told = [record.getMessage() for record in caplog.records if "Buffers that change in" in record.getMessage()]
-    assert any("set to the workers' average: 1.queue" in line for line in told)
-    assert any("set to rank 0's value:" in line and "1.mean" in line for line in told)
+    result = [record.getMessage() for record in caplog.records if "Buffers that change in" in record.getMessage()]
+    assert any("set to the workers' average: 1.queue" in line for line in result)
+    assert any("set to rank 0's value:" in line and "1.mean" in line for line in result)
 
 
 def two_hosts(rank: int, inside: list[LoopbackWorld], across: list[LoopbackWorld]) -> tuple[Tensor, Tensor, Tensor]:

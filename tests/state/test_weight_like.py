@@ -230,8 +230,8 @@ def test_unprobeable_optimizer_is_inspected_in_first_round(
     kind: Callable[[Any], torch.optim.Optimizer], caplog: pytest.LogCaptureFixture
 ) -> None:
     run_ranks(trained, 2, "loopback", (kind, {}))
-    told = [line for line in caplog.messages if "WEIGHT_LIKE_STATE['With" in line and "('fast',)" in line]
-    assert len(told) == 2  # once on each worker
+    result = [line for line in caplog.messages if "WEIGHT_LIKE_STATE['With" in line and "('fast',)" in line]
+    assert len(result) == 2  # once on each worker
 
 
 def test_ineffective_rounds_warn_once(caplog: pytest.LogCaptureFixture) -> None:

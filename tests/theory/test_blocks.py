@@ -104,12 +104,12 @@ def test_ibcd_meets_proven_rate() -> None:
     rate, steps = ibcd_rate(problem.L, problem.mu, 10, tau), 200
     left = []
     for seed in range(20):
-        twin = IBCD(
+        simulator = IBCD(
             ZERO, problem.gradients, 10, coordinate_mask(10, 10, 1, seed=seed), lr=ibcd_step(problem.L, 10, tau)
         )
         for _ in range(steps):
-            twin.step()
-        left.append((twin.x - problem.optimum).square().sum() / problem.optimum.square().sum())
+            simulator.step()
+        left.append((simulator.x - problem.optimum).square().sum() / problem.optimum.square().sum())
     assert 0 < sum(left) / len(left) <= rate**steps
 
 
@@ -118,11 +118,11 @@ def test_isgd_stays_below_its_noise_floor_and_not_far_below(tau) -> None:
     problem = least_squares(10, 20, 10, noise=1.0, heterogeneity=0.3, seed=2)
     variance = float(problem.sample_gradients(problem.optimum, torch.arange(200)).square().sum(dim=1).mean())
     lr = isgd_step(problem.sample_L, 10, tau)
-    twin = ISGD(problem.optimum, one_sample(problem), 10, coordinate_mask(10, 10, round(10 * tau)), lr=lr)
+    simulator = ISGD(problem.optimum, one_sample(problem), 10, coordinate_mask(10, 10, round(10 * tau)), lr=lr)
     errors = []
     for _ in range(4000):
-        twin.step()
-        errors.append((twin.x - problem.optimum).square().sum())
+        simulator.step()
+        errors.append((simulator.x - problem.optimum).square().sum())
     floor = isgd_noise_floor(lr, problem.mu, variance, 10)
     # The bound takes mu for every direction and every sample for the worst; it is an upper bound within a factor of 20.
     assert floor / 20 < float(sum(errors[1000:])) / 3000 <= floor
@@ -135,11 +135,11 @@ def test_with_one_nth_of_the_blocks_the_noise_is_that_of_one_worker() -> None:
     speed, floors = 0.01, []
     for tau in (1.0, 0.1):
         mask = coordinate_mask(10, 10, round(10 * tau))
-        twin = ISGD(problem.optimum, one_sample(problem, shared=True), 10, mask, lr=speed / tau)
+        simulator = ISGD(problem.optimum, one_sample(problem, shared=True), 10, mask, lr=speed / tau)
         errors = []
         for _ in range(4000):
-            twin.step()
-            errors.append((twin.x - problem.optimum).square().sum())
+            simulator.step()
+            errors.append((simulator.x - problem.optimum).square().sum())
         floors.append(float(sum(errors[500:])))
     assert 8 < floors[1] / floors[0] < 13  # and a little more than 10: the noise itself is fed by the distance
 
@@ -148,11 +148,11 @@ def test_with_one_nth_of_the_blocks_the_noise_is_that_of_one_worker() -> None:
 def test_decreasing_steps_bring_the_noise_down() -> None:
     problem = least_squares(10, 20, 10, noise=1.0, seed=4)
     steps = isgd_decreasing_steps(problem.sample_L, problem.mu, 10, 0.1)
-    twin = ISGD(ZERO, one_sample(problem, shared=True), 10, coordinate_mask(10, 10, 1), lr=steps)
+    simulator = ISGD(ZERO, one_sample(problem, shared=True), 10, coordinate_mask(10, 10, 1), lr=steps)
     errors = []
     for _ in range(8000):
-        twin.step()
-        errors.append(float((twin.x - problem.optimum).square().sum()))
+        simulator.step()
+        errors.append(float((simulator.x - problem.optimum).square().sum()))
     assert (
         sum(errors[6000:]) < sum(errors[1000:3000]) / 2
     )  # 1/t: 3.5; correlated over thousands of steps, hence the room
@@ -162,8 +162,8 @@ def test_isaga_meets_proven_rate() -> None:
     problem, tau = least_squares(10, 6, 10, noise=1.0, heterogeneity=0.5, seed=5), 0.2
     lr = isaga_safe_step(problem.sample_L, 10, tau)
     rate = isaga_rate(problem.mu, tau, lr, refresh=1 - (1 - tau / 60) ** 10)
-    twin = SharedISAGA(ZERO, problem, coordinate_mask(10, 10, 2), lr=lr)
-    steps = steps_until(twin, problem.optimum, below=1e-10, limit=20000)
+    simulator = SharedISAGA(ZERO, problem, coordinate_mask(10, 10, 2), lr=lr)
+    steps = steps_until(simulator, problem.optimum, below=1e-10, limit=20000)
     assert steps is not None
     assert rate**steps > 1e-10  # as fast, or faster
 
@@ -175,8 +175,8 @@ def test_isaga_with_local_data_meets_proven_rate(refresh) -> None:
     problem, tau = least_squares(10, 15, 10, noise=1.0, orthogonal=True, seed=5), 0.2
     lr = isaga_safe_step(problem.sample_L, 10, tau)
     rate = isaga_rate(problem.mu, tau, lr, refresh=(1 if refresh == "full" else tau) / 15)
-    twin = ISAGA(ZERO, problem, coordinate_mask(10, 10, 2), lr=lr, refresh=refresh)
-    steps = steps_until(twin, problem.optimum, below=1e-10, limit=20000)
+    simulator = ISAGA(ZERO, problem, coordinate_mask(10, 10, 2), lr=lr, refresh=refresh)
+    steps = steps_until(simulator, problem.optimum, below=1e-10, limit=20000)
     assert steps is not None
     assert rate**steps > 1e-10
 
@@ -185,8 +185,8 @@ def test_acceleration_meets_proven_rate_and_needs_its_alpha() -> None:
     problem, n, d = least_squares(10, 100, 10, kappa=100, seed=6), 10, 10
     growth = sparsified_dissimilarity(problem.dissimilarity, n, 1 / d)
     constants = nesterov_constants(problem.mean_L, problem.mu, growth)
-    twin = IASGD(ZERO, problem.gradients, n, coordinate_mask(n, d, 1), tau=1 / d, constants=constants)
-    steps = steps_until(twin, problem.optimum, below=1e-10, limit=5000)
+    simulator = IASGD(ZERO, problem.gradients, n, coordinate_mask(n, d, 1), tau=1 / d, constants=constants)
+    steps = steps_until(simulator, problem.optimum, below=1e-10, limit=5000)
     assert steps is not None
     assert steps <= 1.2 * -torch.tensor(1e-10).log() * growth * sqrt(problem.mean_L / problem.mu)
     plain = IBCD(ZERO, problem.gradients, n, everything(d), lr=1 / problem.mean_L)

@@ -61,15 +61,15 @@ def test_measurements_are_below_bounds(period, momentum, compressed) -> None:
     alpha = choco_rate(RING, 2 / math.pi)
     if compressed:
         gamma = choco_gamma(RING, 2 / math.pi)
-        twin = CompressedSimulator(start, watched, rule, RING, sign, gamma=gamma, period=period)
+        simulator = CompressedSimulator(start, watched, rule, RING, sign, gamma=gamma, period=period)
     else:
-        twin = PeriodicSimulator(start, watched, rule, RING, period=period)
+        simulator = PeriodicSimulator(start, watched, rule, RING, period=period)
     gap = 0.5 * float((start - problem.optimum) @ problem.curvature.mean(dim=0) @ (start - problem.optimum))
     squares, errors = [], []
     for _ in range(steps):
-        squares.append(float(problem.mean_gradient(twin.mean).square().sum()))
-        twin.step()
-        errors.append(twin.consensus_error)
+        squares.append(float(problem.mean_gradient(simulator.mean).square().sum()))
+        simulator.step()
+        errors.append(simulator.consensus_error)
     G = largest**0.5
     bound = (
         compressed_consensus_bound(G, lr, period, alpha, momentum)

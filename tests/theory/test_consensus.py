@@ -69,13 +69,13 @@ def distance(gamma: float, order: Literal["paper", "fresh"], momentum: float = 0
     """Between 4 workers on quadratics from flat to steep, 8 local steps a round, after 500 rounds; nothing is lost."""
     torch.manual_seed(0)
     steepness, centres = torch.logspace(-2, 1, 20, dtype=torch.float64), torch.randn(4, 20, dtype=torch.float64)
-    twin = CompressedSimulator(
+    simulator = CompressedSimulator(
         torch.zeros(4, 20, dtype=torch.float64), lambda k, x, _: steepness * (x - centres[k]), SGDM(0.05, momentum),
         make_topology("ring", 4), lambda _k, x, _r: x, gamma=gamma, order=order, period=8,
     )  # fmt: skip
     for _ in range(4000):
-        twin.step()
-    return float((twin.X - twin.X.mean(dim=0)).norm())
+        simulator.step()
+    return float((simulator.X - simulator.X.mean(dim=0)).norm())
 
 
 @pytest.mark.long
@@ -101,24 +101,24 @@ def gossip(
 ) -> CompressedSimulator:
     """8 workers with random values and copies that know nothing yet: rounds, and no local steps."""
     start = torch.from_numpy(np.random.default_rng(seed).standard_normal((8, dimension)))
-    twin = CompressedSimulator(
+    simulator = CompressedSimulator(
         start, lambda k, x, t: torch.zeros_like(x), SGDM(0.0), RING, operator, gamma=gamma, order=order, period=1,
         outer_momentum=outer,
     )  # fmt: skip
-    twin.restart(torch.zeros_like(start))
-    return twin
+    simulator.restart(torch.zeros_like(start))
+    return simulator
 
 
 @pytest.mark.parametrize(("operator", "delta"), [(sign, 2 / pi), (top_tenth, 0.1)])
 def test_theoretical_gamma_gives_predicted_contraction(operator, delta) -> None:
-    twin = gossip(operator, choco_gamma(RING, delta), "paper")
-    twin.step()
+    simulator = gossip(operator, choco_gamma(RING, delta), "paper")
+    simulator.step()
     rate, before = 1 - choco_rate(RING, delta), np.inf
     for _ in range(300):
-        distances = (twin.X - twin.mean).square().sum() + (twin.X - twin.copies).square().sum()
+        distances = (simulator.X - simulator.mean).square().sum() + (simulator.X - simulator.copies).square().sum()
         assert distances <= rate * before
         before = float(distances)
-        twin.step()
+        simulator.step()
 
 
 @pytest.mark.parametrize("order", ["paper", "fresh"])
@@ -126,10 +126,10 @@ def test_theoretical_gamma_gives_predicted_contraction(operator, delta) -> None:
 def test_top_tenth_beyond_stability_limit_falls_for_hundreds_of_rounds_and_then_explodes(order) -> None:
     """At 0.35 on a ring of 8; the defaults' 0.15 is stable, and far faster than the theory's 0.0018."""
     errors = []
-    twin = gossip(top_tenth, 0.35, order)
+    simulator = gossip(top_tenth, 0.35, order)
     for _ in range(1600):
-        twin.step()
-        errors.append(twin.error)
+        simulator.step()
+        errors.append(simulator.error)
     lowest = int(np.argmin(errors))
     assert 200 < lowest < 500
     assert errors[lowest] < 1e-5 * errors[0]
@@ -150,10 +150,10 @@ def test_stability_limits_in_manual(name: str, stable: float, diverges: float | 
     """docs/papers.md: largest stable gammas, and some that are too large with an outer momentum of 0.5."""
 
     def growth(gamma: float, outer: float) -> float:
-        twin, errors = gossip(OPERATORS[name], gamma, "paper", 400, outer=outer), []
+        simulator, errors = gossip(OPERATORS[name], gamma, "paper", 400, outer=outer), []
         while len(errors) < 1600 and (not errors or errors[-1] < 1e6 * errors[0]):
-            twin.step()
-            errors.append(twin.error)
+            simulator.step()
+            errors.append(simulator.error)
         return errors[-1] / errors[0]
 
     assert growth(stable, 0.0) < 0.1

@@ -62,16 +62,16 @@ def floor(operator, gamma: float, order: str | None, seed: int) -> float:
     """The tail average of ||grad f(xbar)||^2; `order` None is PD-SGDM."""
     rule, start = SGDM(0.002, momentum=0.9), problem().optimum
     if order is None:
-        twin = PeriodicSimulator(start, gradient_oracle(seed), rule, RING, period=4)
+        simulator = PeriodicSimulator(start, gradient_oracle(seed), rule, RING, period=4)
     else:
-        twin = CompressedSimulator(
+        simulator = CompressedSimulator(
             start, gradient_oracle(seed), rule, RING, operator, gamma=gamma, order=order, period=4
         )
     means = []
     for t in range(STEPS):
-        twin.step()
+        simulator.step()
         if t >= BURN_IN and t % 4 == 0:
-            means.append(twin.mean)
+            means.append(simulator.mean)
     gradients = (torch.stack(means) - problem().optimum) @ problem().curvature.mean(dim=0)
     return float(gradients.square().sum(dim=1).mean())
 

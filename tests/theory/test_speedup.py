@@ -28,7 +28,7 @@ def speedup(n: int, graph: str = "hypercube", **options: Any) -> SpeedUp:
     return SpeedUp(workers=n, rho=spectral_gap(make_topology(graph, n)), **constants)
 
 
-def twin_of(
+def simulator_for(
     n: int,
     gradient: Any,
     lr: float,
@@ -56,7 +56,7 @@ def quadratics(n: int, bending: int | None = None) -> tuple[Tensor, Tensor]:
 
 
 class Round:
-    """One round as a linear map of the state s = (x_k, momenta, copies, 1), read off the twin's answers to unit states.
+    """One round as a linear map of the state s = (x_k, momenta, copies, 1), read off the simulator's answers to unit states.
 
     M = E s s^T becomes F M F^T + Q, Q from the noise. grad f(xbar) is `seen` @ s in every step, and `fresh` noise.
     """
@@ -70,14 +70,16 @@ class Round:
             g[one + 1 + (step - 1) * n + worker] += 1  # this worker's noise in this step
             return g
 
-        twin = twin_of(n, gradient, lr, period, one + 1 + period * n, **options)
+        simulator = simulator_for(n, gradient, lr, period, one + 1 + period * n, **options)
         units = torch.eye(one, one + 1 + period * n, dtype=torch.float64).split(n)
-        twin.X, twin.rule.state, twin.copies = units[0], {"m": units[1]}, units[2]
+        simulator.X, simulator.rule.state, simulator.copies = units[0], {"m": units[1]}, units[2]
         seen = []
         for _ in range(period):
-            seen.append(curvature.mean() * twin.mean)
-            twin.step()
-        after = torch.cat([twin.X, twin.rule.state["m"], twin.copies, torch.zeros(1, len(twin.mean))])
+            seen.append(curvature.mean() * simulator.mean)
+            simulator.step()
+        after = torch.cat(
+            [simulator.X, simulator.rule.state["m"], simulator.copies, torch.zeros(1, len(simulator.mean))]
+        )
         after[one, one] = 1
         noise = after[:, one + 1 :]
         self.F, self.Q = after[:, : one + 1], noise @ noise.T
@@ -200,14 +202,14 @@ def test_sign_compression_matches_uncompressed() -> None:
             noise = torch.randn(columns, generator=generator, dtype=torch.float64)
             return curvature[worker] * x + slope[worker] + noise
 
-        twin = twin_of(
+        simulator = simulator_for(
             n, gradient, lr, period, columns, operator=lambda worker, x, round: x.abs().mean() * x.sign(), **options
         )
         errors = []
         for step in range(3000):
-            twin.step()
+            simulator.step()
             if step >= 500:
-                errors.append(float((MEAN * twin.mean).square().mean()))
+                errors.append(float((MEAN * simulator.mean).square().mean()))
         excess = n * sum(errors) / len(errors) / (MEAN * lr / (2 - lr * MEAN)) - 1
         assert (abs(excess) < 0.05) == holds, excess
 

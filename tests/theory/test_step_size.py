@@ -88,13 +88,15 @@ def test_slow_growth_beyond_the_parameters_is_reported_only_without_local_steps(
     assert alarm([1.1] * 80, lrs=[0.0] * 80) is None
 
 
-# -- errors of the twin --------------------------------------------------------------------------------------------
+# -- errors of the simulator --------------------------------------------------------------------------------------------
 
 
 DELTAS = {"sign": 2 / math.pi, "top 10 %": 0.1, "top 1 %": 0.01, "blocks 1/8": 1 / 8}
 
 
-def twin_of(operator, gamma: float, order: str = "paper", *, training: bool = True, dimension: int = 200, start=None):
+def simulator_for(
+    operator, gamma: float, order: str = "paper", *, training: bool = True, dimension: int = 200, start=None
+):
     """A ring of 8. Training: noisy quadratics of other diagonal curvature on each worker, 2 steps in a round."""
     rng = np.random.default_rng(0)
     values = torch.from_numpy(rng.standard_normal((8, dimension)))
@@ -111,29 +113,29 @@ def twin_of(operator, gamma: float, order: str = "paper", *, training: bool = Tr
 
     optimum = (curvature * values).sum(dim=0) / curvature.sum(dim=0)
     x0 = (optimum if start is None else torch.full_like(optimum, start)) if training else values
-    twin = CompressedSimulator(
+    simulator = CompressedSimulator(
         x0, gradient, rule, RING, operator, gamma=gamma, order=order, period=2 if training else 1
     )
     if not training:
-        twin.restart(torch.zeros_like(values))
-    return twin
+        simulator.restart(torch.zeros_like(values))
+    return simulator
 
 
-def one_round(twin: CompressedSimulator) -> tuple[float, float]:
+def one_round(simulator: CompressedSimulator) -> tuple[float, float]:
     """Its error, and the scale of the parameters."""
-    for _ in range(twin.segments[0][1]):
-        twin.step()
-    return twin.error, float(twin.X.square().sum(dim=1).mean())
+    for _ in range(simulator.segments[0][1]):
+        simulator.step()
+    return simulator.error, float(simulator.X.square().sum(dim=1).mean())
 
 
-def watch(twin: CompressedSimulator, rounds: int, lr=None) -> tuple[int | None, float]:
+def watch(simulator: CompressedSimulator, rounds: int, lr=None) -> tuple[int | None, float]:
     """The round in which the guard speaks, if it does, and e / ||x||^2 then or at the end."""
     guard = GrowthGuard()
     for r in range(rounds):
         if lr is not None:
-            twin.rule.lr = lr(r)
-        error, scale = one_round(twin)
-        if guard.update(error, scale, twin.rule.lr):
+            simulator.rule.lr = lr(r)
+        error, scale = one_round(simulator)
+        if guard.update(error, scale, simulator.rule.lr):
             return r + 1, error / scale
     return None, error / scale
 
@@ -141,7 +143,7 @@ def watch(twin: CompressedSimulator, rounds: int, lr=None) -> tuple[int | None, 
 @pytest.mark.parametrize("order", ["paper", "fresh"])
 def test_slow_divergence_is_detected_early(order) -> None:
     """Top-10 % at 0.35: the error falls to 1e-7 of its start within 200 to 300 rounds, then grows by 1.5 % a round."""
-    found, relative = watch(twin_of(top(0.1), 0.35, order, training=False), 1600)
+    found, relative = watch(simulator_for(top(0.1), 0.35, order, training=False), 1600)
     assert 250 < found < 700
     assert relative < 1e-3
 
@@ -152,7 +154,7 @@ def test_slow_divergence_is_detected_early(order) -> None:
 )
 @pytest.mark.parametrize("order", ["paper", "fresh"])
 def test_training_beyond_stability_limit_is_detected(order, name, gamma, within) -> None:
-    found, _ = watch(twin_of(OPERATORS[name], gamma, order), within)
+    found, _ = watch(simulator_for(OPERATORS[name], gamma, order), within)
     assert found is not None
 
 
@@ -164,10 +166,13 @@ STABLE = [("sign", 0.4), ("sign", 1.0), ("top 10 %", 0.15), ("top 1 %", 0.03), (
 def test_training_below_stability_limit_gives_no_alarm(name, gamma) -> None:
     operator = OPERATORS[name]
     for start in (None, 3.0):
-        assert watch(twin_of(operator, gamma, start=start), 300)[0] is None
-    assert watch(twin_of(operator, gamma), 300, lambda r: 0.01 * min(1, (r + 1) / 150) + 1e-9)[0] is None
-    assert watch(twin_of(operator, gamma), 300, lambda r: 0.005 * (1 + math.cos(math.pi * r / 300)) + 1e-9)[0] is None
-    assert watch(twin_of(operator, gamma), 300, lambda r: 0.01 * 0.1 ** (r // 150))[0] is None
+        assert watch(simulator_for(operator, gamma, start=start), 300)[0] is None
+    assert watch(simulator_for(operator, gamma), 300, lambda r: 0.01 * min(1, (r + 1) / 150) + 1e-9)[0] is None
+    assert (
+        watch(simulator_for(operator, gamma), 300, lambda r: 0.005 * (1 + math.cos(math.pi * r / 300)) + 1e-9)[0]
+        is None
+    )
+    assert watch(simulator_for(operator, gamma), 300, lambda r: 0.01 * 0.1 ** (r // 150))[0] is None
 
 
 @pytest.mark.parametrize(("gamma", "found"), [(0.4, False), (0.8, False), (1.6, True)])
@@ -180,14 +185,14 @@ def test_a_regression_whose_best_weights_are_zero_is_healthy(gamma: float, found
         inputs = torch.from_numpy(draws[worker].standard_normal((32, 30)))
         return inputs.T @ (inputs @ x - torch.from_numpy(draws[worker].standard_normal(32))) / 16
 
-    twin = CompressedSimulator(
+    simulator = CompressedSimulator(
         torch.zeros(30, dtype=torch.float64), gradient, SGDM(0.1), RING, sign, gamma=gamma, order="paper", period=8
     )
     guard, said = GrowthGuard(), []
     for _ in range(100):
-        error, scale = one_round(twin)
+        error, scale = one_round(simulator)
         beyond += error > scale
-        said.append(guard.update(error, scale, twin.rule.lr))
+        said.append(guard.update(error, scale, simulator.rule.lr))
     assert beyond > 50
     assert any(said) == found
 
@@ -241,22 +246,22 @@ def test_state_serializes_and_resumes_exactly() -> None:
 @pytest.mark.long
 def test_finds_gamma_that_is_stable_and_mixes_far_better_than_theorys(training, order, name) -> None:
     start = choco_gamma(RING, DELTAS[name])
-    careful, twin = (twin_of(OPERATORS[name], start, order, training=training) for _ in range(2))
+    careful, simulator = (simulator_for(OPERATORS[name], start, order, training=training) for _ in range(2))
     auto, rounds = AutoGamma(start), 1000 if training else 1500
     highest, ratios, distances, theirs = start, [], [], []
     for r in range(rounds // BLOCK):
-        block = [one_round(twin) for _ in range(BLOCK)]
+        block = [one_round(simulator) for _ in range(BLOCK)]
         error, scale = np.mean(block, axis=0).tolist()
-        twin.gamma = auto.update(error, scale, twin.rule.lr)
-        highest = max(highest, twin.gamma)
+        simulator.gamma = auto.update(error, scale, simulator.rule.lr)
+        highest = max(highest, simulator.gamma)
         ratios.append(error / scale)
-        distances.append(twin.consensus_error)
+        distances.append(simulator.consensus_error)
         if r >= 30 or not training:
             for _ in range(BLOCK):
                 one_round(careful)
             theirs.append(careful.consensus_error)
     assert highest >= 10 * start
     if training or name != "sign":  # signs of what nearly vanishes are erratic, so gamma goes up and down
-        assert twin.gamma >= 10 * start
+        assert simulator.gamma >= 10 * start
     assert max(ratios[30:]) < 1.0
     assert np.median(distances[-12:]) < np.median(theirs[-12:]) / 2

@@ -85,7 +85,7 @@ LEAST_RATE = 1e-30
 
 # Upper limit on `pull`, applied to the bias-corrected first moment. Larger values make the moments oscillate. The
 # bias correction matters because the initial bias lasts long with a large beta1.
-MOST = 0.5
+MAX_PULL = 0.5
 
 Numbers = tuple[float, float, Tensor | None, float, float]  # The fields of `Moments` after m and v.
 
@@ -230,7 +230,7 @@ class FirstMomentCorrection:
         if rate <= LEAST_RATE:
             return None
         bias_of_m, bias_of_v = (1 - float(beta) ** steps for beta in group["betas"])
-        pull = min(self._pull, MOST * bias_of_m) / math.sqrt(bias_of_v)
+        pull = min(self._pull, MAX_PULL * bias_of_m) / math.sqrt(bias_of_v)
         bound = pull * (BOUND * longest(self._workers))
         lookahead *= float(group["betas"][0]) * lr * math.sqrt(bias_of_v)
         most = longest(self._workers) / math.sqrt(bias_of_v)

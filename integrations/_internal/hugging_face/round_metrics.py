@@ -134,15 +134,15 @@ class _Trackers:
         self.accelerator = accelerator
         self.metrics = metrics
         self.after_steps = after_steps
-        self._untold: list[int] = []
+        self._unlogged_steps: list[int] = []
 
     def __call__(self, record: RoundRecord) -> None:
         # Reading the distance synchronizes with the device, so skip it if there are no trackers.
         if record.kind != "gradient" and self.accelerator.is_main_process and self.accelerator.trackers:
-            self._untold.append(record.step)
+            self._unlogged_steps.append(record.step)
             if not self.after_steps:
                 self.tell()
 
     def tell(self, *_: object) -> None:
-        while self._untold:
-            self.accelerator.log(self.metrics.values(), step=self._untold.pop(0))
+        while self._unlogged_steps:
+            self.accelerator.log(self.metrics.values(), step=self._unlogged_steps.pop(0))

@@ -97,7 +97,7 @@ def transformer() -> list[tuple[int, ...]]:
 
 
 # Of a vector of n floats, headers included: a bit each; 1 % of the values with 2 bytes for their places; 1/8 without.
-MOST = {
+MAX_BYTES_PER_ELEMENT = {
     "sign": 1.02 / 8,
     "topk": 0.01 * 6 * 1.05,
     "topk-global": 0.01 * 6 * 1.05,
@@ -107,7 +107,7 @@ MOST = {
 }
 
 
-@pytest.mark.parametrize("spec", MOST)
+@pytest.mark.parametrize("spec", MAX_BYTES_PER_ELEMENT)
 def test_message_bytes_for_transformer(spec: str) -> None:
     # `empty` takes no memory before it is written to, and here it never is.
     state = [Mixable(*(torch.empty(shape) for _ in range(3)), make_compressor(spec)) for shape in transformer()]
@@ -116,4 +116,4 @@ def test_message_bytes_for_transformer(spec: str) -> None:
     numel = sum(part.bucket.numel for part in parts)
     assert 25e6 < numel < 26e6
     messages = [gossip._codec.buffers(part, 1)[0] for part in parts]
-    assert sum(message.nbytes for message in messages) <= MOST[spec] * numel
+    assert sum(message.nbytes for message in messages) <= MAX_BYTES_PER_ELEMENT[spec] * numel

@@ -83,16 +83,16 @@ def test_a_row_that_one_worker_sees_once_moves_as_under_ddp() -> None:
     "saved_at", [pytest.param(0, marks=pytest.mark.long), pytest.param(16, marks=pytest.mark.long), 22]
 )
 def test_matches_reference_after_resume(saved_at: int) -> None:
-    twin = GlobalModelSimulator.one_bit_sync(
+    simulator = GlobalModelSimulator.one_bit_sync(
         START.flatten(),
         lambda worker, x, step: gradient(worker, step).flatten(),
         AdamW(LR, weight_decay=0),
         workers=WORKERS,
         bucket_sizes=[ROWS * WIDTH // WORKERS] * WORKERS,
     )
-    twin.waiting = 20
-    twin.rule.tables = [torch.arange(ROWS * WIDTH).view(ROWS, WIDTH)]
+    simulator.waiting = 20
+    simulator.rule.tables = [torch.arange(ROWS * WIDTH).view(ROWS, WIDTH)]
     for _ in range(26):
-        twin.step()
+        simulator.step()
     found = run_ranks(train, WORKERS, "loopback", (26, random_rows, saved_at), timeout=60)
-    torch.testing.assert_close(torch.stack([x.flatten() for x, _ in found]), twin.X, rtol=0, atol=1e-9)
+    torch.testing.assert_close(torch.stack([x.flatten() for x, _ in found]), simulator.X, rtol=0, atol=1e-9)

@@ -177,12 +177,14 @@ def test_a_second_optimizer_and_parameters_that_ddp_does_not_reduce(ranks: RankP
 def copy_together(rank: int) -> None:
     model, optimizer = start(bits=4)
     train(model, optimizer, rank, range(2))
-    twin, twin_optimizer = copy.deepcopy((model, optimizer))
-    decentralize(twin, twin_optimizer)  # DDP does not copy the registration of its hook
-    assert torch.equal(train(model, optimizer, rank, range(2, 4)), train(twin, twin_optimizer, rank, range(2, 4)))
-    assert twin_optimizer.monitor.records[-1].step == 4
+    simulator, reference_optimizer = copy.deepcopy((model, optimizer))
+    decentralize(simulator, reference_optimizer)  # DDP does not copy the registration of its hook
+    assert torch.equal(
+        train(model, optimizer, rank, range(2, 4)), train(simulator, reference_optimizer, rank, range(2, 4))
+    )
+    assert reference_optimizer.monitor.records[-1].step == 4
     optimizer.close()
-    twin_optimizer.close()
+    reference_optimizer.close()
 
 
 def test_a_copy_of_model_and_optimizer_continues_bit_exactly(ranks: RankPool) -> None:

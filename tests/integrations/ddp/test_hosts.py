@@ -78,11 +78,13 @@ def test_two_hosts_match_reference(ranks: RankPool, options: dict[str, Any]) -> 
             (loss_of(network, rank, step) / 2).backward()
         return torch.cat([p.grad.reshape(-1) for p in network.parameters() if p.grad is not None])
 
-    twin = PeriodicSimulator(flat(net()), gradient, SGDM(LR, momentum=0.9), make_topology("complete", 2), **options)
+    simulator = PeriodicSimulator(
+        flat(net()), gradient, SGDM(LR, momentum=0.9), make_topology("complete", 2), **options
+    )
     for step in range(STEPS):
-        twin.step()
+        simulator.step()
         for host in (0, 1):
-            error = (results[2 * host][0][step] - twin.X[host]).norm() / twin.X[host].norm()
+            error = (results[2 * host][0][step] - simulator.X[host]).norm() / simulator.X[host].norm()
             assert error <= 1e-6
     assert all(equal for _, _, equal in results)
 

@@ -43,24 +43,24 @@ class PaddedTwin(CompressedSimulator):
         return pull.masked_fill((self.X == 0) & (heard.abs() <= FEW * around), 0)
 
 
-def twin_rows(cell: Cell, starts: list[Start], topology: str, replicas: int, steps: int, **options: Any) -> Tensor:
+def simulated_rows(cell: Cell, starts: list[Start], topology: str, replicas: int, steps: int, **options: Any) -> Tensor:
     """All replicas after each step, (steps, replicas, d). `starts`: of the ranks that hold one replica together."""
     tensors = [pair for start in starts for pair in start]
     x0 = torch.cat([t.reshape(-1) for _, t in tensors]).double()
     rates = torch.cat([torch.full((t.numel(),), rate_of(cell, group)) for group, t in tensors]).double()
     arguments: tuple[Any, ...] = (x0, gradient(cell, x0, len(starts)), SGDM(rates, MOMENTUM))
     options = {"period": PERIOD, **options}
-    twin: PeriodicSimulator
+    simulator: PeriodicSimulator
     if cell.algorithm == "cpd":
         q, gamma = operator(starts), make_compressor("sign").gamma
         w = make_topology(topology, replicas)
-        twin = PaddedTwin([t.numel() for _, t in tensors], *arguments, w, q, gamma=gamma, order="fresh", **options)
+        simulator = PaddedTwin([t.numel() for _, t in tensors], *arguments, w, q, gamma=gamma, order="fresh", **options)
     else:
-        twin = PeriodicSimulator(*arguments, make_topology(topology, replicas), **options)
+        simulator = PeriodicSimulator(*arguments, make_topology(topology, replicas), **options)
     rows = []
     for _ in range(steps):
-        twin.step()
-        rows.append(twin.X)
+        simulator.step()
+        rows.append(simulator.X)
     return torch.stack(rows)
 
 

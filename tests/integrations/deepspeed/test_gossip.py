@@ -12,7 +12,7 @@ from torch import Tensor
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.deepspeed import small_deepspeed as small
-from tests.integrations.deepspeed.reference import twin_rows
+from tests.integrations.deepspeed.reference import simulated_rows
 from tests.integrations.deepspeed.small_deepspeed import Cell
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
@@ -54,16 +54,16 @@ def follow(rank: int, cell: Cell, block: dict[str, Any]) -> dict[str, Any]:
     return found | {"kinds": kinds, "mean": mean, "back": back, "equal": equal, "distance": distance}
 
 
-def check_against_twin(cell: Cell, found: list[dict[str, Any]], topology: str, shards: int) -> None:
+def check_against_simulator(cell: Cell, found: list[dict[str, Any]], topology: str, shards: int) -> None:
     replicas = len(found) // shards
-    expected = twin_rows(cell, [f["start"] for f in found[:shards]], topology, replicas, STEPS)
+    expected = simulated_rows(cell, [f["start"] for f in found[:shards]], topology, replicas, STEPS)
     rows = [torch.cat([f["rows"] for f in found[r * shards : (r + 1) * shards]], dim=1) for r in range(replicas)]
     error = (torch.stack(rows, 1) - expected).abs() / expected.abs().max()
     if cell.dtype == "fp32":
         assert float(error.max()) < 1e-6  # sums in another order
         return
     # Activations and gradients have 8 bits, and the sign of what is nearly zero may differ: only the mean is small.
-    apart = twin_rows(cell, [f["start"] for f in found[:shards]], topology, replicas, STEPS, period=1000)
+    apart = simulated_rows(cell, [f["start"] for f in found[:shards]], topology, replicas, STEPS, period=1000)
     unmixed = float((apart - expected).abs().mean() / expected.abs().max())
     assert float(error.mean()) < 1.5e-3 < unmixed / 4
 
@@ -96,7 +96,7 @@ def test_cells_cover_all_pairs() -> None:
 def test_four_ranks_match_reference(pool: RankPool, cell: Cell) -> None:
     shards = 2 if cell.stage else 1
     found = pool.run(follow, 4, (cell, small.block_of(cell)))
-    check_against_twin(cell, found, "ring", shards)
+    check_against_simulator(cell, found, "ring", shards)
     check_consensus(cell, found, shards)
 
 
@@ -163,5 +163,5 @@ def test_after_a_round_on_the_complete_graph_all_are_equal(pool: RankPool, cell:
 def test_two_ranks_match_reference(pool: RankPool, cell: Cell) -> None:
     block = small.block_of(cell, **({"shard_group_size": 1} if cell.stage else {}))
     found = pool.run(follow, 2, (cell, block))
-    check_against_twin(cell, found, "ring", 1)
+    check_against_simulator(cell, found, "ring", 1)
     check_consensus(cell, found, 1)

@@ -82,20 +82,20 @@ def beside_flat_ddp(rank: int, cell: Cell, offload: bool) -> None:
     """Values depend on who owns which element. So DDP gets parameters like the masters, and their gradients."""
     engine = engine_of(cell, {}, offload)
     groups = [list(group.values()) for group in engine.decent.masters.groups]
-    twins = {master: nn.Parameter(master.detach().clone()) for group in groups for master in group}
-    base = torch.optim.AdamW([{"params": [twins[master] for master in group]} for group in groups])
-    optimizer = decentralize(nn.ParameterList(twins.values()), base, process_group=engine.mpu.inter_node)
+    simulators = {master: nn.Parameter(master.detach().clone()) for group in groups for master in group}
+    base = torch.optim.AdamW([{"params": [simulators[master] for master in group]} for group in groups])
+    optimizer = decentralize(nn.ParameterList(simulators.values()), base, process_group=engine.mpu.inter_node)
 
     def copy_step(stepping: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         rates = {master: group["lr"] for group in stepping.param_groups for master in group["params"]}
         for masters, group in zip(groups, base.param_groups, strict=True):
             for master in rates.keys() & masters:
-                twins[master].grad, group["lr"] = master.grad.clone(), rates[master]
+                simulators[master].grad, group["lr"] = master.grad.clone(), rates[master]
 
     engine.basic_optimizer.register_step_pre_hook(copy_step)
     for step in small.train(engine, cell, rank, range(STEPS)):
         optimizer.step()
-        assert all(torch.equal(master, twin) for master, twin in twins.items()), step
+        assert all(torch.equal(master, simulator) for master, simulator in simulators.items()), step
     optimizer.close()
     engine.decent.close()
 

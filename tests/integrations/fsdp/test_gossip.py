@@ -128,21 +128,21 @@ def distances(rank: int, spec: str) -> tuple[float, float, int, list[float]]:
         loss.backward()
         losses.append(loss.item())
         optimizer.step()
-    told = optimizer.consensus_distance()
+    result = optimizer.consensus_distance()
     mine = whole(net)
     with optimizer.averaged():
         square = (mine - whole(net)).square().sum().item()
     sent = optimizer.monitor.totals["gossip"].bytes_sent
     optimizer.close()
-    return told, square, sent, losses
+    return result, square, sent, losses
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("spec", quick(["sign"], ["sign", "topk:share=0.2", "int8", "random-blocks:share=0.5"]))
 def test_compressed_shards_train_and_the_distance_is_of_whole_replicas(ranks: RankPool, spec: str) -> None:
     results = ranks.run(distances, 4, (spec,))
-    for told, _, _, losses in results:
-        assert told == pytest.approx((sum(results[2 * r][1] for r in range(2)) / 2) ** 0.5, rel=1e-4)
+    for result, _, _, losses in results:
+        assert result == pytest.approx((sum(results[2 * r][1] for r in range(2)) / 2) ** 0.5, rel=1e-4)
         assert sum(losses[-10:]) < 0.7 * sum(losses[:10])
     if spec == "sign":
         pd = 30 * 4 * (42 + 56 + 8) / 2

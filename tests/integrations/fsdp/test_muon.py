@@ -39,22 +39,28 @@ def train(model: Any, optimizers: list[Any], data: int, steps: range) -> None:
         step_all(optimizers)
 
 
-def assert_same(model: Any, twin: nn.Module) -> None:
+def assert_same(model: Any, reference_model: nn.Module) -> None:
     # Vectorised loops round their last elements otherwise; a step is about 1e-2.
-    torch.testing.assert_close(whole(model), nn.utils.parameters_to_vector(twin.parameters()), rtol=0, atol=1e-6)
+    torch.testing.assert_close(
+        whole(model), nn.utils.parameters_to_vector(reference_model.parameters()), rtol=0, atol=1e-6
+    )
 
 
 def beside_whole(rank: int, hybrid: bool, of_muon: dict[str, Any]) -> None:
-    (model, mesh), twin, options = sharded(hybrid=hybrid), Net(0), {"period": 2, "warmup_steps": 1, "timeout": 60}
-    bases = both(model, **of_muon), both(twin, **of_muon)
+    (model, mesh), reference_model, options = (
+        sharded(hybrid=hybrid),
+        Net(0),
+        {"period": 2, "warmup_steps": 1, "timeout": 60},
+    )
+    bases = both(model, **of_muon), both(reference_model, **of_muon)
     schedulers = [torch.optim.lr_scheduler.ExponentialLR(muon, 0.9) for muon, _ in bases]
     ours = decentralize(model, bases[0], mesh=mesh, **options)
-    theirs = ddp.decentralize(twin, bases[1], process_group=mesh.get_group("replicate"), **options)
+    theirs = ddp.decentralize(reference_model, bases[1], process_group=mesh.get_group("replicate"), **options)
     for step in range(7):
-        for net, optimizers, scheduler in zip((model, twin), (ours, theirs), schedulers, strict=True):
+        for net, optimizers, scheduler in zip((model, reference_model), (ours, theirs), schedulers, strict=True):
             train(net, optimizers, rank // 2, range(step, step + 1))
             scheduler.step()
-        assert_same(model, twin)
+        assert_same(model, reference_model)
     assert ours[-1].consensus_distance() > 1e-3
     ours[-1].close()
     theirs[-1].close()
@@ -68,13 +74,13 @@ def test_shards_train_as_whole_replicas(ranks: RankPool, hybrid: bool, of_muon: 
 
 
 def cut_twice(rank: int) -> None:
-    (model, mesh), twin = in_three_dimensions(hybrid=True), Mlp()
+    (model, mesh), reference_model = in_three_dimensions(hybrid=True), Mlp()
     muon, draw = decentralize(model, both(model)[0], mesh=mesh, period=2), torch.Generator().manual_seed(rank // 4)
-    for cut, p in zip(model.parameters(), twin.parameters(), strict=True):
+    for cut, p in zip(model.parameters(), reference_model.parameters(), strict=True):
         p.grad = torch.randn(p.shape, generator=draw)
         cut.grad = distribute_tensor(p.grad, cut.device_mesh, cut.placements, src_data_rank=None)
-    step_all([muon, both(twin)[0]])
-    assert_same(model, twin)
+    step_all([muon, both(reference_model)[0]])
+    assert_same(model, reference_model)
     muon.close()
 
 

@@ -101,8 +101,8 @@ def like_unsharded(rank, layout):
     if layout == "submesh" and rank % 2:
         return None
     options = {"nesterov": False, "adjust_lr_fn": "match_rms_adamw"} if layout == "columns" else {}
-    twin = whole_model()
-    stepped(twin, muon_of(twin, **options), lambda other: other)
+    reference_model = whole_model()
+    stepped(reference_model, muon_of(reference_model, **options), lambda other: other)
     model = shard(whole_model(), layout)
     optimizer = muon_of(model, **options)
     compress(model, layout)
@@ -112,7 +112,7 @@ def like_unsharded(rank, layout):
     ):
         stepped(model, optimizer, lambda other: shard(other, layout))
     # A step is about 1e-2. Vectorized loops round their last elements differently.
-    torch.testing.assert_close(local(model), local(shard(twin, layout)), rtol=0, atol=1e-6)
+    torch.testing.assert_close(local(model), local(shard(reference_model, layout)), rtol=0, atol=1e-6)
     return local(model)
 
 

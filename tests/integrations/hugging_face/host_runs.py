@@ -34,7 +34,7 @@ def on(rank: int, names: str, train: Callable[..., Result], options: dict[str, A
             result = train(rank, **options)
         except (ConfigError, Disagreement) as error:
             return {"error": str(error)}
-    return {**result, "told": [call.args[0] % call.args[1:] for call in warning.call_args_list]}
+    return {**result, "messages": [call.args[0] % call.args[1:] for call in warning.call_args_list]}
 
 
 def run(ranks: RankPool, names: str, train: Callable[..., Result], **options: Any) -> list[Result]:

@@ -163,19 +163,19 @@ def test_save_model_inside_averaged_writes_average(ranks: RankPool, tmp_path: Pa
 
 
 def refused(rank: int, folder: str) -> list[str]:
-    told = []
+    messages = []
     with accelerator_of() as accelerator:
         net: Any = Net(0)
         mixes = LocalAdamW([torch.nn.Parameter(torch.zeros(1))], warmup_steps=2)
         with pytest.raises(ConfigError) as error:
             prepare(accelerator, net, mixes, config=OPTIONS)
-        told.append(str(error.value))
+        messages.append(str(error.value))
         net, optimizer = prepare(accelerator, net, optimizer_of("sgdm", net.parameters()), config=OPTIONS)
         with pytest.raises(ConfigError) as error:
             accelerator.load_state(folder)
-        told.append(str(error.value))
+        messages.append(str(error.value))
         decentralized(optimizer).close()
-    return told
+    return messages
 
 
 def test_unsupported_setup_raises(ranks: RankPool, tmp_path: Path) -> None:

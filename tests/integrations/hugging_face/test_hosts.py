@@ -74,7 +74,7 @@ def test_accelerate_equals_manual_loop(ranks: RankPool, names: str, config: Any)
     assert torch.equal(found[0]["model"], found[other]["model"])
     assert found[0]["logged"]["decent/bytes_sent"] == wanted[0]["sent"] + wanted[other]["sent"]
     assert [one["scale"] for one in found] == [128 if name == names[1] else 256 for name in names]
-    assert not found[0]["told"]
+    assert not found[0]["messages"]
 
 
 @pytest.mark.parametrize(
@@ -97,8 +97,8 @@ def test_accelerate_equals_manual_loop(ranks: RankPool, names: str, config: Any)
 )
 def test_worker_count_and_hosts_advice(ranks: RankPool, names: str, config: Any, workers: int, lines: int) -> None:
     first, *others = run(ranks, names, accelerated, config=config)
-    assert first["workers"] == workers and not any(one["told"] for one in others)
-    assert ['"auto" would send 2 times fewer bytes' in line for line in first["told"]] == [True] * lines
+    assert first["workers"] == workers and not any(one["messages"] for one in others)
+    assert ['"auto" would send 2 times fewer bytes' in line for line in first["messages"]] == [True] * lines
 
 
 def test_the_average_has_one_value_of_buffers(ranks: RankPool) -> None:
@@ -182,8 +182,8 @@ def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
 
     hosts = host_groups()
     model = DistributedDataParallel(gpt2(), process_group=hosts.intra_node)
-    twin = dict(zip(trainer.model.parameters(), model.parameters(), strict=True))
-    groups = [{"params": [twin[p] for p in group["params"]]} for group in trainer.optimizer.param_groups]
+    simulator = dict(zip(trainer.model.parameters(), model.parameters(), strict=True))
+    groups = [{"params": [simulator[p] for p in group["params"]]} for group in trainer.optimizer.param_groups]
     optimizer = decentralize(model, torch.optim.AdamW(groups, lr=0.01, weight_decay=0), hosts=hosts)
     for number, (_, batch, tokens) in enumerate(call.args for call in steps.call_args_list):
         with nullcontext() if number % 2 else model.no_sync():

@@ -23,19 +23,19 @@ def launch(folder: Path, *words: str, module: str = "decent_opt.cli") -> tuple[s
     command = [sys.executable, "-m", module, *(["run"] if module == "decent_opt.cli" else []), *words]
     with subprocess.Popen(command, cwd=folder, env=env, text=True, stdout=-1, stderr=-1) as process:
         try:
-            printed, told = process.communicate(timeout=280)
+            printed, messages = process.communicate(timeout=280)
         finally:
             process.terminate()
-    assert process.returncode == 0, told
+    assert process.returncode == 0, messages
     assert not list(folder.glob("decent-opt-*"))
-    return printed, re.sub("decent-opt: (rank 0 will name|no rank on this host has loaded).*\n", "", told)
+    return printed, re.sub("decent-opt: (rank 0 will name|no rank on this host has loaded).*\n", "", messages)
 
 
-def check_active(printed: str, told: str, bits: int) -> None:
-    assert told.count("decent-opt:") == 2, told
-    assert "  this method was chosen because" in told
-    assert "steps in total: sent" in told
-    assert BANNER.format(bits) in told
+def check_active(printed: str, messages: str, bits: int) -> None:
+    assert messages.count("decent-opt:") == 2, messages
+    assert "  this method was chosen because" in messages
+    assert "steps in total: sent" in messages
+    assert BANNER.format(bits) in messages
     (result,) = [json.loads(line) for line in printed.splitlines() if line.startswith('{"')]
     ratio = result["ratio"] if "ratio" in result else result["logged"]["decent/compression_ratio"]
     assert 32 / (bits + 1) < ratio < 32 / bits

@@ -74,8 +74,8 @@ def test_options_are_exported(text: str, options: dict[str, Any]) -> None:
 def test_mistakes_name_the_file(text: str, sentence: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         load(text)
-    told = capsys.readouterr().err
-    assert sentence in told and " in acc." in told.replace("(", "")
+    messages = capsys.readouterr().err
+    assert sentence in messages and " in acc." in messages.replace("(", "")
 
 
 def test_order_of_sources() -> None:

@@ -90,9 +90,9 @@ def test_an_existing_sitecustomize_still_runs(folder: Path) -> None:
 def test_a_python_without_decent_opt_runs_and_only_ranks_say_so(folder: Path) -> None:
     (folder / "decent_opt" / "__init__.py").write_text("raise ModuleNotFoundError('No module named x')", "utf-8")
     assert python(folder, "-c", "import torch") == (["torch"], "")
-    printed, told = python(folder, "-c", "import torch", LOCAL_RANK="0")
+    printed, messages = python(folder, "-c", "import torch", LOCAL_RANK="0")
     assert printed == ["torch"]
-    assert told == f"decent-opt: not active in {sys.executable}, which cannot import it: No module named x\n"
+    assert messages == f"decent-opt: not active in {sys.executable}, which cannot import it: No module named x\n"
     assert (folder / "marker").read_text("ascii") == "rank\n"
 
 

@@ -65,9 +65,9 @@ def test_torchrun(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_torchrun_with_a_script_that_trains_nothing(tmp_path: Path) -> None:
     (tmp_path / "idle.py").write_text(INSPECT, "utf-8")
-    _, told = launch(tmp_path, *TORCHRUN, "idle.py")
-    assert told.count("decent-opt:") == 1
-    assert told.splitlines()[-1].startswith("decent-opt: never became active on this host")
+    _, messages = launch(tmp_path, *TORCHRUN, "idle.py")
+    assert messages.count("decent-opt:") == 1
+    assert messages.splitlines()[-1].startswith("decent-opt: never became active on this host")
 
 
 @pytest.mark.long
@@ -76,9 +76,9 @@ def test_torchrun_turned_off(tmp_path: Path, words: list[str]) -> None:
     code = "import torch.distributed as dist\n"
     code += "assert 'decent_opt' not in dist.init_process_group.__code__.co_filename\n"
     (tmp_path / "plain.py").write_text(code, "utf-8")
-    _, told = launch(tmp_path, *words, *TORCHRUN, "plain.py")
-    assert told.count("decent-opt:") == 1
-    assert "so the job runs unchanged" in told
+    _, messages = launch(tmp_path, *words, *TORCHRUN, "plain.py")
+    assert messages.count("decent-opt:") == 1
+    assert "so the job runs unchanged" in messages
 
 
 @pytest.mark.long
@@ -113,12 +113,12 @@ def test_deepspeed_over_pdsh(tmp_path: Path) -> None:
 def test_the_command_is_merged_with_deepspeeds_block(tmp_path: Path) -> None:
     pytest.importorskip("deepspeed")
     script = str(Path(DDP).with_name("deepspeed_block.py"))
-    printed, told = launch(tmp_path, "--config", "lossless", "--", *TORCHRUN, script)
+    printed, messages = launch(tmp_path, "--config", "lossless", "--", *TORCHRUN, script)
     (result,) = [json.loads(line) for line in printed.splitlines() if line.startswith('{"')]
     assert result["options"] == {"algorithm": "allreduce", "lossless": True, "shard_group_size": 1}
     assert result["shards"] == 1, "zero.Init must follow the block too"
-    assert "average their gradients without quantization" in told
-    (warning,) = re.findall("Ignoring .*", told)
+    assert "average their gradients without quantization" in messages
+    (warning,) = re.findall("Ignoring .*", messages)
     assert warning == """Ignoring bits=2 from "decent_opt" in DeepSpeed's config, in favor of --config lossless."""
 
 

@@ -100,9 +100,9 @@ def with_transformers(rank: int, folder: Path) -> None:
 def as_ray_worker(rank: int, framework: str, folder: Path) -> str:
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", OMP_NUM_THREADS="1")
-    with redirect_stderr(StringIO()) as told, ThreadPoolExecutor(1) as thread:
+    with redirect_stderr(StringIO()) as messages, ThreadPoolExecutor(1) as thread:
         thread.submit(globals()[f"with_{framework}"], rank, folder).result()
-    return told.getvalue()
+    return messages.getvalue()
 
 
 @pytest.mark.parametrize(
@@ -136,16 +136,16 @@ def repeated(rank: int, file: Path) -> None:
     with pytest.raises(ConfigError, match=r"can only change .* a DistributedDataParallel model already exists"):
         enable("onebit")
     assert launcher_options().bits == 3
-    with redirect_stderr(StringIO()) as told:
+    with redirect_stderr(StringIO()) as messages:
         enable("lossless")
-    assert ("may keep the earlier one" in told.getvalue()) == (rank == 0)
+    assert ("may keep the earlier one" in messages.getvalue()) == (rank == 0)
     del model
     enable("onebit")
     assert barrier is dist.barrier is not dist.distributed_c10d.barrier
     model = DDP(net())
-    with redirect_stderr(StringIO()) as told:
+    with redirect_stderr(StringIO()) as messages:
         train(model, sgd(model), rank, range(3))
-    assert ("1-bit sync" in told.getvalue()) == (rank == 0)
+    assert ("1-bit sync" in messages.getvalue()) == (rank == 0)
 
 
 def test_later_calls_keep_or_replace_the_options(new_ranks: RankPool, tmp_path: Path) -> None:
@@ -154,11 +154,11 @@ def test_later_calls_keep_or_replace_the_options(new_ranks: RankPool, tmp_path: 
 
 
 def sweep(rank: int, framework: str, folder: Path) -> list[str]:
-    told = []
+    messages = []
     for bits in (3, 2):
         with mock.patch.dict(OPTIONS, bits=bits):
-            told.append(as_ray_worker(rank, framework, folder))
-    return told
+            messages.append(as_ray_worker(rank, framework, folder))
+    return messages
 
 
 @pytest.mark.long
@@ -214,9 +214,9 @@ def trials_with_local_steps(rank: int) -> None:
         assert weight() is None
     enable({})
     model = DDP(net())
-    with redirect_stderr(StringIO()) as told:
+    with redirect_stderr(StringIO()) as messages:
         train(model, sgd(model), rank, range(1))
-    assert ("the default of `decent_opt.enable()`" in told.getvalue()) == (rank == 0)
+    assert ("the default of `decent_opt.enable()`" in messages.getvalue()) == (rank == 0)
 
 
 @pytest.mark.long
@@ -328,17 +328,17 @@ def test_the_ranks_check_each_other(new_ranks: RankPool, work: Any) -> None:
 
 def python(folder: Path, *words: str) -> str:
     """Run Python, check that it leaves no marker file, and return its stdout and stderr."""
-    told = run(["sh", "-c", 'TMPDIR="$PWD" GLOO_SOCKET_IFNAME=lo "$@" 2>&1', "sh", sys.executable, *words], folder)
+    messages = run(["sh", "-c", 'TMPDIR="$PWD" GLOO_SOCKET_IFNAME=lo "$@" 2>&1', "sh", sys.executable, *words], folder)
     assert not list(folder.glob("decent-opt-*"))
-    return told
+    return messages
 
 
 @pytest.mark.long
 def test_forked_and_spawned_ranks_inherit_the_call(tmp_path: Path) -> None:
-    told = python(tmp_path, NOTEBOOK, str(reserve_port()))
-    assert [told.count(BANNER.format(bits)) for bits in (4, 3, 2)] == [1, 1, 1], told
-    assert "never became active" not in told
-    assert "in favor of" not in told
+    messages = python(tmp_path, NOTEBOOK, str(reserve_port()))
+    assert [messages.count(BANNER.format(bits)) for bits in (4, 3, 2)] == [1, 1, 1], messages
+    assert "never became active" not in messages
+    assert "in favor of" not in messages
 
 
 @pytest.mark.long
@@ -354,6 +354,6 @@ def test_the_import_is_light_and_a_call_without_effect_is_reported(tmp_path: Pat
 def test_under_the_command(tmp_path: Path) -> None:
     code = "from decent_opt import enable, DecentConfig as C; enable(); assert C.load().bits == 3;"
     code += "enable({'bits': 2}); assert C.load().bits == 3"
-    told = python(tmp_path, "-m", "decent_opt.cli", "run", "--config", '{"bits": 3}', "--", "python", "-c", code)
-    assert told.count("never became active") == 1
-    assert told.count("Ignoring bits=2 from decent_opt.enable({'bits': 2}), in favor of --config") == 1
+    messages = python(tmp_path, "-m", "decent_opt.cli", "run", "--config", '{"bits": 3}', "--", "python", "-c", code)
+    assert messages.count("never became active") == 1
+    assert messages.count("Ignoring bits=2 from decent_opt.enable({'bits': 2}), in favor of --config") == 1

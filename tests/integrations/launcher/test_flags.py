@@ -92,9 +92,9 @@ def test_a_command_may_begin_with_variables() -> None:
     ],
 )
 def test_invalid_flags_start_nothing(line: str, message: str) -> None:
-    added, told = launch(*line.split())
+    added, messages = launch(*line.split())
     assert added is None
-    assert message in told
+    assert message in messages
 
 
 @pytest.mark.parametrize(
@@ -106,14 +106,14 @@ def test_invalid_flags_start_nothing(line: str, message: str) -> None:
     ],
 )
 def test_off_exports_no_options(line: str, variables: dict[str, str], setting: str) -> None:
-    added, told = launch(*line.split(), "true", **variables)
+    added, messages = launch(*line.split(), "true", **variables)
     assert added == {"PYTHON_DECENT_OPT_DISABLE": "1", "PYTHONPATH": mock.ANY}  # The latter hides Accelerate's key.
-    assert told == f"decent-opt: turned off by {setting}, so the job runs unchanged.\n"
+    assert messages == f"decent-opt: turned off by {setting}, so the job runs unchanged.\n"
 
 
 def test_the_command_overrides_a_variable_that_is_off() -> None:
-    added, told = launch("--config", "lossless", "true", DECENT_OPT_CONFIG="off")
-    assert told == ""
+    added, messages = launch("--config", "lossless", "true", DECENT_OPT_CONFIG="off")
+    assert messages == ""
     with on_another_host(added):
         assert MARKER in os.environ
         assert why_off() is None

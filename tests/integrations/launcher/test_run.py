@@ -73,18 +73,18 @@ def history(folder: Path) -> list[dict[str, Any]]:
     return json.loads((folder / "trainer_state.json").read_text("utf-8"))["log_history"]
 
 
-def check_announced_once(told: str) -> None:
+def check_announced_once(notices: str) -> None:
     """Check that the launcher's message includes the start of the report, and is followed at most by a summary."""
-    start, *rest = messages(told)
+    start, *rest = messages(notices)
     assert "\n  this method was chosen because" in start
     assert len(rest) <= 1 and all("steps in total: sent" in line for line in rest)
 
 
-def check_trainer(folder: Path, told: str, trainer: str, method: str = ALLREDUCE) -> list[float]:
+def check_trainer(folder: Path, notices: str, trainer: str, method: str = ALLREDUCE) -> list[float]:
     """Check that the run names its method and compresses, and return its evaluation losses."""
-    check_announced_once(told)
-    assert "steps in total: sent" in told
-    assert f"decent-opt: {trainer}: 2 {method}" in told
+    check_announced_once(notices)
+    assert "steps in total: sent" in notices
+    assert f"decent-opt: {trainer}: 2 {method}" in notices
     log = history(folder)
     assert any(entry.get("decent/compression_ratio", 0) > 4 for entry in log)
     assert (folder / "checkpoint-3" / "decent_opt").is_dir() == (method == ONEBIT)
@@ -96,8 +96,8 @@ def test_run_clm(ranks: RankPool, tmp_path: Path, config: str, method: str) -> N
     text, out = write_text(tmp_path), tmp_path / "out"
     model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
     flags = ["--model_name_or_path", model, "--train_file", text, "--output_dir", str(out), *TRAINER]
-    (_, told), (_, quiet) = ranks.run(run, 2, ("clm.py", flags, str(tmp_path), config))
-    first, last = check_trainer(out, told, "Trainer", method)
+    (_, notices), (_, quiet) = ranks.run(run, 2, ("clm.py", flags, str(tmp_path), config))
+    first, last = check_trainer(out, notices, "Trainer", method)
     assert last < first
     assert "decent-opt:" not in quiet
     results = json.loads((out / "all_results.json").read_text("utf-8"))
@@ -105,8 +105,8 @@ def test_run_clm(ranks: RankPool, tmp_path: Path, config: str, method: str) -> N
 
     # Without any option, a resumed run has the method of its checkpoint and ends in the same place.
     flags += ["--resume_from_checkpoint", str(out / "checkpoint-3")]
-    (_, told), _ = ranks.run(run, 2, ("clm.py", flags, str(tmp_path)))
-    assert check_trainer(out, told, "Trainer", method)[-1] == pytest.approx(last, rel=1e-6)
+    (_, notices), _ = ranks.run(run, 2, ("clm.py", flags, str(tmp_path)))
+    assert check_trainer(out, notices, "Trainer", method)[-1] == pytest.approx(last, rel=1e-6)
 
 
 @pytest.mark.long
@@ -114,8 +114,8 @@ def test_run_glue_with_the_best_model(ranks: RankPool, tmp_path: Path) -> None:
     table, out = write_csv(tmp_path / "a.csv", ("text", "label"), texts(80, 0)), tmp_path / "out"
     flags = ["--model_name_or_path", write_encoder(tmp_path / "model"), "--train_file", table]
     flags += ["--validation_file", table, "--output_dir", str(out), "--load_best_model_at_end", "true", *TRAINER]
-    (_, told), _ = ranks.run(run, 2, ("glue.py", flags, str(tmp_path)))
-    losses = check_trainer(out, told, "Trainer")
+    (_, notices), _ = ranks.run(run, 2, ("glue.py", flags, str(tmp_path)))
+    losses = check_trainer(out, notices, "Trainer")
     assert json.loads((out / "eval_results.json").read_text("utf-8"))["eval_loss"] == pytest.approx(min(losses))
 
 
@@ -135,8 +135,8 @@ def test_other_trainers(ranks: RankPool, tmp_path: Path, kind: str) -> None:
         own = ["trl_script.py", kind, "--model_name_or_path", model, "--dataset_name", str(tmp_path / "data")]
         own += ["--max_length", "12", "--bf16", "false", "--gradient_checkpointing", "false"]
     script, *flags = own
-    (_, told), _ = ranks.run(run, 2, (script, [*flags, "--output_dir", str(out), *TRAINER], str(tmp_path)))
-    check_trainer(out, told, "Seq2SeqTrainer" if kind == "summarization" else f"{kind}Trainer")
+    (_, notices), _ = ranks.run(run, 2, (script, [*flags, "--output_dir", str(out), *TRAINER], str(tmp_path)))
+    check_trainer(out, notices, "Seq2SeqTrainer" if kind == "summarization" else f"{kind}Trainer")
 
 
 @pytest.mark.long
@@ -148,8 +148,8 @@ def test_nlp_example(ranks: RankPool, tmp_path: Path, config: str) -> None:
     rows, out = texts(96, 0), tmp_path / "out"
     table, model = write_csv(tmp_path / "a.csv", ("text", "label"), rows), write_encoder(tmp_path / "model")
     flags = ["--cpu", "--model", model, "--train_file", table, "--output_dir", str(out)]
-    (printed, told), _ = ranks.run(run, 2, ("nlp_example.py", flags, str(tmp_path), config))
-    assert f"BertForSequenceClassification with AdamW: 2 {ONEBIT if config else ALLREDUCE}" in told
+    (printed, notices), _ = ranks.run(run, 2, ("nlp_example.py", flags, str(tmp_path), config))
+    assert f"BertForSequenceClassification with AdamW: 2 {ONEBIT if config else ALLREDUCE}" in notices
     entries = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
     assert entries[1]["loss"] < entries[0]["loss"]
 
@@ -171,10 +171,10 @@ def test_nlp_example(ranks: RankPool, tmp_path: Path, config: str) -> None:
 @pytest.mark.parametrize("flag", quick(["accumulate"], ["", "accumulate", "closure", "clip", "unused", "views"]))
 def test_a_plain_loop_with_onebit_resumes_with_it(ranks: RankPool, tmp_path: Path, flag: str) -> None:
     for flags, config in (([flag], "onebit"), ([flag, "resume"], "")):
-        (_, told), _ = ranks.run(run, 2, ("loop.py", [str(tmp_path), *flags], str(tmp_path), config))
-        check_announced_once(told)
-        assert f"decent-opt: Sequential with AdamW: 2 {ONEBIT}" in told
-        assert "not finite" not in told
+        (_, notices), _ = ranks.run(run, 2, ("loop.py", [str(tmp_path), *flags], str(tmp_path), config))
+        check_announced_once(notices)
+        assert f"decent-opt: Sequential with AdamW: 2 {ONEBIT}" in notices
+        assert "not finite" not in notices
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
     for name, tensor in first.items():  # at the end of a pass all workers hold the average
         torch.testing.assert_close(tensor, second[name], rtol=0, atol=0)
@@ -193,8 +193,8 @@ def final_weights(folder: Path) -> dict[str, torch.Tensor]:
     ])
 )  # fmt: skip
 def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, kind: str) -> None:
-    (printed, told), (_, quiet) = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
-    assert f"decent-opt: Sequential: 2 {ALLREDUCE}" in told
+    (printed, notices), (_, quiet) = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
+    assert f"decent-opt: Sequential: 2 {ALLREDUCE}" in notices
     assert "decent-opt:" not in quiet
     result = json.loads(printed)
     assert result["hooks"] == ["quantized_hook"]
@@ -208,10 +208,10 @@ def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, k
 
 def with_own_hook(ranks: RankPool, folder: Path, entry: str, kind: str) -> tuple[dict[str, Any], bool, str]:
     """Return rank 0's result of `own_hook.py`, whether the replicas are equal, and what rank 0 was told."""
-    (printed, told), (other, quiet) = ranks.run(run, 2, ("own_hook.py", [str(folder), entry, kind], str(folder)))
+    (printed, notices), (other, quiet) = ranks.run(run, 2, ("own_hook.py", [str(folder), entry, kind], str(folder)))
     assert "decent-opt:" not in quiet
     first, second = (json.loads(text.splitlines()[-1]) for text in (printed, other))
-    return first, first["total"] == second["total"], told
+    return first, first["total"] == second["total"], notices
 
 
 @pytest.mark.parametrize(
@@ -226,12 +226,12 @@ def with_own_hook(ranks: RankPool, folder: Path, entry: str, kind: str) -> tuple
     ],
 )
 def test_script_hook_with_the_same_mean_is_replaced(ranks: RankPool, tmp_path: Path, entry: str, kind: str) -> None:
-    result, are_equal, told = with_own_hook(ranks, tmp_path, entry, kind)
+    result, are_equal, notices = with_own_hook(ranks, tmp_path, entry, kind)
     assert result["hook"] == "quantized_hook"
     assert are_equal
-    assert told.count("the quantized all-reduce replaces") == 1
-    assert f"2 {ALLREDUCE}" in told
-    assert "not compress" not in told
+    assert notices.count("the quantized all-reduce replaces") == 1
+    assert f"2 {ALLREDUCE}" in notices
+    assert "not compress" not in notices
 
 
 @pytest.mark.parametrize(
@@ -250,19 +250,19 @@ def test_script_hook_with_the_same_mean_is_replaced(ranks: RankPool, tmp_path: P
 def test_other_script_hook_runs_with_a_warning(
     ranks: RankPool, tmp_path: Path, entry: str, kind: str, hook: str
 ) -> None:
-    result, are_equal, told = with_own_hook(ranks, tmp_path, entry, kind)
+    result, are_equal, notices = with_own_hook(ranks, tmp_path, entry, kind)
     assert result["hook"] == hook
     assert result["is_plain"] == (entry not in ("late", "trainer"))  # These two train differently from the plain loop.
     assert are_equal == (kind != "subgroup")
-    assert told.count("not compress") == 1
-    assert ("4-bit" in told) == (entry == "late")
-    assert "never became active" not in told
+    assert notices.count("not compress") == 1
+    assert ("4-bit" in notices) == (entry == "late")
+    assert "never became active" not in notices
 
 
 @pytest.mark.parametrize(("kind", "hooks"), [("own_allreduce", ["quantized_hook"]), ("own_rounds", [])])
 def test_script_that_calls_decent_opt_is_unchanged(ranks: RankPool, tmp_path: Path, kind: str, hooks: Any) -> None:
-    (printed, told), _ = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
-    lines = [line for line in told.splitlines() if "decent-opt:" in line]
+    (printed, notices), _ = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
+    lines = [line for line in notices.splitlines() if "decent-opt:" in line]
     (start,) = [line for line in lines if "period=2 without an algorithm" not in line]  # the script's own report
     assert ", chosen because" in start
     assert json.loads(printed)["hooks"] == hooks
@@ -270,15 +270,15 @@ def test_script_that_calls_decent_opt_is_unchanged(ranks: RankPool, tmp_path: Pa
 
 def test_allreduce_rejects_optimizer_state_with_local_steps(ranks: RankPool, tmp_path: Path) -> None:
     ranks.run(run, 2, ("loop.py", [str(tmp_path)], str(tmp_path), "onebit"))
-    for _, told in ranks.run(run, 2, ("loop.py", [str(tmp_path), "resume"], str(tmp_path), "allreduce")):
-        assert 'algorithm must not be "allreduce" to resume' in told
+    for _, notices in ranks.run(run, 2, ("loop.py", [str(tmp_path), "resume"], str(tmp_path), "allreduce")):
+        assert 'algorithm must not be "allreduce" to resume' in notices
 
 
 @pytest.mark.parametrize("kind", ["together", "apart", "two_optimizers"])
 def test_an_accelerate_script_keeps_its_metrics(ranks: RankPool, tmp_path: Path, kind: str) -> None:
-    (printed, told), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), kind], str(tmp_path)))
-    check_announced_once(told)
-    assert ALLREDUCE in told
+    (printed, notices), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), kind], str(tmp_path)))
+    check_announced_once(notices)
+    assert ALLREDUCE in notices
     result = json.loads(printed)
     assert result["exchanges"] == 8
     assert 5 < result["logged"]["decent/compression_ratio"] < 8
@@ -292,8 +292,8 @@ def test_an_accelerate_script_keeps_its_metrics(ranks: RankPool, tmp_path: Path,
 def test_an_accelerate_script_resumes_with_its_method(ranks: RankPool, tmp_path: Path, config: str) -> None:
     (printed, _), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), "together"], str(tmp_path), config))
     uninterrupted = final_weights(tmp_path)
-    (again, told), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), "resume"], str(tmp_path)))
-    assert ("(as in the checkpoint)" in told) == bool(config)
+    (again, notices), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), "resume"], str(tmp_path)))
+    assert ("(as in the checkpoint)" in notices) == bool(config)
     torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
     assert json.loads(again)["logged"]["decent/bytes_sent"] == json.loads(printed)["logged"]["decent/bytes_sent"]
 
@@ -314,17 +314,17 @@ def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
     ids=str,
 )
 def test_plain_loop_on_hosts_equals_manual_loop(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
-    told, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
-    assert "Sequential with AdamW: 4 ranks exchange" in told
-    assert "host_size=" in told
+    notices, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
+    assert "Sequential with AdamW: 4 ranks exchange" in notices
+    assert "host_size=" in notices
 
 
 def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_path: Path) -> None:
     ranks.run(run_on_nodes, 4, (AUTO, "accelerate_variants.py", [str(tmp_path), "together"], str(tmp_path)))
     uninterrupted = final_weights(tmp_path)
     script = "accelerate_variants.py", [str(tmp_path), "resume"], str(tmp_path)
-    told, *_ = ranks.run(run_on_nodes, 4, ({"host_size": "auto"}, *script))
-    assert f"(as in the checkpoint): 4 {ONEBIT}" in told
+    notices, *_ = ranks.run(run_on_nodes, 4, ({"host_size": "auto"}, *script))
+    assert f"(as in the checkpoint): 4 {ONEBIT}" in notices
     torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
 
 
@@ -332,8 +332,8 @@ def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_
 def test_late_unfreezing_is_rejected_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
     script = "loop.py", [str(tmp_path), "unfreeze"], str(tmp_path)
     assert " must be " not in "".join(ranks.run(run_on_nodes, 4, (ONEBIT_CONFIG, *script)))
-    for told in ranks.run(run_on_nodes, 4, (AUTO, *script)):
-        assert "host_size must be None or 1 when the ranks of a host differ in the gradient of 0.weight" in told
+    for notices in ranks.run(run_on_nodes, 4, (AUTO, *script)):
+        assert "host_size must be None or 1 when the ranks of a host differ in the gradient of 0.weight" in notices
 
 
 @pytest.mark.parametrize(
@@ -348,8 +348,8 @@ def test_late_unfreezing_is_rejected_with_hosts_only(ranks: RankPool, tmp_path: 
 def test_a_plain_loop_resumes_with_any_workers(ranks: RankPool, tmp_path: Path, before: Any, after: Any) -> None:
     for given, more in ((before, []), (after, ["resume"])):
         flags = [str(tmp_path), "accumulate", "unused", "views", *more]
-        told = ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
-        assert f"4 {ONEBIT}" in told and " must be " not in told
+        notices = ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
+        assert f"4 {ONEBIT}" in notices and " must be " not in notices
         first, *others = (torch.load(tmp_path / f"{rank}.pt") for rank in range(4))
         torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
 
@@ -358,8 +358,8 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
     text = write_text(tmp_path)
     model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
     flags = ["--model_name_or_path", model, "--train_file", text, "--output_dir", str(tmp_path / "out"), *TRAINER]
-    told, *_ = ranks.run(run_on_nodes, 4, (AUTO, "clm.py", flags, str(tmp_path)))
-    assert f"Trainer: 4 {ONEBIT}\n  options: host_size=auto" in told
+    notices, *_ = ranks.run(run_on_nodes, 4, (AUTO, "clm.py", flags, str(tmp_path)))
+    assert f"Trainer: 4 {ONEBIT}\n  options: host_size=auto" in notices
 
 
 @pytest.mark.parametrize(
@@ -374,9 +374,9 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
 def test_unsupported_script_gets_advice(
     ranks: RankPool, tmp_path: Path, kind: str, config: str, sentence: str, line: str
 ) -> None:
-    for _, told in ranks.run(run, 2, ("unsupported.py", [kind], str(tmp_path), config)):
-        assert sentence in told
-        assert line in told
+    for _, notices in ranks.run(run, 2, ("unsupported.py", [kind], str(tmp_path), config)):
+        assert sentence in notices
+        assert line in notices
 
 
 @pytest.mark.parametrize(
@@ -389,17 +389,17 @@ def test_unsupported_script_gets_advice(
     ],
 )
 def test_bypassed_method_is_reported(ranks: RankPool, tmp_path: Path, kind: str, config: str, sentence: str) -> None:
-    (_, told), (_, quiet) = ranks.run(run, 2, ("bypassing.py", [kind], str(tmp_path), config))
-    assert told.count("not compressed") == 1
-    assert sentence in told.partition("step 3 done")[0]
-    assert "4-bit" not in told
+    (_, notices), (_, quiet) = ranks.run(run, 2, ("bypassing.py", [kind], str(tmp_path), config))
+    assert notices.count("not compressed") == 1
+    assert sentence in notices.partition("step 3 done")[0]
+    assert "4-bit" not in notices
     assert "decent-opt" not in quiet
 
 
 def test_local_steps_need_no_call_of_the_wrapper(ranks: RankPool, tmp_path: Path) -> None:
-    (_, told), _ = ranks.run(run, 2, ("bypassing.py", ["own_rounds"], str(tmp_path)))
-    assert "PD-SGDM, chosen because" in told
-    assert "not compressed" not in told
+    (_, notices), _ = ranks.run(run, 2, ("bypassing.py", ["own_rounds"], str(tmp_path)))
+    assert "PD-SGDM, chosen because" in notices
+    assert "not compressed" not in notices
 
 
 @pytest.mark.parametrize(
@@ -407,9 +407,9 @@ def test_local_steps_need_no_call_of_the_wrapper(ranks: RankPool, tmp_path: Path
     [("master_weights", "If these are copies of the"), ("unseen", "got SGD with FSDP2 and no method")],
 )
 def test_the_refusal_of_a_wrapped_model_is_true(ranks: RankPool, tmp_path: Path, kind: str, sentence: str) -> None:
-    for _, told in ranks.run(run, 2, ("bypassing.py", [kind], str(tmp_path), "onebit")):
-        assert sentence in told
-        assert "a model that none of them wraps" not in told
+    for _, notices in ranks.run(run, 2, ("bypassing.py", [kind], str(tmp_path), "onebit")):
+        assert sentence in notices
+        assert "a model that none of them wraps" not in notices
 
 
 def summary_of(rank: int, kind: str, folder: str) -> str:
@@ -421,15 +421,15 @@ def summary_of(rank: int, kind: str, folder: str) -> str:
 
 @pytest.mark.parametrize(("kind", "size"), [("plain", "1.06 MB"), ("half_hook", "528 kB"), ("two_models", "1.59 MB")])
 def test_the_baseline_is_what_the_script_would_send(ranks: RankPool, tmp_path: Path, kind: str, size: str) -> None:
-    told, _ = ranks.run(summary_of, 2, (kind, str(tmp_path)))
-    assert told.startswith("decent-opt: 8 steps in total")
-    assert f"where plain DDP sends {size}" in told
+    notices, _ = ranks.run(summary_of, 2, (kind, str(tmp_path)))
+    assert notices.startswith("decent-opt: 8 steps in total")
+    assert f"where plain DDP sends {size}" in notices
 
 
 def test_a_script_that_trains_nothing_is_reported_once(ranks: RankPool, tmp_path: Path) -> None:
     (tmp_path / "idle.py").write_text("import sys; sys.exit()", "utf-8")
-    (_, told), (_, quiet) = ranks.run(run, 2, (str(tmp_path / "idle.py"), [], str(tmp_path)))
-    assert "decent-opt: never became active" in told
+    (_, notices), (_, quiet) = ranks.run(run, 2, (str(tmp_path / "idle.py"), [], str(tmp_path)))
+    assert "decent-opt: never became active" in notices
     assert "decent-opt" not in quiet
 
 
@@ -541,15 +541,15 @@ def test_rank_0_alone_may_pass_over_a_distributed_loader(ranks: RankPool, tmp_pa
 
 
 def test_save_state_on_rank_0_alone_is_rejected_on_all_ranks(ranks: RankPool, tmp_path: Path) -> None:
-    for _, told in decisions(ranks, tmp_path, "save_state_on_rank_0", "Accelerate"):
-        assert "save_state must be called on all ranks with local steps" in told
+    for _, notices in decisions(ranks, tmp_path, "save_state_on_rank_0", "Accelerate"):
+        assert "save_state must be called on all ranks with local steps" in notices
 
 
 def test_a_step_that_one_rank_skips_is_reported_at_the_next_barrier(ranks: RankPool, tmp_path: Path) -> None:
     # With this period no round is due, which would keep rank 0 waiting, because the pool's processes do not exit.
-    for _, told in decisions(ranks, tmp_path, "skip_alone", config='{"period": 8}'):
-        assert "rank 1 has reached a barrier or the end of an epoch after fewer steps than rank 0" in told
-        assert "--config allreduce" in told
+    for _, notices in decisions(ranks, tmp_path, "skip_alone", config='{"period": 8}'):
+        assert "rank 1 has reached a barrier or the end of an epoch after fewer steps than rank 0" in notices
+        assert "--config allreduce" in notices
 
 
 @pytest.mark.long

@@ -141,7 +141,7 @@ def test_exits_with_signal_of_command(tmp_path: Path, number: signal.Signals) ->
 
 
 @pytest.mark.parametrize(
-    ("command", "events", "told"),
+    ("command", "events", "messages"),
     [
         (["true"], "", "decent-opt: never became active on this host"),
         (["false"], "rank\n", "decent-opt: never became active on this host, so nothing was compressed. If the"),
@@ -152,13 +152,13 @@ def test_exits_with_signal_of_command(tmp_path: Path, number: signal.Signals) ->
         (["true", "/usr/bin/srun"], "", ""),  # All ranks ran on other hosts.
     ],
 )
-def test_the_report_at_the_end(tmp_path: Path, command: list[str], events: str, told: str) -> None:
+def test_the_report_at_the_end(tmp_path: Path, command: list[str], events: str, messages: str) -> None:
     _, errors = start(tmp_path, *command, events=events).communicate()
     if "/usr/bin/srun" in command:
         notice, _, errors = errors.partition("\n")
         assert "Without that line, the job runs uncompressed" in notice
-    assert errors.startswith(told)
-    assert errors.count("\n") == bool(told)
+    assert errors.startswith(messages)
+    assert errors.count("\n") == bool(messages)
 
 
 @pytest.mark.parametrize("events", ["", "rank\n"])

@@ -52,7 +52,7 @@ def run_job(rank: int, folder: Path, job: str, command: str | None) -> tuple[lis
     weights.unlink(missing_ok=True)
     gc.collect()
     refuse_unread_blocks()  # as after the import of decent_opt
-    with ExitStack() as stack, fresh_reports(), redirect_stderr(io.StringIO()) as told:
+    with ExitStack() as stack, fresh_reports(), redirect_stderr(io.StringIO()) as messages:
         stack.callback(revert_patches)
         stack.enter_context(launched())
         stack.enter_context(mock.patch.dict(os.environ, variables))
@@ -74,7 +74,7 @@ def run_job(rank: int, folder: Path, job: str, command: str | None) -> tuple[lis
                 run.main()
             except SystemExit as end:
                 print(end.code, file=sys.stderr)
-    lines = [line for line in told.getvalue().splitlines() if "decent-opt" in line]
+    lines = [line for line in messages.getvalue().splitlines() if "decent-opt" in line]
     return (torch.load(weights) if weights.exists() else None), lines
 
 

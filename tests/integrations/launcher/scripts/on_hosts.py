@@ -31,15 +31,15 @@ plain = model, optimizer, torch.amp.GradScaler("cpu"), torch.nn.utils.clip_grad_
 step(0, *plain)
 
 hosts = host_groups(2)
-twin = DDP(copy.deepcopy(model.module), process_group=hosts.intra_node)
-base = torch.optim.AdamW(twin.parameters(), lr=0.01)
-for own, other in zip(twin.parameters(), model.parameters(), strict=True):
+reference_model = DDP(copy.deepcopy(model.module), process_group=hosts.intra_node)
+base = torch.optim.AdamW(reference_model.parameters(), lr=0.01)
+for own, other in zip(reference_model.parameters(), model.parameters(), strict=True):
     base.state[own] = copy.deepcopy(optimizer.state[other])
-mixing = decentralize(twin, base, hosts=hosts)
-by_hand = twin, mixing, torch.amp.GradScaler("cpu"), mixing.clip_grad_norm_
+mixing = decentralize(reference_model, base, hosts=hosts)
+by_hand = reference_model, mixing, torch.amp.GradScaler("cpu"), mixing.clip_grad_norm_
 for number in range(1, 10):
     step(number, *plain)
     step(number, *by_hand)
 rounding = 1e-6 if mixing.rounds.config.warmup_steps else 0  # there four gradients are added in another order
-torch.testing.assert_close(list(model.parameters()), list(twin.parameters()), rtol=0, atol=rounding)
+torch.testing.assert_close(list(model.parameters()), list(reference_model.parameters()), rtol=0, atol=rounding)
 mixing.close()
