@@ -35,8 +35,8 @@ def reference() -> dict[str, str]:
     pages: dict[str, str] = {}
     entries: dict[str, str] = {}  # maps the path of a definition to the path under which it is documented
     for module in modules(package):
-        # `decent-opt --help` is the reference of the command line.
-        if not module.exports or "._" in module.path or module.path == "decent_opt.cli":
+        # `decent-opt --help` is the reference of the command line, and the recipes show how to use their helpers.
+        if not module.exports or "._" in module.path or module.path in ("decent_opt.cli", "decent_opt.recipes.api"):
             continue
         parts = [f"::: {module.path}\n    options: {WITHOUT_MEMBERS}"]
         for name in map(str, module.exports):

@@ -25,25 +25,35 @@ from decent_opt import Decentralized, JsonLines, Monitor, RoundRecord, decentral
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.optim import LocalAdamW
-from decent_opt.recipes.support.flags import flag, parse
-from decent_opt.recipes.support.methods import (
+from decent_opt.recipes.api import (
     GOSSIP,
     AllReduce,
+    Corpus,
+    Run,
     compressor_flag,
     counted_all_reduce,
+    device_of,
+    flag,
+    load_corpus,
     method_flag,
     method_of,
     name_of,
+    new_model,
+    one_first,
     options_of,
     order_flag,
+    parse,
     period_flag,
+    pretrained,
+    process_group,
+    progress_bar,
+    report,
+    shards_of,
+    text_batch,
     topology_flag,
+    with_adapters,
+    world,
 )
-from decent_opt.recipes.support.models import new_model, pretrained, with_adapters
-from decent_opt.recipes.support.progress import progress_bar
-from decent_opt.recipes.support.report import Run, report
-from decent_opt.recipes.support.text import Corpus, batch, load_corpus
-from decent_opt.recipes.support.workers import device_of, one_first, process_group, shards_of, world
 
 # The learning rate of each optimizer for a new model, for a pretrained one, and for adapters on one.
 RATES = {"sgd": (0.5, 0.05, 0.5), "adamw": (1e-3, 5e-5, 5e-4)}
@@ -182,7 +192,7 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
         note(0)
     for step in range(1, settings.steps + 1):
         began = time.perf_counter()
-        ids = batch(shard, settings.seed, rank, step, settings.batch, settings.context).to(device)
+        ids = text_batch(shard, settings.seed, rank, step, settings.batch, settings.context).to(device)
         replica(input_ids=ids, labels=ids, use_cache=False).loss.backward()
         if settings.clip:
             clip_grad_norm_(model.parameters(), settings.clip)

@@ -30,12 +30,21 @@ from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.deepspeed import init_distributed, initialize
-from decent_opt.recipes.support.flags import flag, parse
-from decent_opt.recipes.support.methods import ALGORITHMS, describe
-from decent_opt.recipes.support.models import new_model, pretrained
-from decent_opt.recipes.support.report import Run, report
-from decent_opt.recipes.support.text import Corpus, batch, load_corpus
-from decent_opt.recipes.support.workers import leave_together, one_first
+from decent_opt.recipes.api import (
+    ALGORITHMS,
+    Corpus,
+    Run,
+    describe,
+    flag,
+    leave_together,
+    load_corpus,
+    new_model,
+    one_first,
+    parse,
+    pretrained,
+    report,
+    text_batch,
+)
 
 
 @dataclass(frozen=True)
@@ -104,7 +113,7 @@ def train(settings: Settings, corpus: Corpus) -> Run:
         if micro % (settings.eval_every * accumulated) == 0:
             note(engine.global_steps)
         began = time.perf_counter()
-        ids = batch(shard, 0, rank, micro, size, settings.context).to(engine.device)
+        ids = text_batch(shard, 0, rank, micro, size, settings.context).to(engine.device)
         engine.backward(engine(input_ids=ids, labels=ids, use_cache=False).loss)
         engine.step()
         run.seconds += time.perf_counter() - began

@@ -16,13 +16,20 @@ from trl import DPOConfig, DPOTrainer
 
 from decent_opt import enable  # (*)
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.support.job_data import load_data, load_inputs
-from decent_opt.recipes.support.job_file import parse_job
-from decent_opt.recipes.support.job_model import FreeSavedWeights, adapter_config, export_model, load_model
-from decent_opt.recipes.support.job_options import JobArguments, Settings
-from decent_opt.recipes.support.preferences import to_preference
-from decent_opt.recipes.support.workers import leave_together
-from decent_opt.state.lora import freeze_random_factors
+from decent_opt.recipes.api import (
+    FreeSavedWeights,
+    JobArguments,
+    Settings,
+    adapter_config,
+    export_model,
+    freeze_random_factors,
+    leave_together,
+    load_data,
+    load_inputs,
+    load_model,
+    parse_job,
+    to_preference,
+)
 
 
 @dataclass

@@ -24,20 +24,28 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from decent_opt import Decentralized, decentralize
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.support.flags import flag, parse
-from decent_opt.recipes.support.methods import (
+from decent_opt.recipes.api import (
+    Corpus,
+    Run,
     compressor_flag,
+    device_of,
+    flag,
+    load_corpus,
     method_flag,
     name_of,
+    new_model,
+    one_first,
     options_of,
+    parse,
     period_flag,
+    pretrained,
+    process_group,
+    progress_bar,
+    report,
+    text_batch,
     topology_flag,
+    world,
 )
-from decent_opt.recipes.support.models import new_model, pretrained
-from decent_opt.recipes.support.progress import progress_bar
-from decent_opt.recipes.support.report import Run, report
-from decent_opt.recipes.support.text import Corpus, batch, load_corpus
-from decent_opt.recipes.support.workers import device_of, one_first, process_group, world
 
 
 @dataclass(frozen=True)
@@ -107,7 +115,7 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
             with optimizer.averaged() if isinstance(optimizer, Decentralized) else nullcontext():  # (*)
                 run.curve.append((step, evaluate(model, sample, device), sent(step)))
         began = time.perf_counter()
-        ids = batch(shard, 0, rank, step, settings.batch, settings.context).to(device)
+        ids = text_batch(shard, 0, rank, step, settings.batch, settings.context).to(device)
         model(input_ids=ids, labels=ids, use_cache=False).loss.backward()
         if settings.clip:
             clip_grad_norm_(model.parameters(), settings.clip)

@@ -22,11 +22,21 @@ from decent_opt import Decentralized
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.horovod import SharedCompression, decentralize, gather_compressed, hvd, quantize_gradients
-from decent_opt.recipes.support import methods
-from decent_opt.recipes.support.flags import flag, parse
-from decent_opt.recipes.support.models import new_model, pretrained
-from decent_opt.recipes.support.report import Run, report
-from decent_opt.recipes.support.text import Corpus, batch, load_corpus
+from decent_opt.recipes.api import (
+    Corpus,
+    Run,
+    flag,
+    load_corpus,
+    method_flag,
+    new_model,
+    options_of,
+    parse,
+    period_flag,
+    pretrained,
+    report,
+    text_batch,
+)
+from decent_opt.recipes.api import name_of as method_name
 
 GRADIENT_METHODS = {
     "none": "Horovod's own all-reduce",
@@ -41,8 +51,8 @@ METHODS = (*GRADIENT_METHODS, "onebit", "pd", "cpd")
 class Settings:
     """The settings of a run, with one field per command line flag."""
 
-    method: str = methods.method_flag(**GRADIENT_METHODS)
-    period: int | None = methods.period_flag()
+    method: str = method_flag(**GRADIENT_METHODS)
+    period: int | None = period_flag()
     share: float = flag(0.125, "blocks: fraction of each gradient that is sent")
     steps: int = flag(120, "optimizer steps")
     lr: float = flag(0.05, "learning rate, after a linear warm-up over 20%% of the steps")
@@ -76,7 +86,7 @@ def train(settings: Settings, corpus: Corpus) -> Run:
             with optimizer.averaged() if isinstance(optimizer, Decentralized) else nullcontext():
                 run.curve.append((step - 1, evaluate(model, validation), bytes_sent(step - 1)))
         began = time.perf_counter()
-        ids = batch(shard, 0, hvd.rank(), step, settings.batch, settings.context)
+        ids = text_batch(shard, 0, hvd.rank(), step, settings.batch, settings.context)
         optimizer.zero_grad()
         model(input_ids=ids, labels=ids, use_cache=False).loss.backward()
         optimizer.step()
@@ -99,7 +109,7 @@ def make_optimizer(settings: Settings, model: nn.Module) -> tuple[torch.optim.Op
     """Return the optimizer to step, and a function from the steps taken so far to the bytes this worker has sent."""
     optimizer = torch.optim.SGD(model.parameters(), lr=settings.lr, momentum=0.9)
     if settings.method in ("auto", "sparse", "onebit", "pd", "cpd"):
-        wrapped = decentralize(model, optimizer, **methods.options_of(settings))
+        wrapped = decentralize(model, optimizer, **options_of(settings))
         return wrapped, lambda _: wrapped.monitor.bytes_sent
 
     named = list(model.named_parameters())
@@ -143,7 +153,7 @@ def name_of(settings: Settings, optimizer: Any = None) -> str:
         "blocks": f"blocks {settings.share:g}",
         "sign": "signs, all-gather",
     }
-    return names.get(settings.method) or methods.name_of(settings, optimizer)
+    return names.get(settings.method) or method_name(settings, optimizer)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

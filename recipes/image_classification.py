@@ -23,25 +23,33 @@ from decent_opt import DecentConfig, Decentralized, Monitor
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import averaged, decentralized, prepare
 from decent_opt.optim import LocalAdamW
-from decent_opt.recipes.support.flags import flag, parse
-from decent_opt.recipes.support.labelled import Labelled, batch, load_images
-from decent_opt.recipes.support.methods import (
+from decent_opt.recipes.api import (
     GOSSIP,
     AllReduce,
+    Labelled,
+    Run,
     compressor_flag,
     counted_all_reduce,
+    flag,
+    image_classifier,
+    labelled_batch,
+    leave_together,
+    load_images,
     method_flag,
     method_of,
     name_of,
+    one_first,
     options_of,
     order_flag,
+    parse,
     period_flag,
+    progress_bar,
+    report,
+    shards_of,
+    side_of,
     topology_flag,
+    world,
 )
-from decent_opt.recipes.support.models import image_classifier, side_of
-from decent_opt.recipes.support.progress import progress_bar
-from decent_opt.recipes.support.report import Run, report
-from decent_opt.recipes.support.workers import leave_together, one_first, shards_of, world
 
 
 @dataclass(frozen=True)
@@ -116,7 +124,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
             run.curve.append((step, loss, monitor.bytes_sent))
             bar.set_postfix_str(f"test loss {loss:.3f}")
         began = time.perf_counter()
-        inputs = on_device(batch(shard, settings.seed, rank, step, settings.batch), accelerator)
+        inputs = on_device(labelled_batch(shard, settings.seed, rank, step, settings.batch), accelerator)
         accelerator.backward(replica(**inputs).loss)
         if settings.clip:
             accelerator.clip_grad_norm_(model.parameters(), settings.clip)

@@ -17,12 +17,22 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer, Data
 
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.transformers import DecentTrainer, DecentTrainingArguments  # (*)
-from decent_opt.recipes.support.labelled import Labelled, load_texts
-from decent_opt.recipes.support.models import classifier, pretrained, with_adapters, with_padding
-from decent_opt.recipes.support.report import Run, report
-from decent_opt.recipes.support.trainer_report import Start, parse_flags, run_of_trainer
-from decent_opt.recipes.support.workers import leave_together, one_first
-from decent_opt.recipes.text_classification import default_model
+from decent_opt.recipes.api import (
+    Labelled,
+    Run,
+    Start,
+    classifier,
+    default_model,
+    leave_together,
+    load_texts,
+    one_first,
+    parse_flags,
+    pretrained,
+    report,
+    run_of_trainer,
+    with_adapters,
+    with_padding,
+)
 
 
 @dataclass

@@ -14,12 +14,19 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import decentralize
 from decent_opt.errors import ConfigError
 from decent_opt.islands import hand_over, shard
-from decent_opt.recipes.support.flags import flag, parse
-from decent_opt.recipes.support.labelled import Labelled, batch, load_images
-from decent_opt.recipes.support.methods import options_of
-from decent_opt.recipes.support.models import image_classifier
-from decent_opt.recipes.support.workers import device_of, process_group, world
-from decent_opt.recipes.text_classification import evaluate
+from decent_opt.recipes.api import (
+    Labelled,
+    device_of,
+    evaluate,
+    flag,
+    image_classifier,
+    labelled_batch,
+    load_images,
+    options_of,
+    parse,
+    process_group,
+    world,
+)
 
 
 @dataclass(frozen=True)
@@ -51,7 +58,7 @@ def main(settings: Settings) -> None:
         if place != shard(optimizer):  # a machine has joined or left
             place = shard(optimizer)
             own = train_set.shard(*place)
-        replica(**encoded(batch(own, 0, place[0], step, 32))).loss.backward()
+        replica(**encoded(labelled_batch(own, 0, place[0], step, 32))).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()

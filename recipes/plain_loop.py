@@ -12,13 +12,24 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import decentralize
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.support.flags import flag, parse
-from decent_opt.recipes.support.labelled import Labelled, batch, load_images
-from decent_opt.recipes.support.methods import ALGORITHMS, name_of
-from decent_opt.recipes.support.models import image_classifier, side_of
-from decent_opt.recipes.support.report import Run, report
-from decent_opt.recipes.support.workers import device_of, process_group, world
-from decent_opt.recipes.text_classification import count_of, evaluate
+from decent_opt.recipes.api import (
+    ALGORITHMS,
+    Labelled,
+    Run,
+    count_of,
+    device_of,
+    evaluate,
+    flag,
+    image_classifier,
+    labelled_batch,
+    load_images,
+    name_of,
+    parse,
+    process_group,
+    report,
+    side_of,
+    world,
+)
 
 
 @dataclass(frozen=True)
@@ -58,7 +69,7 @@ def main(settings: Settings) -> None:
             run.curve.append((step, run.loss, optimizer.monitor.bytes_sent))
         if step < settings.steps:
             began = time.perf_counter()
-            replica(**encoded(batch(shard, 0, rank, step, 32))).loss.backward()
+            replica(**encoded(labelled_batch(shard, 0, rank, step, 32))).loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             schedule.step()

@@ -24,12 +24,19 @@ from transformers import (
 
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.transformers import DecentArguments, DecentTrainerMixin  # (*)
-from decent_opt.recipes.support.models import pretrained
-from decent_opt.recipes.support.report import Run, report
-from decent_opt.recipes.support.tables import read_columns
-from decent_opt.recipes.support.text import read_text, split
-from decent_opt.recipes.support.trainer_report import Start, parse_flags, run_of_trainer
-from decent_opt.recipes.support.workers import leave_together, one_first
+from decent_opt.recipes.api import (
+    Run,
+    Start,
+    leave_together,
+    one_first,
+    parse_flags,
+    pretrained,
+    read_columns,
+    read_text,
+    report,
+    run_of_trainer,
+    split,
+)
 
 
 class DecentSeq2SeqTrainer(DecentTrainerMixin, Seq2SeqTrainer):  # (*) the mixin also works with your own subclass

@@ -1,1 +1,1 @@
-"""What the recipes share: data loading, models, flags and reports. Copies of a recipe import it from here."""
+"""What the recipes share: data loading, models, flags and reports. Recipes import it through `api.py`."""

@@ -8,8 +8,8 @@ A default is written as 0, whatever it is. To write FOLDER/interface.txt for a r
 
     python -m tests.released.interface tests/released/FOLDER
 
-It lists the public API and what the scripts in FOLDER/recipes import, without the lines of the other lists. The lists
-of version 0.1.0, which stated no public API, also have the names of internal modules.
+It lists the public API without the lines of the other lists. A class's new members are included only if members.toml
+calls them public. The lists up to version 0.4.0 also have names of internal modules, and all members.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from __future__ import annotations
 import ast
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from importlib.util import find_spec
@@ -28,8 +28,11 @@ from types import FunctionType, ModuleType
 from typing import Any
 from unittest import mock
 
+import tomllib
+
 ROOT = Path(__file__).resolve().parents[2]
 LISTS = sorted(ROOT.glob("tests/released/*/interface.txt"))
+MEMBERS = tomllib.loads(Path(__file__).with_name("members.toml").read_text("utf-8"))
 
 
 @contextmanager
@@ -48,7 +51,7 @@ def horovod() -> Iterator[None]:
 
 def public_modules() -> list[str]:
     """Return the modules that define `__all__`, except private ones and the command line, as docs/site.py does."""
-    names = set()
+    names = {"decent_opt.recipes.api"}
     for folder, package in (("decent_opt", "decent_opt"), ("integrations", "decent_opt.integrations")):
         for file in (ROOT / folder).rglob("*.py"):
             if "\n__all__" in file.read_text("utf-8"):
@@ -64,15 +67,29 @@ def imported_by(script: Path) -> Iterator[str]:
             yield from (f"{node.module}:{alias.name}" for alias in node.names)
 
 
-def interface(recipes: Path) -> Iterator[str]:
-    """Yield the lines of the public API, and of what the scripts in a folder import."""
-    told: set[int] = set()
-    with horovod():
-        public = [f"{module}:{name}" for module in public_modules() for name in public_names(import_module(module))]
-        imported = {path for script in recipes.glob("*.py") for path in imported_by(script)}
-        for path in [*public, *sorted(imported - set(public))]:
-            yield from lines_of(path, resolve_name(path), told)
-    yield from commands()
+def interface() -> Iterator[str]:
+    """Yield the lines of all exported names and their members."""
+    seen: set[int] = set()
+    for module in public_modules():
+        for name in public_names(import_module(module)):
+            yield from lines_of(f"{module}:{name}", resolve_name(f"{module}:{name}"), seen)
+
+
+def new_members() -> set[str]:
+    """Return the members of exported classes that no release has pinned, under any of the class's paths."""
+    pinned = {line for file in LISTS for line in file.read_text("utf-8").splitlines()}
+    known = {(owner, name) for _, owner, name in members_in(pinned)}
+    members = members_in(interface())
+    return {path for path, owner, name in members if all((base, name) not in known for base in owner.__mro__)}
+
+
+def members_in(lines: Iterable[str]) -> Iterator[tuple[str, type, str]]:
+    """Yield the path, the class and the name for each line that is a member."""
+    for line in lines:
+        path = line.partition("(")[0]
+        owner, _, name = path.rpartition(".")
+        if ":" in owner:
+            yield path, resolve_name(owner), name
 
 
 def public_names(module: ModuleType) -> list[str]:
@@ -80,23 +97,23 @@ def public_names(module: ModuleType) -> list[str]:
     return sorted(module.__all__, key=lambda name: (len(getattr(getattr(module, name), "__mro__", ())), name))
 
 
-def lines_of(path: str, thing: Any, told: set[int]) -> Iterator[str]:
-    """A name with its arguments, and the members of a class; in short where these were told before."""
-    if id(thing) in told or not (inspect.isclass(thing) or inspect.isroutine(thing)):
+def lines_of(path: str, thing: Any, seen: set[int]) -> Iterator[str]:
+    """A name with its arguments, and the members of a class; in short where these were listed before."""
+    if id(thing) in seen or not (inspect.isclass(thing) or inspect.isroutine(thing)):
         yield path
         return
-    told.add(id(thing))
+    seen.add(id(thing))
     yield path + arguments_of(thing)
-    for name in members_of(thing, told) if inspect.isclass(thing) else ():
+    for name in members_of(thing, seen) if inspect.isclass(thing) else ():
         member = inspect.getattr_static(thing, name, None)
         is_called = isinstance(member, (FunctionType, classmethod, staticmethod))
         yield f"{path}.{name}{arguments_of(getattr(thing, name)) if is_called else ''}"
 
 
-def members_of(kind: type, told: set[int]) -> list[str]:
-    """Its methods, properties and annotated attributes, but for what it has from a base class that was told before."""
+def members_of(kind: type, seen: set[int]) -> list[str]:
+    """Return its methods, properties and annotated attributes, without those of base classes in `seen`."""
     ours = [base for base in kind.__mro__ if base.__module__.startswith("decent_opt")]
-    new = [base for base in ours if base is kind or id(base) not in told]
+    new = [base for base in ours if base is kind or id(base) not in seen]
     return sorted({name for base in new for name in (*vars(base), *annotations_of(base)) if not name.startswith("_")})
 
 
@@ -141,7 +158,10 @@ def commands() -> Iterator[str]:
 def write(folder: Path) -> None:
     """Write the lines that no other release has to the folder's interface.txt."""
     pinned = {line for file in LISTS if file.parent != folder for line in file.read_text("utf-8").splitlines()}
-    added = [f"{line}\n" for line in interface(folder / "recipes") if line not in pinned]
+    with horovod():
+        internal = new_members() - set(MEMBERS["public"])
+        lines = [line for line in interface() if line.partition("(")[0] not in internal]
+    added = [f"{line}\n" for line in (*lines, *commands()) if line not in pinned]
     (folder / "interface.txt").write_text("".join(added), "utf-8")
 
 

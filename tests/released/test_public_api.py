@@ -8,7 +8,8 @@ from importlib import import_module
 from pathlib import Path
 
 from decent_opt import DecentConfig, __version__
-from tests.released.interface import horovod, public_modules
+from decent_opt.recipes.support.catalogue import RECIPES
+from tests.released.interface import MEMBERS, horovod, imported_by, new_members, public_modules
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -41,7 +42,9 @@ def test_manual_uses_only_public_names() -> None:
     for module, names in re.findall(r"from (decent_opt[\w.]*) import (\w+(?:, \w+)*)", text):
         used |= {f"{module}.{name}" for name in names.split(", ")}
     # Commands, a package, a file name and paths in DeepSpeed's JSON look like Python names.
-    others = {f"decent_opt.{name}" for name in ("run", "probe", "integrations", "json", *DecentConfig.model_fields)}
+    others = {
+        f"decent_opt.{name}" for name in ("run", "probe", "integrations", "recipes", "json", *DecentConfig.model_fields)
+    }
     assert used - others - set(public_modules()) - exported().keys() == set()
 
 
@@ -49,3 +52,16 @@ def test_current_version_is_pinned_and_in_the_changelog() -> None:
     assert list(HERE.glob(f"format_*_{__version__}/interface.txt"))
     versions = re.findall(r"^## (\d.*)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
     assert versions[0] == __version__
+
+
+def test_every_new_member_is_listed_as_public_or_internal() -> None:
+    with horovod():
+        assert sorted(new_members()) == sorted(MEMBERS["public"] + MEMBERS["internal"]), "See members.toml."
+
+
+def test_recipes_import_only_public_names_and_use_all_of_their_api() -> None:
+    used = {path.replace(":", ".") for name in RECIPES for path in imported_by(ROOT / f"recipes/{name}.py")}
+    public = exported().keys()
+    assert used - public == set()
+    released = {path.replace(":", ".") for file in HERE.glob("*/recipes/*.py") for path in imported_by(file)}
+    assert {name for name in public if ".recipes." in name} - used - released == set()

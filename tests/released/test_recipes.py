@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import io
+import json
 import shutil
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -16,7 +17,17 @@ from decent_opt import DecentConfig
 from decent_opt.testing import RankPool
 from tests.helpers.ports import reserve_port
 from tests.recipes.launching import run as run_command
-from tests.recipes.toys import pairs, saved, texts, write_csv, write_encoder, write_images, write_text
+from tests.recipes.toys import (
+    pairs,
+    saved,
+    texts,
+    write_chat_model,
+    write_csv,
+    write_encoder,
+    write_images,
+    write_lines,
+    write_text,
+)
 from tests.released.interface import horovod, imported_by
 
 COPIES = sorted(Path(__file__).parent.glob("format_*/recipes/*.py"))
@@ -76,13 +87,48 @@ def flags(recipe: str, folder: Path) -> list[str]:
     return [f"--{name}={value}" for name, value in given.items()]
 
 
+def copies_of(*names: str) -> pytest.MarkDecorator:
+    files = [file for file in COPIES if file.stem in names]
+    return pytest.mark.parametrize("file", files, ids=lambda file: f"{file.parts[-3]}-{file.stem}")
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("file", COPIES, ids=lambda file: f"{file.parts[-3]}-{file.stem}")
+@copies_of("sft", "dpo")
+def test_a_copy_fine_tunes_a_chat_model(file: Path, tmp_path: Path) -> None:
+    write_chat_model(tmp_path / "model")
+    answers = {"completion": "two"} if file.stem == "sft" else {"chosen": "two", "rejected": "three"}
+    write_lines(tmp_path / "rows.jsonl", [{"prompt": "one", **answers}] * 32)
+    options = ["--model=model", "--data=rows.jsonl", "--max_steps=4", "--learning_rate=1e-2", "--output_dir=out"]
+    command = ["torchrun", "--nproc-per-node=2", f"--master-port={reserve_port()}", shutil.copy(file, tmp_path)]
+    run_command([*command, *options, "--logging_steps=1"], tmp_path)
+    history = json.loads((tmp_path / "out/checkpoint-4/trainer_state.json").read_text("utf-8"))["log_history"]
+    assert history[3]["loss"] < history[0]["loss"]
+    assert history[3]["decent/compression_ratio"] > 1
+    assert (tmp_path / "out/model.safetensors").exists()
+
+
+@pytest.mark.long
+@copies_of("machines")
+def test_a_copy_starts_an_elastic_run(file: Path, tmp_path: Path) -> None:
+    options = [f"--meet=127.0.0.1:{reserve_port()}", "--steps=100", f"--data={write_images(tmp_path / 'images')}"]
+    printed = run_command(["python", shutil.copy(file, tmp_path), *options], tmp_path)
+    assert "step 100, 1 workers" in printed
+    assert float(printed.rpartition("accuracy")[2]) > 0.9  # The classes are easy to tell apart.
+
+
+@pytest.mark.long
+@copies_of("horovod_lm")
+def test_a_copy_runs_under_horovodrun(file: Path, tmp_path: Path) -> None:
+    if importlib.util.find_spec("horovod") is None:
+        pytest.skip("Horovod is not installed; run `make horovod`")
+    command = ["horovodrun", "-np", "2", "--gloo", "-H", "localhost:2", "python", shutil.copy(file, tmp_path)]
+    run_command([*command, "--steps=4", "--context=16", f"--data={write_text(tmp_path)}", "--output=out"], tmp_path)
+    assert saved(tmp_path / "out")["steps"] == 4
+
+
+@pytest.mark.long
+@copies_of(*{file.stem for file in COPIES} - {"sft", "dpo", "machines", "horovod_lm"})
 def test_a_copy_runs_under_torchrun(file: Path, tmp_path: Path) -> None:
-    if file.stem == "horovod_lm":
-        pytest.skip("needs horovodrun")
-    if file.stem in ("machines", "sft", "dpo"):
-        pytest.skip("needs a setup of its own, so only its imports are checked")
     shutil.copytree(file.parent, tmp_path / "copy")
     command = ["torchrun", "--nproc-per-node=4", f"--master-port={reserve_port()}", file.name]
     run_command([*command, *flags(file.stem, tmp_path)], tmp_path / "copy")
