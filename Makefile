@@ -12,7 +12,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
 .PHONY: help venv demo bench test test-rest test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
-.PHONY: test-installs test-short test-docs test-long-cpu test-long-docs test-long-emulated test-long-horovod venv-oldest venv-newest
+.PHONY: test-gpu-emulated test-installs test-short test-docs test-long-cpu test-long-docs test-long-emulated test-long-horovod venv-oldest venv-newest
 
 help:  ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -160,9 +160,36 @@ horovod-wheel: $(STAMP)  ## build the Horovod wheel without installing it; make 
 test-horovod: $(HOROVOD)  ## run the Horovod tests except the long ones, on local processes
 	$(BIN)/python -m pytest $(call report) tests/horovod
 
-# No other target needs a GPU.
-test-gpu: $(STAMP)  ## run the CUDA tests on a real GPU (one is enough)
-	$(BIN)/python -m pytest $(call report) -m "not emulated" -rs tests/gpu
+# PyPI's build of torch needs a recent driver. For an older one, set another version, or the index of another build.
+GPU_TORCH := $(shell sed -n 's/^torch==//p' constraints.txt)
+GPU_INDEX :=
+GPU_SUITE := core
+GPU_STAMP := .venv-gpu/.torch-$(firstword $(shell echo '$(GPU_TORCH) $(GPU_INDEX)' | cksum))
+# All ranks share the first visible GPU.
+ONE_GPU = CUDA_VISIBLE_DEVICES=$$(echo "$${CUDA_VISIBLE_DEVICES-0}" | cut -d , -f 1)
+GPU_PYTEST = -m pytest $(call report) --gpu-suite $(GPU_SUITE) -m "" -v -rsfE tests/gpu
+
+# No other target needs a GPU. DeepSpeed's installation would look for nvcc if it saw one.
+test-gpu:  ## run the CUDA tests on one real GPU, in .venv-gpu; GPU_SUITE=all adds the remaining long cases
+	$(if $(shell nvidia-smi -L 2>/dev/null | grep '^GPU'),,$(error make test-gpu needs an NVIDIA GPU, but nvidia-smi is missing or lists none))
+	$(MAKE) .venv-gpu/constraints.txt
+	CUDA_VISIBLE_DEVICES= DS_ACCELERATOR=cpu $(MAKE) venv VENV=.venv-gpu CONSTRAINTS=.venv-gpu/constraints.txt
+	$(ONE_GPU) .venv-gpu/bin/python $(GPU_PYTEST)
+
+# Another build gets a new environment, because the libraries of two CUDA versions overwrite each other.
+# Unlike ==, === rejects a build such as 2.13.0+cpu, which pip prefers if one of its indexes has it.
+$(GPU_STAMP):
+	$(PYTHON) -m venv --clear .venv-gpu
+	.venv-gpu/bin/python -m pip --disable-pip-version-check install --no-compile \
+		$(if $(GPU_INDEX),--index-url '$(GPU_INDEX)' 'torch==$(GPU_TORCH)','torch===$(GPU_TORCH)')
+	touch $@
+
+# A CUDA build of torch pins its own version of Triton.
+.venv-gpu/constraints.txt: constraints.txt $(GPU_STAMP)
+	sed -e 's/^torch==.*/torch==$(GPU_TORCH)/' -e '/^triton==/d' $< > $@
+
+test-gpu-emulated: $(STAMP)  ## run the tests of make test-gpu on one emulated GPU
+	$(ONE_GPU) EMULATED_GPU_SHARED=1 PYTHONPATH="$(CURDIR)/tests/emulator" $(BIN)/python $(GPU_PYTEST)
 
 test-emulated: $(STAMP)  ## run all CUDA tests, including the long ones, on the emulated GPU
 	$(EMULATED) -m "" tests/gpu
