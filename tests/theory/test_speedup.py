@@ -56,7 +56,7 @@ def quadratics(n: int, bending: int | None = None) -> tuple[Tensor, Tensor]:
 
 
 class Round:
-    """One round as a linear map of the state s = (x_k, momenta, copies, 1), read off the simulator's answers to unit states.
+    """One round as a linear map of the state s = (x_k, momenta, copies, 1), found by simulating unit states.
 
     M = E s s^T becomes F M F^T + Q, Q from the noise. grad f(xbar) is `seen` @ s in every step, and `fresh` noise.
     """

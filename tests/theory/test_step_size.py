@@ -88,7 +88,7 @@ def test_slow_growth_beyond_the_parameters_is_reported_only_without_local_steps(
     assert alarm([1.1] * 80, lrs=[0.0] * 80) is None
 
 
-# -- errors of the simulator --------------------------------------------------------------------------------------------
+# -- errors of the simulator -------------------------------------------------------------------------------------------
 
 
 DELTAS = {"sign": 2 / math.pi, "top 10 %": 0.1, "top 1 %": 0.01, "blocks 1/8": 1 / 8}
