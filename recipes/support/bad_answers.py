@@ -8,6 +8,8 @@ from decent_opt.recipes.support.chat_fields import Fields
 from decent_opt.recipes.support.rows import Row, same
 
 COLUMNS = ("label", "kto_tag", "desirable", "correct", "is_correct", "thumbs_up")
+VERDICT_COLUMNS = ("kto_tag", "desirable", "is_correct")  # These never hold a class or a count.
+MISSING = {"", "nan", "null", "n/a"}
 BAD = {"false", "bad", "rejected", "undesirable", "incorrect"}
 BAD_OR_CLASS = {"0", "-1", "no"}
 GOOD = {"true", "1", "yes", "good", "chosen", "accepted", "desirable", "correct"}
@@ -36,6 +38,8 @@ class BadAnswers:
         found = set()
         for place, row in self._read():
             for column, mark in _marks(row).items():
+                if column in VERDICT_COLUMNS or mark in MISSING:
+                    continue
                 is_classified_text = column == "label" and "text" in Fields(row)
                 if is_classified_text or mark not in BAD | BAD_OR_CLASS | GOOD:
                     found.add((_source(place), column))

@@ -1,5 +1,6 @@
 """Convert the messages of chat data, with their reasoning and tool calls, to the form that chat templates expect."""
 
+from datetime import date
 from typing import Any
 
 from decent_opt.recipes.support.chat_fields import Fields, decoded
@@ -74,7 +75,8 @@ def _message(fields: Fields) -> Message:
     if not content and not calls and ROLES[name] in ("user", "assistant"):
         raise ValueError("'content' or 'value' must be a non-empty text")
     # Other keys, such as "name", are for the template.
-    message = fields | {"role": ROLES[name], "content": content}
+    dates = {key: str(value) for key, value in fields.items() if isinstance(value, date)}  # JSON has no such type.
+    message = fields | dates | {"role": ROLES[name], "content": content}
     if calls:
         message["tool_calls"] = [_tool_call(call) for call in (calls if isinstance(calls, list) else [calls])]
     return message

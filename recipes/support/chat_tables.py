@@ -13,6 +13,7 @@ from typing import Any
 
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.support.chat_formats import ANSWERS, CONVERSATIONS, PROMPTS
+from decent_opt.recipes.support.chat_messages import ROLES
 from decent_opt.recipes.support.files import ending, find, text_of
 from decent_opt.recipes.support.preferences import SIDES
 from decent_opt.recipes.support.rows import HEADER_WITHIN, Row, csv_rows
@@ -21,7 +22,9 @@ from decent_opt.recipes.support.tables import each_object
 CSV = (".csv", ".tsv", ".tab")
 KNOWN_COLUMNS = {*CONVERSATIONS, *PROMPTS, *ANSWERS, "text"}.union(*SIDES)
 _MESSAGES = re.compile(
-    r"""\s*(\[\s*)?\{(?=.*["'](role|from)["']:)(?=.*["'](content|value|tool_calls)["']:)""", re.DOTALL
+    r"""\s*(\[\s*)?\{(?=.*["'](content|value|tool_calls)["']:)"""
+    rf"""(?=.*["'](role|from)["']:\s*["'](?i:{"|".join(ROLES)})["'])""",  # An answer can be JSON with the same keys.
+    re.DOTALL,
 )
 
 

@@ -75,6 +75,8 @@ def chat_dataset(
     """
     from datasets import Dataset, Features, Json, List, Value
 
+    from decent_opt.recipes.support.chat_json import ExactJson
+
     template = Template(tokenizer)
     readings = partial(_readings, read, convert, template, text_format, skip_invalid)
 
@@ -82,19 +84,23 @@ def chat_dataset(
     report = _Report()
     digest = hashlib.sha256()
     columns: dict[str, None] = {}
+    message_type = Json()
     for place, chat, raw in readings(report):
         if raw is None:
             template.check(place, chat)
         row = raw.columns if raw else _chat_columns(chat)
         digest.update(json.dumps(row).encode())
         columns |= dict.fromkeys(row)
+        if any("tool_calls" in message for message in chat.messages + (chat.rejected or [])):
+            message_type = ExactJson()
+    digest.update(type(message_type).__name__.encode())  # The digest is the cache's only key.
     report.check()
     report.warn(template.dropped())
     report.explain_strings()
 
     types = {"tools": Value("string"), "chat_template_kwargs": Json()}
     # With a struct in place of Json, every message would get the keys of all others, and templates test for keys.
-    default_type = Value("string") if report.raw_rows else List(Json())
+    default_type = Value("string") if report.raw_rows else List(message_type)
     merged = ("prompt", "completion") if "messages" in columns else ()
     features = Features({name: types.get(name, default_type) for name in columns if name not in merged})
 

@@ -29,9 +29,17 @@ ADVICE = {
     **dict.fromkeys(("dataset_config", "dataset_train_split", "dataset_test_split"), "it needs dataset_name"),
     **dict.fromkeys(("dataset_splits", "dataset_configs"), "it needs dataset_mixer"),
     "overwrite_output_dir": "remove it; the recipes always write into an existing folder",
+    "logging_dir": "set TENSORBOARD_LOGGING_DIR under env",
     "accelerate_config": "use deepspeed or fsdp",
     "mixed_precision": "use bf16 or fp16",
     "group_by_length": "use train_sampling_strategy: group_by_length",
+}
+# Removed switches, each with the value that describes what the recipes do anyway.
+_DEFAULTS = {
+    "overwrite_output_dir": True,
+    "save_safetensors": True,
+    "group_by_length": False,
+    "ignore_bias_buffers": False,
 }
 _DATA_KEYS = ("data", "datasets", "dataset_name", "dataset_mixture", "dataset_mixer")
 _MIXTURE_NAMES = {"id": "path", "config": "name"}
@@ -44,7 +52,9 @@ def translate(job: Job, known: Collection[str], evaluates: bool) -> Job:
         known: The recipe's options.
         evaluates: Whether the job asks for evaluation. Otherwise, its test split does not have to exist.
     """
-    job = dict(job)
+    job = {key: value for key, value in job.items() if value is not None or key in known or key not in ADVICE}
+    if (reentrant := job.pop("gradient_checkpointing_use_reentrant", None)) is not None:
+        _set(job, "gradient_checkpointing_kwargs", {"use_reentrant": reentrant}, "gradient_checkpointing_use_reentrant")
     for old, new in RENAMED.items():
         if old in job and old not in known and new in known:
             _set(job, new, job.pop(old), old)
@@ -52,8 +62,9 @@ def translate(job: Job, known: Collection[str], evaluates: bool) -> Job:
         _set(job, "attn_implementation", "flash_attention_2", "use_flash_attention_2")
     if job.get("packing_strategy") == "ffd":  # TRL renamed it.
         job["packing_strategy"] = "bfd"
-    if job.get("overwrite_output_dir") is True:  # The recipes always write into an existing folder.
-        del job["overwrite_output_dir"]
+    for key, value in _DEFAULTS.items():
+        if job.get(key) is value:
+            del job[key]
     if "warmup_ratio" in job and "warmup_ratio" not in known:
         _translate_warmup(job)
 

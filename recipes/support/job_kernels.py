@@ -25,6 +25,7 @@ def check_kernels(settings: Settings, arguments: Any) -> None:
     name = (arguments.model_init_kwargs or {}).get("attn_implementation", settings.attn_implementation)
     if isinstance(name, str) and name != "eager":
         config = pretrained(AutoConfig, settings.model, **hub_options(settings, arguments)).get_text_config()
+        config.allow_global_per_layer_attribute_access = True  # Gemma 4's layers differ. Try the default shape.
         if isinstance(getattr(config, "num_attention_heads", None), int):
             _check_attention(name, config, arguments)
 

@@ -9,7 +9,7 @@ import re
 from functools import partial
 from typing import Any
 
-from datasets import Json
+from datasets import Features, Json, concatenate_datasets
 
 from decent_opt.recipes.support.chat_messages import Message
 from decent_opt.recipes.support.chat_templates import render_sample
@@ -33,9 +33,15 @@ def can_prompt_with_empty_block(tokenizer: Any) -> bool:
 
 def with_empty_block_in_prompts(pairs: Any) -> Any:
     """Return DPO data in which the empty block belongs to the prompt wherever neither answer has reasoning."""
-    features = pairs.features.copy()
-    features["chat_template_kwargs"] = Json()
-    return pairs.map(_thinking_option, features=features, desc="Moving empty reasoning to the prompts")
+    # Only the options pass through `map`, which would round the numbers in the tool calls that it writes.
+    options = pairs.map(
+        _thinking_option,
+        features=Features({"chat_template_kwargs": Json()}),
+        remove_columns=pairs.column_names,
+        desc="Moving empty reasoning to the prompts",
+    )
+    others = [name for name in pairs.column_names if name not in options.column_names]
+    return concatenate_datasets([pairs.select_columns(others), options], axis=1)
 
 
 def with_masked_labels(chats: Any, tokenizer: Any, arguments: Any, completion_only: bool) -> Any:

@@ -6,6 +6,7 @@ import csv
 import json
 from collections.abc import Iterator
 from copy import deepcopy
+from datetime import date
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -194,6 +195,24 @@ def test_the_schemas_of_functions_become_tools() -> None:
     assert to_chat({"messages": [ASK, call], "functions": [{"name": "up"}]}).tools == TOOLS
 
 
+@pytest.mark.parametrize("name", ["qwen2", "qwen3"])
+def test_numbers_in_tool_calls_are_trained_as_written(name: str, request: pytest.FixtureRequest) -> None:
+    model = request.getfixturevalue(name)
+    numbers = '{"a": 0.3, "b": 1e-12, "c": 3.141592653589793}'
+    call = {"role": "assistant", "function_call": {"name": "up", "arguments": numbers}}
+    for _ in range(2):  # The second pass reads the cache.
+        assert numbers in model.trained_text(model.job([{"messages": [ASK, call]}]))
+        (pair,) = model.job([PAIR | {"rejected": [call]}])
+        assert numbers in model.tokenizer.decode(pair["rejected_ids"])
+
+
+def test_messages_may_have_timestamps() -> None:
+    rows = [{"messages": [ASK | {"timestamp": None}, GOOD | {"timestamp": date(2024, 1, 2)}]}]
+    Dataset.from_list(rows).to_parquet("a.parquet")
+    (row,) = loaded(rows, chat_tokenizer(), file="a.parquet")
+    assert row["messages"] == [ASK, GOOD | {"timestamp": "2024-01-02"}]
+
+
 def test_raw_text_needs_no_chat_template() -> None:
     tokenizer = chat_tokenizer()
     tokenizer.chat_template = None
@@ -202,7 +221,12 @@ def test_raw_text_needs_no_chat_template() -> None:
 
 @pytest.mark.parametrize(
     ("row", "delimiter"),
-    [({"Question": 'Say "a, b"\nnow', "Answer": "007", "": ""}, ";"), ({"prompt": "Hi"} | ANSWERS, ","), (PAIR, "\t")],
+    [
+        ({"Question": 'Say "a, b"\nnow', "Answer": "007", "": ""}, ";"),
+        ({"prompt": "Hi"} | ANSWERS, ","),
+        (PAIR, "\t"),
+        ({"prompt": "Hi", "completion": '{"from": "USD", "value": 3}'}, ","),
+    ],
 )
 def test_csv_reads_like_json(row: Any, delimiter: str) -> None:
     with Path("a.csv").open("w", encoding="utf-8-sig", newline="") as file:
@@ -236,6 +260,12 @@ def test_bad_answers_are_left_out(key: str, good: Any, bad: Any, caplog: pytest.
     rows = [{"messages": [ASK, BAD], key: bad}] * 2 + [CHAT | {key: good}]
     assert list(loaded(rows, chat_tokenizer())) == [CHAT | {"tools": None}]
     assert f"Left out 2 of 3 rows whose answer {key.lower()!r} marks as bad" in caplog.text
+
+
+@pytest.mark.parametrize(("key", "unrated"), [("label", float("nan")), ("is_correct", "unknown")])
+def test_an_unrated_answer_does_not_turn_verdicts_into_classes(key: str, unrated: Any) -> None:
+    rows = [{"messages": [ASK, BAD], key: 0.0}, CHAT | {key: 1.0}, CHAT | {key: unrated}]
+    assert list(loaded(rows, chat_tokenizer())) == [CHAT | {"tools": None}] * 2
 
 
 def test_class_zero_is_not_a_bad_answer() -> None:

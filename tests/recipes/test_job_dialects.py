@@ -7,13 +7,14 @@ import pytest
 import torch
 from accelerate.state import AcceleratorState
 from datasets import load_dataset
-from transformers import AttentionInterface
+from transformers import CONFIG_MAPPING, AttentionInterface
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
 from decent_opt import ConfigError
 from decent_opt.recipes import sft
 from decent_opt.recipes.support.job_data import load_data, load_inputs
 from decent_opt.recipes.support.job_file import parse_job
+from decent_opt.recipes.support.job_kernels import check_kernels
 from tests.recipes.toys import write_chat_model, write_lines
 
 HANDBOOK = """
@@ -120,6 +121,18 @@ def test_one_error_lists_all_unknown_keys_with_their_replacements():
 def test_invalid_values_are_named(text, message):
     with pytest.raises(ConfigError, match=message):
         load_inputs(*parsed(text), load_data)
+
+
+def test_removed_keys_that_change_nothing_are_accepted():
+    text = "data: a.jsonl\ndataset_config: null\nsave_safetensors: true\ngroup_by_length: false\n"
+    _, arguments = parsed(text + "gradient_checkpointing_use_reentrant: true")
+    assert arguments.gradient_checkpointing_kwargs == {"use_reentrant": True}
+
+
+@pytest.mark.skipif("gemma4_text" not in CONFIG_MAPPING, reason="needs a newer transformers")
+def test_a_model_whose_layers_differ_passes_the_kernel_check():
+    CONFIG_MAPPING["gemma4_text"]().save_pretrained("model")
+    check_kernels(*parsed("dataset_name: hub\nattn_implementation: sdpa"))
 
 
 def crash(gradient):
