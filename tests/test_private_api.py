@@ -41,7 +41,7 @@ EXEMPT = {
     *("_foreach_supported_types", "_is_accelerate_prepared", "_load_pretrained_model", "_orig_mod"),
     *("_host_emptyCache", "_post_init_method", "_profiler_enabled", "_step_supports_amp_scaling"),
     # No integration uses these: `decent-opt plan` and a recipe read them as they build their model.
-    *("_from_config", "_no_split_modules"),
+    *("_compatible_flash_implementations", "_from_config", "_no_split_modules"),
 }
 
 

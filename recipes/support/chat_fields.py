@@ -9,7 +9,7 @@ from decent_opt.recipes.support.tables import cell_text
 
 TEXT_PARTS = ("text", "input_text", "output_text")
 # Keys under which other datasets store a part of the chat -> the key that is read.
-OTHER_NAMES = {"system_prompt": "system", "system_message": "system", "input_text": "input", "chat_history": "history"}
+OTHER_NAMES = {"input_text": "input", "chat_history": "history"}
 
 
 class Fields(dict[str, Any]):

@@ -110,7 +110,7 @@ def assemble(fields: Fields, prompt: list[Message], answer: list[Message] | None
     check_no_media(fields)
     if prompt[0]["role"] != "system":
         fields.check_spelling("system")
-        if system := fields.take_text("system"):
+        if system := fields.take_text(fields.first_of(("system", "system_prompt", "system_message")) or "system"):
             prompt = [{"role": "system", "content": system}, *prompt]
     messages = prompt + (answer or [])
     if not any(message["role"] == "assistant" for message in answer or prompt):

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from transformers import AutoConfig, LlamaConfig, LlamaModel
+from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, LlamaConfig, LlamaModel
 
 from decent_opt.errors import ConfigError
 from decent_opt.native.gpu import REQUIREMENTS
@@ -24,7 +24,11 @@ def check_kernels(settings: Settings, arguments: Any) -> None:
         _check_triton(arguments.device)
     name = (arguments.model_init_kwargs or {}).get("attn_implementation", settings.attn_implementation)
     if isinstance(name, str) and name != "eager":
-        config = pretrained(AutoConfig, settings.model, **hub_options(settings, arguments)).get_text_config()
+        config = pretrained(AutoConfig, settings.model, **hub_options(settings, arguments))
+        model_class = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
+        if "flash" in name and getattr(model_class, "_compatible_flash_implementations", None):
+            return  # Such a model, like gpt-oss, selects another kernel than the one that would be tried.
+        config = config.get_text_config()
         config.allow_global_per_layer_attribute_access = True  # Gemma 4's layers differ. Try the default shape.
         if isinstance(getattr(config, "num_attention_heads", None), int):
             _check_attention(name, config, arguments)

@@ -135,7 +135,7 @@ def test_common_file_variants(name: str, tmp_path: Path) -> None:
         (FORMATS["instruction"] | {"histroy": [["a", "b"]]}, "must be spelled 'history', got 'histroy'"),
         (FORMATS["messages"] | {"sytem": "a"}, "must be spelled 'system', got 'sytem'"),
         ({"messages": [USER, ASSISTANT | {"tool_call": CALL}]}, "must be spelled 'tool_calls', got 'tool_call'"),
-        (FORMATS["prompt"] | {"system_prompt": "a"}, "must be spelled 'system', got 'system_prompt'"),
+        (FORMATS["prompt"] | {"sytsem": "a"}, "must be spelled 'system', got 'sytsem'"),
         (
             {"messages": [USER, ASSISTANT | {"tool_calls": [{"name": "add", "args": {"a": 1}}]}]},
             "a tool call must have its arguments in 'arguments', got 'args'",
