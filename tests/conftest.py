@@ -20,7 +20,7 @@ from hypothesis.internal.conjecture import providers
 
 from decent_opt.monitoring.process import process as monitoring
 from decent_opt.testing import RankPool
-from tests.helpers import preload
+from tests.helpers import budget, preload
 
 FRAMEWORK_FOLDERS = {"differential", "integrations", "recipes"}
 # Their files take long even if they have few tests, because they start interpreters or train with a framework.
@@ -93,7 +93,14 @@ def limit_leaked_groups(request: pytest.FixtureRequest) -> Iterator[None]:
             _replace_leaking_ranks(value, MAX_THREADS_BETWEEN_TESTS)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--all-cases", action="store_true", help="do not treat the cases in nightly_cases.txt as long")
+    parser.addoption("--cpu-profile", metavar="FILE", help="append the CPU time of each test to this file")
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    if config.option.cpu_profile:
+        config.pluginmanager.register(budget.CpuProfile(config.rootpath / config.option.cpu_profile))
     _rewrite_helper_assertions()
     # How many examples hypothesis draws; a test that needs more or fewer takes a multiple.
     # Every run draws the same examples, and no check depends on the machine's load. `@settings` inherits this.
@@ -145,8 +152,11 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.skip("DeepSpeed 0.18 neither scales nor zeroes gradients correctly in stage 0 with bf16")
 
 
-@pytest.hookimpl(trylast=True)  # after `-m` has deselected tests
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
+    if not config.option.all_cases:
+        budget.mark_nightly_cases(items, set(budget.LIST.read_text("utf-8").splitlines()))
+    yield  # `-m` deselects tests here.
     if hasattr(config, "workerinput"):
         # xdist hands out whole files. Start the slow ones first, so that no core is idle while the last one runs.
         sizes = Counter(item.path for item in items)

@@ -98,6 +98,6 @@ def test_the_stages_run_each_file_exactly_once(target: str, monkeypatch: pytest.
     assert files and sorted(files) == sorted(set(files_of(f"make {target}")))
 
 
-def test_the_long_tests_include_every_file_except_the_programs() -> None:
-    expected = set(ROOT.glob("tests/**/test_*.py")) - set(ROOT.glob("tests/programs/**/*.py"))
+def test_the_long_tests_include_every_file_except_the_programs_and_installations() -> None:
+    expected = set(ROOT.glob("tests/**/test_*.py")) - {*ROOT.glob("tests/programs/*"), *ROOT.glob("tests/installs/*")}
     assert {ROOT / file for file in files_of("make test-long")} == expected

@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix, bands_of, matrices_of_slice, matrix_of, tiles_of
-from decent_opt.native import build, cpu
+from decent_opt.native import cpu
 from tests.helpers.combinations import quick
 from tests.helpers.masks import MASKS, zeros_of
+from tests.helpers.portable_kernels import portable_library
 
 # The squared error over the squared input of EDEN with Lloyd-Max levels: D / (1 - D) for a distortion D.
 ERROR = {2: 0.133, 3: 0.0358, 4: 0.0096}
@@ -192,8 +193,8 @@ def test_c_decodes_the_same_bits_as_torch(bits, dtype, senders):
     compare_c_with_torch(bits, dtype, senders)
 
 
-def test_the_portable_c_code_for_arm_decodes_the_same_bits(tmp_path):
-    library = build._make(list(build.OPTIONS), tmp_path)  # without AVX2, vectors have four lanes, as on Arm
+def test_the_portable_c_code_for_arm_decodes_the_same_bits():
+    library = portable_library()
     with mock.patch.object(cpu, "library", return_value=library):
         for bits in hadamard.BITS:
             compare_c_with_torch(bits, torch.float32, 2)

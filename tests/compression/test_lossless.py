@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from decent_opt.compression.lossless import HEADER_BYTES, DamagedMessage, checksum, decode_, encode
 from decent_opt.native import build, cpu
+from tests.helpers.portable_kernels import portable_library
 from tests.helpers.weights import BLOCK, damaged, mixed, random_bytes, same_bytes, shifted, stepped
 
 HALF = (torch.bfloat16, torch.float16)
@@ -20,12 +21,12 @@ DTYPES = (*HALF, torch.uint8, torch.float8_e4m3fn, torch.int16, torch.float32, t
 
 
 @pytest.fixture(scope="module", autouse=True, params=["torch", "c", "portable"])
-def implementation(request, tmp_path_factory):
+def implementation(request):
     library = None
     if request.param != "torch":
         library = build.library() or pytest.skip("needs the C kernels")
     if request.param == "portable":  # without AVX2, as on Arm
-        library = build._make(list(build.OPTIONS), tmp_path_factory.mktemp("portable"))
+        library = portable_library()
     with mock.patch.object(cpu, "library", return_value=library):
         yield
 

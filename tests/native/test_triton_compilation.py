@@ -16,10 +16,12 @@ from typing import Any
 import pytest
 
 from decent_opt.compression.hadamard import BITS
+from tests.helpers.combinations import quick
 
 pytest.importorskip("triton")
 pytestmark = pytest.mark.timeout(1800)  # The first test of an architecture compiles all kernels.
 HADAMARD = [f"{dtype}:{bits}" for dtype in ("float32", "bfloat16", "float16") for bits in BITS]
+DEFAULT_HADAMARD = "bfloat16:4"
 COMPRESSORS = {
     "sign": "signs pack add correct reduce_signs add_squares logs_largest logs_encode average_squares logs_mean "
     "guard_squares products totals",
@@ -29,10 +31,18 @@ Variants = dict[str, list[dict[str, Any]]]
 
 
 @pytest.fixture(scope="module", params=[pytest.param("80", marks=pytest.mark.long), "90"])
-def compiled(request: pytest.FixtureRequest) -> Variants:
+def architecture(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def compiled(architecture: str) -> Variants:
+    return compile_cases(architecture, [*COMPRESSORS, "lossless", "public_copy", DEFAULT_HADAMARD])
+
+
+def compile_cases(architecture: str, cases: list[str]) -> Variants:
     """Compile in a new process, since this one may have imported Triton in its interpreter mode."""
-    cases = [*COMPRESSORS, "lossless", "public_copy", *HADAMARD]
-    command = [sys.executable, "-m", "tests.native.compile_triton", request.param, *cases]
+    command = [sys.executable, "-m", "tests.native.compile_triton", architecture, *cases]
     env = os.environ | {"TRITON_INTERPRET": "0"}
     done = subprocess.run(command, env=env, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=1700)
     assert done.returncode == 0, done.stderr[-2000:]
@@ -59,9 +69,10 @@ def test_public_copy_kernels_compile_without_fused_arithmetic(compiled: Variants
     assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
 
 
-@pytest.mark.parametrize("case", HADAMARD)
-def test_hadamard_kernels_compile(compiled: Variants, case: str) -> None:
-    encoder, decoder, _ = variants = compiled[case]
+@pytest.mark.parametrize("case", quick([DEFAULT_HADAMARD], HADAMARD))
+def test_hadamard_kernels_compile(compiled: Variants, architecture: str, case: str) -> None:
+    variants = compiled.get(case) or compile_cases(architecture, [case])[case]
+    encoder, decoder, _ = variants
     assert [variant["kernel"] for variant in variants] == ["encode", "decode_mean", "mean_in_order"]
     assert decoder["inexact_instructions"] == 0
     assert encoder["vector_accesses"] > 0
