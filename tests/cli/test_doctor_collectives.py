@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from decent_opt.cli.doctor import collective_benchmarks, gpu_checks
+from decent_opt.cli.doctor.outcomes import attempt
 from decent_opt.collectives.sharded.all_gather import CachedAllGather
 from decent_opt.collectives.sharded.held import HeldSums
 from decent_opt.collectives.sharded.host import Host
@@ -32,7 +33,7 @@ def check(rank: int, name: str, nodes: str, budget: float = 1e9) -> Result:
         mock.patch.multiple(collective_benchmarks, LAYER_PARAMETERS=2**18, BUDGET_SECONDS=budget, _REPEATS=1),
         mock.patch("decent_opt.collectives.sharded.group._groups", {}),  # Earlier tests had other hosts.
     ):
-        return gpu_checks._attempt(dict(gpu_checks.all_checks())[name], torch.device("cpu"))
+        return attempt(dict(gpu_checks.all_checks())[name], torch.device("cpu"))
 
 
 @pytest.mark.parametrize("world_size", [2, 16, 24, 1024])

@@ -12,7 +12,8 @@ import pytest
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
-from decent_opt.testing import RankFailed, RankPool
+from decent_opt.cli.doctor.gpu_ranks import shared_gpu_variables
+from decent_opt.testing import RankPool
 
 RunWith = Callable[..., list[Any]]
 
@@ -30,9 +31,15 @@ def run_with(own_ranks: RankPool, tmp_path: Path) -> RunWith:
     return partial(run_in_new_world, own_ranks, str(tmp_path / "store"))
 
 
+def share_gpu(rank: int) -> None:
+    """Let this rank use NCCL on the same GPU as the others. Call it before the process's first NCCL group."""
+    os.environ.update(shared_gpu_variables(rank))
+    os.environ["LOCAL_RANK"] = "0"  # Device meshes and DeepSpeed select this device.
+
+
 def start(rank: int, size: int, backend: str, store: str) -> None:
     """Replace the default process group. With "default" and "device mesh", torch chooses the backend."""
-    os.environ["NCCL_MULTI_RANK_GPU_ENABLE"] = "1"  # From NCCL 2.30, ranks can share a GPU.
+    share_gpu(rank)
     dist.destroy_process_group()
     name = None if backend in ("default", "device mesh") else backend
     dist.init_process_group(name, store=dist.FileStore(store, size), rank=rank, world_size=size)
@@ -43,12 +50,7 @@ def start(rank: int, size: int, backend: str, store: str) -> None:
 def run_in_new_world(
     pool: RankPool, store: str, backend: str, function: Callable[..., Any], size: int, *args: Any
 ) -> list[Any]:
-    try:
-        return pool.run(_start_and_call, size, (size, backend, store, function, *args))
-    except RankFailed as error:
-        if "Duplicate GPU" in str(error):
-            pytest.skip("this version of NCCL needs a GPU per rank")
-        raise
+    return pool.run(_start_and_call, size, (size, backend, store, function, *args))
 
 
 def _start_and_call(rank: int, size: int, backend: str, store: str, function: Callable[..., Any], *args: Any) -> Any:

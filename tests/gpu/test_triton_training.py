@@ -22,7 +22,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from decent_opt import Decentralized
 from decent_opt.algorithms.onebit import rare_rows
-from decent_opt.cli.doctor import gpu_checks, sharded_runs
+from decent_opt.cli.doctor import sharded_runs, training_runs
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.native import gpu
@@ -30,6 +30,7 @@ from decent_opt.state.optimizer_state import COPY
 from decent_opt.state.param_groups import RARE_ROWS
 from decent_opt.testing import RankPool
 from decent_opt.worker import clip_grad
+from tests.gpu.backends import share_gpu
 from tests.gpu.real_kernels import DEVICE, launched
 from tests.helpers.combinations import quick
 
@@ -195,31 +196,37 @@ def test_training_matches_cpu(ranks: RankPool, name: str, run: Any) -> None:
             assert (moment - same_moment).abs().mean() <= share * same_moment.abs().mean()
 
 
-@mock.patch.multiple(sharded_runs, STEPS=3, MICRO_BATCHES=1, _LAYERS=1)
+@mock.patch.multiple(training_runs, STEPS=3, MICRO_BATCHES=1, _LAYERS=1)
 def train_fsdp(rank: int) -> tuple[Tensor, Tensor, set[str]]:
+    share_gpu(rank)
     mesh = DeviceMesh.from_group(dist.new_group(backend="nccl"), "cuda")  # The pool's default group uses gloo.
     with mock.patch.object(sharded_runs, "init_device_mesh", return_value=mesh), launched() as variants:
-        plain = sharded_runs.train_fsdp(DEVICE, None)
-        run = sharded_runs.train_fsdp(DEVICE, DecentConfig.load({"algorithm": "allreduce", "host_size": 2}))
+        plain = sharded_runs.train_fsdp(DEVICE, None, training_runs.sgd)
+        config = DecentConfig.load({"algorithm": "allreduce", "host_size": 2})
+        run = sharded_runs.train_fsdp(DEVICE, config, training_runs.sgd)
     return run.weights, plain.weights, {name for name, _ in variants}
 
 
-@pytest.mark.emulated  # NCCL needs a GPU for each rank.
-def test_fsdp_on_two_hosts_uses_the_hadamard_and_lossless_kernels(ranks: RankPool) -> None:
-    results = ranks.run(train_fsdp, 4)
+def kernels_of_correct_run(results: list[tuple[Tensor, Tensor, set[str]]]) -> set[str]:
+    """Compare the ranks with each other and with the plain run, and return the kernels that they have launched."""
     weights, plain, _ = results[0]
     assert all(torch.equal(other, weights) for other, _, _ in results)
     assert (weights[-1] - plain[-1]).norm() < 0.15 * (plain[-1] - plain[0]).norm()  # about 0.1 at 4 bits
+    return set().union(*(names for _, _, names in results))
+
+
+def test_fsdp_on_two_hosts_uses_the_hadamard_and_lossless_kernels(ranks: RankPool) -> None:
     needed = {"encode", "decode_mean", "checksum", "measure_codes", "write_codes", "decode_codes"}
-    assert needed <= set().union(*(names for _, _, names in results))
+    assert needed <= kernels_of_correct_run(ranks.run(train_fsdp, 4))
 
 
-@mock.patch.object(gpu_checks, "STEPS", 2)
-def train_ddp(rank: int) -> set[str]:
+@mock.patch.multiple(training_runs, STEPS=2, MICRO_BATCHES=1, _LAYERS=1, WIDTH=64)
+def train_ddp(rank: int) -> tuple[Tensor, Tensor, set[str]]:
     with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2)), launched() as variants:
-        gpu_checks._train(rank, "allreduce", DEVICE)  # It compares the replicas, and the loss with the CPU's.
-    return {name for name, _ in variants}
+        plain = training_runs.train_ddp(DEVICE, None, training_runs.sgd)
+        run = training_runs.train_ddp(DEVICE, DecentConfig.load({"algorithm": "allreduce"}), training_runs.sgd)
+    return run.weights, plain.weights, {name for name, _ in variants}
 
 
 def test_ddp_on_two_hosts_uses_the_hadamard_and_mean_kernels(ranks: RankPool) -> None:
-    assert set().union(*ranks.run(train_ddp, 4)) == {"encode", "decode_mean", "mean_in_order"}
+    assert kernels_of_correct_run(ranks.run(train_ddp, 4)) == {"encode", "decode_mean", "mean_in_order"}

@@ -20,8 +20,8 @@ def doctor(
         bool,
         typer.Option(
             "--gpu",
-            help="Instead, test the kernels, the 4-bit all-reduce and the 1-bit sync on one GPU. "
-            "Under torchrun, also test FSDP2 and ZeRO-3.",
+            help="Instead, test and time the kernels, and compare DDP, FSDP2 and ZeRO-3 over NCCL with their plain "
+            "runs. One GPU is enough; under torchrun, it uses the job's ranks.",
         ),
     ] = False,
     patches: Annotated[

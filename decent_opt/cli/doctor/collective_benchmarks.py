@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.cli.doctor.gpu_ranks import ranks_per_gpu
 from decent_opt.collectives.sharded.all_gather import CachedAllGather
 from decent_opt.collectives.sharded.collectives import ShardedCollectives
 from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
@@ -131,7 +132,7 @@ def _free_bytes(device: torch.device) -> float:
     if device.type != "cuda":
         return math.inf
     torch.cuda.empty_cache()
-    return torch.cuda.mem_get_info(device)[0]
+    return torch.cuda.mem_get_info(device)[0] / ranks_per_gpu()
 
 
 # -- inside a host -------------------------------------------------------------------------------------------------

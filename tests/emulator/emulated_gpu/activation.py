@@ -11,7 +11,7 @@ from types import ModuleType
 
 # The modules of decent-opt that `kernels.py` patches, with the name of each patch.
 KERNEL_PATCHES = {
-    "decent_opt.cli.doctor.gpu_checks": "patch_doctor",
+    "decent_opt.cli.doctor.kernel_checks": "patch_doctor",
     "decent_opt.compression.public_copy": "patch_public_copy",
     "decent_opt.native.gpu": "patch_usable",
     "decent_opt.native.hadamard_gpu": "patch_hadamard",

@@ -74,10 +74,21 @@ def patch_usable(gpu: ModuleType) -> None:
 def patch_doctor(checks: ModuleType) -> None:
     """Let `decent-opt doctor --gpu` always test the real kernels, since that is what it reports."""
     checks._check_kernels = triton(self_tests=True)(checks._check_kernels)
+    checks.CODEC_SHAPE = (64, 256)  # Speeds mean nothing here.
 
 
 def patch_hadamard(module: ModuleType) -> None:
     _add_stand_ins(module, encode=_quantize, decode_mean=_dequantize, mean_in_order_=_mean_in_order_)
+    if os.environ.get("EMULATED_GPU_BROKEN") == "1":
+        module.decode_mean = partial(_decode_negated, module.decode_mean)
+
+
+def _decode_negated(
+    decode: Callable[..., None], messages: Tensor, table: Tensor, levels: Sequence[int], buffer: Tensor
+) -> None:
+    decode(messages, table, levels, buffer)
+    for offset, height, width, stride, *_ in native().alias_on_cpu(table).tolist():
+        buffer[offset:].as_strided((height, width), (stride, 1)).neg_()
 
 
 def patch_lossless(module: ModuleType) -> None:

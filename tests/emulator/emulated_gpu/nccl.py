@@ -6,6 +6,8 @@ order. NCCL needs that too, but may get away without it. Like NCCL, a communicat
 
 from __future__ import annotations
 
+import os
+import zlib
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from functools import reduce
@@ -142,6 +144,8 @@ class Communicator:
             store = dist.PrefixStore(f"emulated {members}", self._store)
             rank = members.index(self._rank)
             self._connections[members] = dist.ProcessGroupGloo(store, rank, len(members), self.options._timeout)
+            if os.environ.get("EMULATED_GPU_SHARED") == "1":
+                _require_distinct_hosts(self._connections[members])
         gloo = self._connections[members]
         sends = [(peer, tensor.contiguous()) for peer, tensor in sends if tensor.numel()]
         receives = [(peer, tensor, tensor.contiguous()) for peer, tensor in receives if tensor.numel()]
@@ -174,6 +178,14 @@ def _reduced(parts: list[Tensor], reduction: ReduceOp) -> Tensor:
         parts = [part * (1 / len(parts)) for part in parts]
     result = reduce(_COMBINE[reduction.op], parts)
     return result // len(parts) if reduction.op == ReduceOp.AVG and not result.is_floating_point() else result
+
+
+def _require_distinct_hosts(gloo: dist.ProcessGroupGloo) -> None:
+    hosts = torch.zeros(gloo.size(), dtype=torch.int64, device="cpu")
+    hosts[gloo.rank()] = zlib.crc32(os.environ.get("NCCL_HOSTID", "").encode())
+    gloo.allreduce([hosts]).wait()
+    if len(hosts.unique()) < len(hosts):
+        raise RuntimeError("Duplicate GPU detected: two ranks have the same NCCL_HOSTID")
 
 
 def _require_contiguous(tensors: Iterable[Tensor]) -> None:
