@@ -1,4 +1,7 @@
-"""Fail every test after which the emulated GPU has a finding, in this process or in any that the tests have started."""
+"""Fail every test after which the emulated GPU has a finding, in this process or in any that the tests have started.
+
+The option `--gpu-suite` activates `suite.py`.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,16 @@ import pytest
 from emulated_gpu.activation import is_active
 from emulated_gpu.checks import take_findings
 
+from tests.gpu.suite import Suite
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--gpu-suite", choices=["core", "all"], help="Run the tests of make test-gpu. Needs -m ''.")
+
 
 def pytest_configure(config: pytest.Config) -> None:
+    if suite := config.getoption("--gpu-suite", None):
+        config.pluginmanager.register(Suite(runs_all=suite == "all"))
     # This precedes the fork server, so that all ranks inherit the variable.
     descriptor, path = tempfile.mkstemp(prefix="findings-")
     os.close(descriptor)

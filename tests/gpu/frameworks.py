@@ -1,9 +1,11 @@
 """Short training loops with the real frameworks on CUDA, and the ranks that run them over NCCL."""
 
 import json
+import math
 import os
 import tempfile
 from contextlib import contextmanager, nullcontext
+from functools import cache
 from unittest import mock
 
 import torch
@@ -17,6 +19,7 @@ from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
 from decent_opt._patching import revert_patches
 from decent_opt.collectives.sharded import fast_path
+from decent_opt.integrations._internal.launcher import fast_network
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.native import gpu
 from decent_opt.testing import _clear_dtensor_cache
@@ -34,13 +37,23 @@ KERNELS = {
 
 def on_hosts(pool, function, hosts=(0, 1), backend="nccl", kernels="default"):
     """Return `function()` of every rank in a new world. `hosts` has the host of each rank."""
-    with tempfile.TemporaryDirectory() as folder:
-        return run_in_new_world(pool, f"{folder}/store", backend, _on_host, len(hosts), function, hosts, kernels)
+    store = f"{tempfile.mkdtemp(dir=_stores().name)}/store"
+    return run_in_new_world(pool, store, backend, _on_host, len(hosts), function, hosts, kernels)
+
+
+@cache
+def _stores():
+    """Return a folder that outlasts the calls, because torch polls the store for as long as an NCCL group exists."""
+    return tempfile.TemporaryDirectory()
 
 
 def _on_host(rank, function, hosts, kernels):
-    variables = {"GROUP_RANK": str(hosts[rank]), "LOCAL_RANK": "0", "NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
-    with mock.patch.dict(os.environ, variables), KERNELS[kernels]():
+    with (
+        mock.patch.dict(os.environ, GROUP_RANK=str(hosts[rank])),
+        # Real NCCL on loopback may be so fast that the default method would pause.
+        mock.patch.multiple(fast_network, UNCERTAIN_BITS_PER_GPU=math.inf, FAST_BITS_PER_GPU=math.inf),
+        KERNELS[kernels](),
+    ):
         _clear_dtensor_cache()
         result = function()
         torch.cuda.synchronize()  # so that the next call cannot race with this one

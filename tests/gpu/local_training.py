@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_map_only
 
 from decent_opt import Decentralized, LocalAdamW
 from decent_opt.testing import seeded
+from tests.gpu.backends import share_gpu
 
 STEPS = 6
 VECTOR_SIZE = 1728
@@ -37,6 +38,7 @@ def train(rank: int, device: str, options: dict[str, Any]) -> Run:
     uses_nccl = options.pop("nccl", options.get("message_path") == "device")
     if not uses_nccl or device == "cpu":
         return _train(rank, device, **options)
+    share_gpu(rank)
     group = dist.new_group(backend="nccl")
     run = _train(rank, device, process_group=group, **options)
     dist.destroy_process_group(group)

@@ -14,7 +14,7 @@ from decent_opt.algorithms.adam.local_correction import correct_second_moment_, 
 from decent_opt.testing import run_ranks
 from decent_opt.worker import clip_grad
 
-pytestmark = pytest.mark.emulated
+pytestmark = pytest.mark.gpu
 SIZE, STEPS, FIRST_STEPS, WAITING_ROUNDS = 300, 9, 2, 4
 
 
@@ -78,6 +78,7 @@ def correct_second_moments(device: str, count: int) -> tuple[list[int], list[Ten
     return launches, [optimizer.state[p]["exp_avg_sq"].cpu() for p in parameters]
 
 
+@pytest.mark.emulated
 def test_launches_of_second_moment_correction_do_not_grow_with_the_parameters() -> None:
     two, _ = correct_second_moments("cuda", 2)
     nine, moments = correct_second_moments("cuda", 9)

@@ -18,7 +18,7 @@ from tests.helpers.megatron_import import import_megatron
 from tests.integrations.deepspeed import small_deepspeed
 from tests.integrations.engines import flat, own_part
 
-pytestmark = [pytest.mark.emulated, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.gpu, pytest.mark.timeout(600)]
 
 
 class Model(nn.Module):
@@ -105,7 +105,12 @@ def gradients(engines):
     ("hosts", "engines"),
     [
         pytest.param((0, 0, 1, 1), list(ENGINES), id="inputs that differ"),
-        pytest.param((0,) * 6 + (1, 1), ["FSDP2", "Megatron"], id="orders that differ", marks=pytest.mark.long),
+        pytest.param(
+            (0,) * 6 + (1, 1),
+            ["FSDP2", "Megatron"],
+            id="orders that differ",
+            marks=[pytest.mark.long, pytest.mark.emulated],
+        ),
     ],
 )
 def test_duplicated_gradients_differ_only_by_rounding(ranks, hosts, engines):

@@ -9,7 +9,7 @@ from decent_opt.integrations.fsdp import export_weights
 from tests.gpu.frameworks import launched, on_hosts
 from tests.integrations.fsdp.exported_model import KEPT, build, check_export, train
 
-pytestmark = pytest.mark.emulated
+pytestmark = pytest.mark.gpu
 
 
 def train_and_export(engine):

@@ -11,7 +11,6 @@ from unittest import mock
 import pytest
 import torch
 from emulated_gpu import kernels
-from emulated_gpu.activation import is_active
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
@@ -73,8 +72,6 @@ def parameters(rank: int, device: str, options: dict[str, Any], triton: bool = F
     quick([("host", "int8"), ("host", "1-bit, AdamW")], itertools.product(["host", "device"], METHODS)),
 )
 def test_matches_cpu(ranks: RankPool, path: str, method: str) -> None:
-    if path == "device" and not is_active():
-        pytest.skip("NCCL needs a GPU per rank")
     options = {**METHODS[method], "message_path": path}
     assert_close(*(ranks.run(parameters, 3, (device, options)) for device in ("cuda", "cpu")))
 
@@ -150,7 +147,6 @@ NONFINITE = {
 }
 
 
-@pytest.mark.emulated
 @pytest.mark.parametrize(
     ("path", "case"),
     quick(

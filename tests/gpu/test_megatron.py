@@ -7,24 +7,25 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
 from decent_opt.integrations._internal.attachment import attachment_of
 from tests.gpu.frameworks import on_hosts
 from tests.integrations.engines import flat, launcher
 
-pytestmark = [pytest.mark.emulated, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.gpu, pytest.mark.timeout(600)]
 long = pytest.mark.long
 
 STEPS = 3  # Megatron overlaps gradients from the second.
 
 
-def trained(settings):
+def trained(settings, steps=STEPS):
     """Return the update of this rank's weights, those that all its ranks keep equal, and the bytes that we sent."""
     from tests.programs import megatron_training as script
 
     with torch._dynamo.config.patch(disable=True), torch.compiler.set_stance("force_eager"):
         model, optimizer = script.build(script.Job(**settings))
         start = flat(model.parameters())
-        for step in range(STEPS):
+        for step in range(steps):
             script.take_step(model, optimizer, step)
     if model.ddp_config.overlap_param_gather:
         model.disable_forward_pre_hook()  # It gathers the last step's weights.
@@ -74,6 +75,23 @@ def test_training_matches_the_plain_run_and_equal_weights_stay_equal(ranks, sett
     for shared in on_hosts(ranks, partial(three_runs, settings), hosts):
         for name, weight in shared.items():
             assert torch.equal(copies.setdefault(name, weight), weight), name
+
+
+def past_the_strict_steps(algorithm):
+    train = partial(trained, {"overlaps": True}, STRICT_STEPS + 4)
+    expected, _, _ = train()
+    with launcher(host_size=None, algorithm=algorithm):
+        update, _, _ = train()
+    return update, float((update - expected).norm() / expected.norm())
+
+
+@long
+@pytest.mark.parametrize(("algorithm", "tolerance"), [("allreduce", 0.2), ("sparse", 0.5)])
+def test_training_past_the_strict_steps_matches_the_plain_run(ranks, algorithm, tolerance):
+    (first, error), (second, _) = on_hosts(ranks, partial(past_the_strict_steps, algorithm))
+    assert torch.equal(first, second)
+    # The errors are 0.08 and 0.38 on the emulated GPU. With `sparse`, most weights lag behind their updates.
+    assert 0 < error < tolerance
 
 
 def left_plain(settings, fp4):

@@ -25,7 +25,7 @@ from tests.integrations.engine_scripts import (
 from tests.integrations.engines import DRIVERS, Ddp, Megatron, Model, Zero
 from tests.integrations.measured_runs import STEPS, comparing
 
-pytestmark = pytest.mark.emulated
+pytestmark = pytest.mark.gpu
 QUICK = ("Ddp", "Fsdp2")
 PARAMETERS = [pytest.param(one, marks=() if repr(one) in QUICK else pytest.mark.long) for one in DRIVERS]
 
@@ -100,6 +100,7 @@ def late_connections(driver):
     return [operation for _, *operation in used - early]
 
 
+@pytest.mark.emulated
 @pytest.mark.parametrize("driver", PARAMETERS, ids=repr)
 def test_all_connections_are_made_before_the_first_backward_pass(ranks, driver):
     assert on_hosts(ranks, partial(late_connections, driver), (0, 0, 1, 1)) == [[]] * 4

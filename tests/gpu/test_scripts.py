@@ -6,36 +6,57 @@ import json
 import os
 import subprocess
 import sys
+from functools import cache, partial
 
 import pytest
 import torch
 import yaml
+from emulated_gpu.activation import is_active
 
 from benchmarks.sft.job import Job, trl_config, write_model_and_data
-from tests.helpers.differential import assert_resumed_exactly, assert_same_training, compared, launch
+from tests.helpers import differential
+from tests.helpers.differential import assert_resumed_exactly, assert_same_training, compared
 from tests.recipes.launching import ROOT
 
-pytestmark = [pytest.mark.emulated, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.gpu, pytest.mark.timeout(900)]
 long = pytest.mark.long
+launch = partial(differential.launch, gpu=True)
 
+# Real NCCL on loopback may be so fast that the default method would pause, unless it is named.
+DEFAULT = [] if is_active() else ["--config", "allreduce"]
+HELD = ["--config", '{"algorithm": "allreduce", "micro_batches": 2}']
+TORCH = ["ddp", "fsdp2", "hsdp", "fsdp1", "fsdp1-hybrid"]
+ZERO = ["zero0", "zero1", "zero2", "zero3"]
 # Each is one launch: the ranks on each host, the options, and the scenarios of cuda_loops.py.
-HELD = ["--config", '{"micro_batches": 2}']
 LAUNCHES = [
     pytest.param((1, 1), HELD, ["fsdp2"], id="quick"),
-    pytest.param((2, 2), [], ["ddp", "fsdp2", "hsdp", "fsdp1", "fsdp1-hybrid"], id="torch", marks=long),
+    pytest.param((2, 2), DEFAULT, TORCH, id="torch", marks=long),
     pytest.param((2, 2), HELD, ["fsdp2-prefetch", "fsdp2-muon", "hsdp-muon"], id="held", marks=long),
-    pytest.param((2, 2), [], ["fsdp2-offload", "fsdp1-offload"], id="offload", marks=long),
-    pytest.param((2, 2), [], ["zero0", "zero1", "zero2", "zero3"], id="zero", marks=long),
-    pytest.param((2, 1), [], ["zero2-offload", "zero3-offload", "zero3-no-overlap"], id="unequal hosts", marks=long),
+    pytest.param((2, 2), DEFAULT, ["fsdp2-offload", "fsdp1-offload"], id="offload", marks=long),
+    pytest.param((2, 2), DEFAULT, ZERO, id="zero", marks=long),
+    pytest.param(
+        (2, 1), DEFAULT, ["zero2-offload", "zero3-offload", "zero3-no-overlap"], id="unequal hosts", marks=long
+    ),
 ]
 # The quantizer's relative error is 0.1, which Adam amplifies for small gradients. The gradients of one host alone would
 # be off by more than 0.5.
 TOLERANCE = 0.3
 
 
+@pytest.fixture(scope="session")
+def plain_run(tmp_path_factory):
+    """Return a function that trains scenarios without decent-opt, once for all methods."""
+
+    @cache
+    def train(hosts, *scenarios):
+        return launch("cuda_loops.py", tmp_path_factory.mktemp("plain"), ["train", *scenarios], None, hosts)
+
+    return train
+
+
 @pytest.mark.parametrize(("hosts", "options", "scenarios"), LAUNCHES)
-def test_the_default_method_matches_the_plain_run(tmp_path, hosts, options, scenarios):
-    plain = launch("cuda_loops.py", tmp_path, ["train", *scenarios], None, hosts)
+def test_the_default_method_matches_the_plain_run(tmp_path, plain_run, hosts, options, scenarios):
+    plain = plain_run(hosts, *scenarios)
     ours = launch("cuda_loops.py", tmp_path, ["train", *scenarios], options, hosts)
     assert ours.output.count("with the 4-bit all-reduce") == len(scenarios)
     for scenario in scenarios:
@@ -45,18 +66,23 @@ def test_the_default_method_matches_the_plain_run(tmp_path, hosts, options, scen
 
 
 @long
+@pytest.mark.parametrize("scenarios", [TORCH, ZERO], ids=["torch", "zero"])
+def test_sparse_follows_the_plain_run(tmp_path, plain_run, scenarios):
+    options = ["--config", '{"algorithm": "sparse", "micro_batches": 2}']
+    ours = launch("cuda_loops.py", tmp_path, ["train", *scenarios], options, (2, 2))
+    for scenario in scenarios:
+        # Delayed gradients and updates raise the error to between 0.16 and 0.24 on the emulated GPU.
+        assert_same_training(ours, plain_run((2, 2), *scenarios), scenario, tolerance=0.4)
+
+
+@long
 def test_every_engine_pauses_and_resumes_under_compare_without_a_race(tmp_path, monkeypatch):
     monkeypatch.setenv("STEPS", "9")
     scenarios = ["ddp", "fsdp2-prefetch", "fsdp2-muon", "fsdp1", "zero1", "zero2", "zero3"]
     plain = launch("cuda_loops.py", tmp_path, ["train", *scenarios], None, (1, 1))
-    ours = compared("cuda_loops.py", tmp_path, scenarios, hosts=(1, 1))
+    ours = compared("cuda_loops.py", tmp_path, scenarios, hosts=(1, 1), gpu=True)
     for scenario in scenarios:
         assert_same_training(ours, plain, scenario, TOLERANCE)
-
-
-@pytest.fixture(scope="module")
-def plain_ddp(tmp_path_factory):
-    return launch("cuda_loops.py", tmp_path_factory.mktemp("plain"), ["train", "ddp", "ddp-sgd"], None, (1, 1))
 
 
 @long
@@ -71,10 +97,10 @@ def plain_ddp(tmp_path_factory):
     ],
     ids=str,
 )
-def test_the_other_methods_learn_as_much_as_plain_ddp(tmp_path, plain_ddp, config, scenario):
+def test_the_other_methods_learn_as_much_as_plain_ddp(tmp_path, plain_run, config, scenario):
     ours = launch("cuda_loops.py", tmp_path, ["train", scenario], ["--config", json.dumps(config)], (1, 1))
     first, second = ours.results[scenario]
-    plain = plain_ddp.results[scenario][0]
+    plain = plain_run((1, 1), "ddp", "ddp-sgd").results[scenario][0]
     assert torch.equal(first["weights"], second["weights"]) and not torch.equal(first["weights"], plain["weights"])
     # These methods take other steps, so only the progress can be compared. It is 0 without learning.
     progress = (first["losses"][0] - first["losses"][-1]) / (plain["losses"][0] - plain["losses"][-1])
@@ -85,14 +111,15 @@ def test_the_other_methods_learn_as_much_as_plain_ddp(tmp_path, plain_ddp, confi
 def test_the_trainer_evaluates_saves_and_resumes(tmp_path):
     scenarios = ["ddp", "fsdp2", "fsdp1", "zero3"]
     plain = launch("cuda_trainer.py", tmp_path / "plain", ["train", *scenarios], None, (1, 1))
-    ours = launch("cuda_trainer.py", tmp_path / "ours", ["train", *scenarios], [], (1, 1))
-    resumed = launch("cuda_trainer.py", tmp_path / "ours", ["resume", *scenarios], [], (1, 1))
+    ours = launch("cuda_trainer.py", tmp_path / "ours", ["train", *scenarios], DEFAULT, (1, 1))
+    resumed = launch("cuda_trainer.py", tmp_path / "ours", ["resume", *scenarios], DEFAULT, (1, 1))
     for scenario in scenarios:
         assert ours.results[scenario][0]["losses"][0] == plain.results[scenario][0]["losses"][0]
         assert_same_training(ours, plain, scenario, TOLERANCE)
         assert_resumed_exactly(resumed, ours, scenario)
 
 
+@pytest.mark.emulated
 @long
 @pytest.mark.parametrize("layout", ["ZeRO-3", "FSDP2"])
 def test_the_benchmarks_trl_script_fine_tunes_smollm2(tmp_path, layout):

@@ -21,7 +21,7 @@ from tests.helpers.combinations import quick
 from tests.integrations.engine_scripts import WINDOWS, matches_plain
 from tests.integrations.engines import CountingFsdp1
 
-pytestmark = pytest.mark.emulated
+pytestmark = pytest.mark.gpu
 TWO_BY_TWO = (0, 0, 1, 1)
 UNEQUAL = (0, 0, 1)
 BF16 = {"mixed_precision": MixedPrecision(torch.bfloat16)}
@@ -100,6 +100,7 @@ def synchronizations_of_last_step(layers):
     return micro_batches[-2:]
 
 
+@pytest.mark.emulated
 @pytest.mark.parametrize(
     ("layers", "kernels"), quick([(1, "default"), (6, "default")], [(1, "default"), (6, "default"), (2, "triton")])
 )
@@ -156,6 +157,7 @@ def most_queued_reductions():
     return max(queued)
 
 
+@pytest.mark.emulated
 @pytest.mark.long
 def test_fsdp1s_unsharded_gradients_do_not_pile_up_behind_a_slow_network(ranks):
     # Prefetching and FSDP1's rate limiter let the host run a few units ahead.

@@ -19,7 +19,7 @@ from decent_opt.testing import _clear_dtensor_cache
 from tests.gpu.frameworks import flat, launched, on_hosts
 from tests.integrations.deepspeed import small_deepspeed
 
-pytestmark = [pytest.mark.emulated, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.gpu, pytest.mark.timeout(600)]
 long = pytest.mark.long
 
 WIDTH = 64  # Half of a quarter of a matrix is still quantized.

@@ -18,7 +18,7 @@ from tests.helpers.megatron_import import import_megatron
 from tests.integrations.deepspeed import small_deepspeed
 from tests.integrations.engines import flat
 
-pytestmark = [pytest.mark.emulated, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.gpu, pytest.mark.timeout(600)]
 long = pytest.mark.long
 
 

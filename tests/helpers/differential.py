@@ -14,12 +14,14 @@ import tempfile
 import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from emulated_gpu import activation
 
+from decent_opt.cli.doctor.gpu_ranks import shared_gpu_variables
 from tests.helpers.forking import ForkedPython, can_fork, torchrun_variables
 from tests.helpers.ports import reserve_port
 from tests.recipes.launching import ROOT, STARTUP, run_together
@@ -44,6 +46,7 @@ def launch(
     hosts: Sequence[int] = (2, 2),
     *,
     fork: bool = False,
+    gpu: bool = False,
 ) -> Launch:
     """Run a script once on all hosts, and fail the test unless all succeed and leave no process behind.
 
@@ -52,13 +55,16 @@ def launch(
         options: The options of `decent-opt run`, or None to run without it.
         hosts: The number of ranks on each host.
         fork: Whether forked ranks, which enter through `python -m decent_opt.run`, may replace the real commands.
+        gpu: Whether the hosts may share a real GPU, which is otherwise hidden. They always see the emulated one.
     """
     folder.mkdir(parents=True, exist_ok=True)
     records = Path(tempfile.mkdtemp(prefix="launch-", dir=folder))
     token = str(uuid.uuid4())
     environment = _environment(folder, records, token)
+    if not (gpu or activation.is_active()):
+        environment["CUDA_VISIBLE_DEVICES"] = ""
     logs = [records / f"host{host}.log" for host in range(len(hosts))]
-    start = _fork_ranks if fork and can_fork() else _start_hosts
+    start = _fork_ranks if fork and can_fork() else partial(_start_hosts, gpu=gpu)
     processes = start([str(SCRIPTS / script), *arguments], options, hosts, folder, environment, logs)
     output = run_together(processes, token, logs, LIMIT)
     results = {}
@@ -68,10 +74,17 @@ def launch(
 
 
 def compared(
-    script: str, folder: Path, scenarios: Sequence[str], options: Sequence[str] = (), hosts: Sequence[int] = (2, 2)
+    script: str,
+    folder: Path,
+    scenarios: Sequence[str],
+    options: Sequence[str] = (),
+    hosts: Sequence[int] = (2, 2),
+    gpu: bool = False,
 ) -> Launch:
     """Train scenarios of at least seven steps under `--compare`, and check that each pauses and resumes."""
-    run = launch("compared.py", folder, [script, "train", *scenarios], ["--compare", *options], hosts, fork=True)
+    run = launch(
+        "compared.py", folder, [script, "train", *scenarios], ["--compare", *options], hosts, fork=True, gpu=gpu
+    )
     assert run.output.count("times as fast; continuing with decent-opt") == len(scenarios), run.output
     return run
 
@@ -119,8 +132,6 @@ def _environment(folder: Path, records: Path, token: str) -> dict[str, str]:
     environment |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     # STARTUP comes last, so that it does not hide the emulator's sitecustomize.
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(STARTUP)]))
-    if not activation.is_active():  # Only the emulated GPU has a device for every rank.
-        environment["CUDA_VISIBLE_DEVICES"] = ""
     return environment
 
 
@@ -131,6 +142,7 @@ def _start_hosts(
     folder: Path,
     environment: dict[str, str],
     logs: list[Path],
+    gpu: bool,
 ) -> Iterator[subprocess.Popen[bytes]]:
     programs = Path(sys.executable).parent
     launcher = [] if options is None else [programs / "decent-opt", "run", *options, "--"]
@@ -138,8 +150,9 @@ def _start_hosts(
     torchrun.append(f"--master-port={reserve_port()}")
     for host, ranks in enumerate(hosts):
         command = [*launcher, *torchrun, f"--node-rank={host}", f"--nproc-per-node={ranks}", *program]
+        variables = shared_gpu_variables(host) if gpu else {}
         with logs[host].open("w") as file:
-            yield subprocess.Popen(command, cwd=folder, env=environment, stdout=file, stderr=file)
+            yield subprocess.Popen(command, cwd=folder, env=environment | variables, stdout=file, stderr=file)
 
 
 def _fork_ranks(

@@ -41,6 +41,11 @@ _VARIABLE = "FORK_SERVER_MODULES"
 
 def start_fork_server(modules: list[str]) -> None:
     """Start the server that all pools of this process will use. It imports the modules in the background."""
+    import torch  # The server imports this module too, and must disable the garbage collector first.
+
+    # DeepSpeed queries the CUDA driver on import, and the others may. A process that is forked then cannot use CUDA.
+    if torch.backends.cuda.is_built() and torch.cuda.is_available():
+        modules = [module for module in modules if module not in FRAMEWORKS]
     multiprocessing.forkserver.set_forkserver_preload([__name__])
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(Path(__file__).parents[2])  # The server does not inherit `sys.path`.

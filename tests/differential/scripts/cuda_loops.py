@@ -183,5 +183,9 @@ SCENARIOS = {
 }
 
 if __name__ == "__main__":
+    if torch.cuda.device_count() < int(os.environ["LOCAL_WORLD_SIZE"]):
+        # Each host has an ID for NCCL. Ranks that share a GPU need one each.
+        os.environ["NCCL_HOSTID"] += f"-{os.environ['LOCAL_RANK']}"
+        os.environ["LOCAL_RANK"] = "0"
     needs_gloo = "fsdp2-offload" in sys.argv  # to clip gradients in host memory
     harness.main(SCENARIOS, "cpu:gloo,cuda:nccl" if needs_gloo else "nccl")
