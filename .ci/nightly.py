@@ -32,6 +32,7 @@ STAGES = {
     **shards("oldest", "test-oldest", 3),
     **shards("long", "test-long-cpu", 10),
     **shards("emulated", "test-long-emulated", 5),
+    "one-gpu": "make test-gpu-emulated",
     "horovod": "make test-long-horovod",
     "install-programs": "make programs",
     **programs("llama_factory", "trl", "lightning", "verl"),

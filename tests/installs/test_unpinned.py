@@ -14,7 +14,7 @@ PYTHONS = {"oldest": "python=3.10", "newest": "python"}
 
 
 def install(folder, what):
-    line = command("quickstart.md", f"pip install {what} ")
+    line = command("quickstart.md", f"pip install {what}")
     run("sh", "-c", f". ../venv/bin/activate && PIP_COMPILE=0 {line}", cwd=folder / "source", timeout=1200)
 
 

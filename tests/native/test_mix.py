@@ -16,6 +16,7 @@ from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.compression import Key, Layout, Sign
 from decent_opt.native import build, cpu
 from decent_opt.native.cpu import Drift, Moments
+from tests.helpers.portable_kernels import portable_library
 
 pytestmark = pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
 
@@ -27,9 +28,7 @@ LENGTHS = [numel for numel, _ in RUNS]
 @pytest.fixture(scope="module", params=["this processor's", "any processor's"], autouse=True)
 def instructions(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        if request.param == "any processor's":
-            patch.setattr(build, "_instructions", lambda: ())
-        library = build.load()
+        library = portable_library() if request.param == "any processor's" else build.load()
         patch.setattr(cpu, "library", lambda: library)
         yield
 

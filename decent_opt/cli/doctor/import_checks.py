@@ -25,7 +25,7 @@ INTEGRATIONS = {
     "transformers": ("transformers", ".integrations.transformers"),
     "sft and dpo": ("trl", ".recipes.sft .recipes.dpo"),
 }
-OLDEST_TRL = (1, 16)  # for the recipes, as in pyproject.toml
+OLDEST_TRL = (1, 14)  # for the recipes, as in pyproject.toml
 _TIMEOUT = 240  # seconds; imports from a network file system can take minutes
 _MARK = "decent-opt imported:"
 _PROGRAM = f"""
