@@ -33,13 +33,16 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("deepspeed.runtime.pipe.engine.PipelineEngine", "train_batch", "Make the same check for pipelines."),
     ],
     "With the launcher, the quantized all-reduce or m/n blocks": [
-        ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook notes optimizer steps."),
+        ("torch.optim.optimizer", "register_optimizer_step_pre_hook", "A global hook reports that a step begins."),
+        ("torch.optim.optimizer", "register_optimizer_step_post_hook", "Another reports that it ends."),
+    ],
+    "With sparse, or with one of our optimizers": [
+        ("torch.amp.GradScaler", "step", "Find the scaler of each step."),
     ],
     "With sparse": [
-        ("torch.optim.optimizer", "register_optimizer_step_pre_hook", "A global hook adds the look-ahead to a step."),
+        ("torch.optim.Optimizer", "step", "Only in a class such as Adam whose step is extended: isolate its update."),
         ("torch.optim.Optimizer", "zero_grad load_state_dict", "Drop delayed gradients that no longer apply."),
         ("torch.nn.Module", "zero_grad load_state_dict", "Do the same for a module."),
-        ("torch.amp.GradScaler", "step", "Find the loss scale of each optimizer."),
     ],
     "Under the launcher": [
         ("torch.distributed", "init_process_group", "Check that all ranks run under the launcher."),
@@ -54,8 +57,6 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
             "Replace a script's hook only if it computes the same mean.",
         ),
         ("torch.optim.Optimizer", "load_state_dict", "Resume with the method that saved the state."),
-        ("torch.optim.optimizer", "register_optimizer_step_pre_hook", "A global hook finds each optimizer's model."),
-        ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook starts local steps."),
         ("torch.distributed.fsdp", "fully_shard", "Attach the method, and form shard groups if it needs them."),
         (_FULLY_SHARD, "fully_shard", "Cover another import path."),
         ("torch.distributed._composable.fsdp", "fully_shard", "Cover another import path."),
@@ -184,6 +185,12 @@ def patch(owner: str, **attributes: object) -> None:
     _check_listed(owner, attributes)
     for name, value in attributes.items():
         _undo.callback(_replace(_resolve(owner), name, value))
+
+
+def patch_subclass(owner: str, subclass: type, name: str, value: object) -> None:
+    """Like `patch`, but for one subclass of the listed class."""
+    _check_listed(owner, [name])
+    _undo.callback(_replace(subclass, name, value))
 
 
 def patch_everywhere(owner: str, name: str, value: object) -> None:

@@ -146,7 +146,7 @@ def apply_all() -> None:
 
     if HAS_HOROVOD:
         importlib.import_module("decent_opt.integrations._internal.horovod.unnamed").patch_operations()
-    from decent_opt.collectives.sparse.hooks import _install_hooks
+    from decent_opt.collectives.sparse.method import _follow_optimizers
 
     apply_patches()
     patch_local_steps()
@@ -158,7 +158,7 @@ def apply_all() -> None:
     patch_muon()
     patch_fsdp1()
     _patch_all_gathers()
-    _install_hooks()
+    _follow_optimizers()
     if HAS_HOROVOD:
         importlib.import_module("decent_opt.integrations.horovod").patch_horovod_optimizer()
 
@@ -198,6 +198,7 @@ def apply_and_revert() -> None:
         for owner, name in set().union(*permanent)
         if owner is not sys and hasattr(owner, name) and not name.startswith("register_optimizer")
     }
+    expected.remove((resolve_name("torch.optim.Optimizer"), "step"))  # Only its subclasses are patched.
     for home, name in (("torch.nn.utils", "clip_grad_norm_"), ("horovod.torch", "broadcast_optimizer_state")):
         function = getattr(sys.modules.get(home), name, object())
         expected |= {(owner, name) for owner, old in before.items() if old.get(name) is function}
@@ -211,7 +212,7 @@ def apply_and_revert() -> None:
             assert accepts_all_arguments(patched[owner][name], before[owner].get(name)), (owner, name)
         apply_all()
         assert not changed_since(patched)
-        assert (len(_global_optimizer_pre_hooks), len(_global_optimizer_post_hooks)) == (2, 2)
+        assert (len(_global_optimizer_pre_hooks), len(_global_optimizer_post_hooks)) == (1, 1)
         for owner, name in temporary:
             assert hasattr(owner, name)
             with replaced(owner, **{name: None}):

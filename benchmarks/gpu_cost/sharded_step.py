@@ -153,7 +153,6 @@ class ShardedRank:
         if (sparse := self.sparse) is not None:
             sparse.weights.remember(dict.fromkeys(self._masters, 0.9))
             sparse.weights.publish(sparse.period, sparse.config.weight_share)
-            sparse.carry.commit()
             sparse.steps.end_step()
         self._change_weights()
         if self._schedule.persistent:

@@ -1,4 +1,4 @@
-"""The hook on all optimizers. It tells the step counters, and warns if gradients bypass the attached method."""
+"""Pass the optimizers' steps to the step counters, and warn if gradients bypass the attached method."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from decent_opt._compile import untraced
-from decent_opt._patching import add_global_hook, once
+from decent_opt._patching import once
 from decent_opt.config.switches import Switch, raise_if_required
 from decent_opt.monitoring.announcements import (
     is_awaiting_gradients,
@@ -19,6 +18,7 @@ from decent_opt.monitoring.announcements import (
     may_be_bypassed,
     warn_nothing_compressed,
 )
+from decent_opt.monitoring.optimizer_events import Order, subscribe
 from decent_opt.monitoring.process import is_decentralized, process
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.steps import note_compiled_step, note_step_of
@@ -29,11 +29,11 @@ CHECKED_STEP = 3
 
 @once
 def observe_optimizers() -> None:
-    """Register the hook."""
-    add_global_hook(register_optimizer_step_post_hook, _after_step)
+    """Start following the steps."""
+    subscribe("after_step", Order.MONITORING, _after_step)
 
 
-def _after_step(optimizer: Optimizer, *_: object) -> None:
+def _after_step(optimizer: Optimizer) -> None:
     # Leaving the graph is an error with `fullgraph=True`. Normally gradients were exchanged before the first step.
     if torch.compiler.is_compiling() and not may_be_bypassed():
         note_compiled_step()

@@ -67,7 +67,7 @@ class StepCounter:
         """Ignore torch's optimizers, because the engine calls `end_step` on all ranks."""
         process.counters.discard(self)
 
-    def agree_by(self, vote: Vote, trains_model: Callable[[Optimizer], bool]) -> None:
+    def agree_by(self, vote: Vote | None, trains_model: Callable[[Optimizer], bool]) -> None:
         """Connect the counter to those of the model's other ranks, and tell it how to recognize its optimizers."""
         self._vote = vote
         self._trains_model = trains_model

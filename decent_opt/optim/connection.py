@@ -16,6 +16,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
+from decent_opt.monitoring.optimizer_events import follow_scalers
 from decent_opt.monitoring.process import process
 from decent_opt.optim.default_method import DefaultAllReduce, reason_for_allreduce
 from decent_opt.optim.wrapper import OptimizerWrapper
@@ -248,6 +249,7 @@ class ConnectedOptimizer(OptimizerWrapper):
         self._default = None
         self.equal_at = 0  # the last step at which all replicas are known to be identical
         self.monitor = Monitor()
+        follow_scalers()  # A copy connects in its first step, which a scaler may already have entered.
         super().__setstate__(state)
         self.state.update(self.__dict__.pop("_bare", {}))
 

@@ -13,11 +13,9 @@ The flags also let a rank take part that skips its step or has run out of batche
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from itertools import chain
-from types import FrameType
 
 import torch
 from torch import Tensor
@@ -29,6 +27,7 @@ from decent_opt._private_api import SCALED_ALLREDUCE
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
+from decent_opt.monitoring.optimizer_events import scaled_step
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.worker.local_step import Scaling
 
@@ -215,19 +214,15 @@ def _sparse_gradient(parameter: Tensor) -> Tensor:
 def _check_for_overflow_again() -> Tensor:
     """Make the GradScaler that is calling `step` check the averaged gradients, and return its new overflow flag.
 
-    It has checked this rank's local gradients, and would adjust its scale by that result. It does not pass itself to
-    the optimizer (that protocol is deprecated), so this function finds it on the call stack.
+    It has checked this rank's local gradients, and would adjust its scale by that result.
 
     Raises:
         ConfigError: `found_inf` was set by something other than a GradScaler.
     """
     SCALED_ALLREDUCE.check()
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        if frame.f_code.co_name == "step" and isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
-            flags = list(scaler._check_inf_per_device(frame.f_locals["optimizer"]).values())
-            return torch.stack([flag.to(flags[0].device) for flag in flags]).amax() if flags else torch.zeros(())
-        frame = frame.f_back
+    if (step := scaled_step()) is not None:
+        flags = list(step.scaler._check_inf_per_device(step.optimizer).values())
+        return torch.stack([flag.to(flags[0].device) for flag in flags]).amax() if flags else torch.zeros(())
     raise ConfigError(
         'found_inf must be set by a torch.amp.GradScaler with algorithm="allreduce" and no DDP, got another source. '
         "Wrap the model in DistributedDataParallel."

@@ -438,25 +438,25 @@ class Attachment:
             self._control = self._connect_control()
         if self.adapter.exchanges_once_per_step:
             self.steps.follow_engine()
-        else:
-            self.steps.agree_by(partial(votes.start_vote, self._control), partial(_trains_any, self._modules))
         if self.has_collectives:
-            self.state.prepare_sparse = WeakMethod(self._prepare_sparse)
-            self._prepare_sparse()
+            self.state.prepare_sparse = WeakMethod(self._connect_steps)
+        self._connect_steps()
 
-    def _prepare_sparse(self) -> None:
-        """Connect `sparse` to the engine, now and whenever a checkpoint changes the method."""
-        sparse = self.state.sparse
-        self.steps.ignores_optimizers = sparse is not None  # It recognizes the model's optimizers itself.
-        if sparse is None:
+    def _connect_steps(self) -> None:
+        """Connect the step counter and `sparse` to the other ranks, now and when a checkpoint changes the method."""
+        ends_steps = not self.adapter.exchanges_once_per_step
+        vote = partial(votes.start_vote, self._control) if ends_steps else None
+        self.steps.agree_by(vote, partial(_trains_any, self._modules))
+        self.steps.ignores_optimizers = False
+        if (sparse := self.state.sparse) is None or not self.has_collectives:
             return
-        sparse.steps = self.steps
-        sparse.has_attachment = True
-        vote = partial(votes.start_vote, self._control)
-        sparse.on_any_rank = lambda flag: vote(flag)()
-        sparse.ends_steps = not self.adapter.exchanges_once_per_step
-        sparse.has_replicas = self.state.has_replicas
-        sparse.share = sparse.config.weight_share if self.sharded.active else 1.0
+        sparse.bind(
+            self._control,
+            self.steps,
+            ends_steps=ends_steps,
+            has_replicas=self.state.has_replicas,
+            sends_weights=bool(self.sharded.active),
+        )
         sparse.is_draining = not self.is_active
         sparse.carry.memory.ranks_on_host = self.sharded.memory.ranks_on_host
         self.adapter.prepare_sparse(sparse, self.step_hooks)

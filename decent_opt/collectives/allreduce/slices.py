@@ -6,14 +6,13 @@ Each rank carries its own gradient, before the sum inside its host, because the 
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
 from decent_opt.collectives.turns import Turn
-from decent_opt.communication import DistributedTransport, Transport, votes
+from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix
 
 if TYPE_CHECKING:
@@ -27,12 +26,13 @@ CYCLES_PER_REPEAT = 16
 
 def shared_turn(sparse: Sparse, keys: Sequence[Hashable], levels: Sequence[Transport]) -> Turn:
     """Return the turn of a bucket. Collective, and in program order."""
+    if not (sparse.has_attachment or sparse.steps.is_exchanging or sparse.steps.number):
+        sparse.bind(levels)
     steps = sparse.steps
     if not (sparse.has_attachment or steps.is_exchanging):
-        voters = [level for level in levels if isinstance(level, DistributedTransport) and level.size > 1]
-        steps.agree_by(partial(votes.start_vote, voters), lambda _: True)
         steps.begin_exchange()
-        sparse.on_any_rank = partial(_on_any_rank, levels)
+    if sparse.ends_steps:
+        sparse.usage.watch(keys)
     turn = sparse.turn(key for key in keys if key not in sparse.dense_keys)
     return turn.later(-(steps.number // (CYCLES_PER_REPEAT * turn.period + 1)))
 
@@ -52,9 +52,3 @@ def keep_due_slices_(
     if waiting := sparse.delay_(buffer, places.items(), turn):
         torch._foreach_zero_(waiting)
     return tuple(matrix if key in sparse.dense_keys else turn.slice_of(matrix) for key, matrix in pairs)
-
-
-def _on_any_rank(levels: Sequence[Transport], flag: bool) -> bool:
-    for level in levels:
-        flag = any(level.gather(flag))
-    return flag

@@ -5,7 +5,6 @@
     3. if one of those is not finite, make the due slice of its matrix NaN, so that its receivers learn of it now
 
 The host knows which slices hold a sum, so nothing is zeroed, and with p = 2 each element crosses PCIe once per step.
-A slice that was sent keeps its values until the optimizer steps, so that a discarded backward pass can be undone.
 """
 
 from __future__ import annotations
@@ -32,16 +31,10 @@ Places = Iterable[tuple[Hashable, Matrix]]
 
 @dataclass
 class _Sums:
-    """The carry of one matrix.
-
-    Attributes:
-        filled: The slices that hold a sum.
-        committed: Those that did at the latest optimizer step, and have not been overwritten since.
-    """
+    """The carry of one matrix, and the slices that hold a sum."""
 
     buffer: Tensor
     filled: frozenset[int] = frozenset()
-    committed: frozenset[int] = frozenset()
 
 
 class Carry:
@@ -94,7 +87,6 @@ class Carry:
             loads += [(part[span], sums.buffer[span]) for span in _spans(shape, self._period, sums.filled)]
             stores += [(part[span], sums.buffer[span], due) for span in _spans(shape, self._period, waiting)]
             sums.filled = waiting
-            sums.committed -= waiting
         is_scaled = isinstance(loss_scale, Tensor) or loss_scale != 1
 
         if loads:  # 1.
@@ -120,25 +112,10 @@ class Carry:
         values.index_add_(0, gpu.table(due_offsets, torch.int64, values.device), zero_or_nan)  # 3.
         return list(parts)
 
-    def commit(self) -> None:
-        """Note that the optimizer has applied what was sent."""
-        for sums in self._sums.values():
-            sums.committed = sums.filled
-
-    def roll_back(self) -> None:
-        """Drop the gradients since `commit`, with any older sums that they were added to.
-
-        A slice is sent again only once, because it may itself be the reason why the script skips its steps.
-        """
-        for sums in self._sums.values():
-            sums.filled = sums.committed
-            sums.committed = frozenset()
-
     def drop(self) -> None:
         """Forget all sums."""
         for sums in self._sums.values():
             sums.filled = frozenset()
-        self.commit()
 
     def clear(self) -> None:
         """Release the memory."""

@@ -1,8 +1,9 @@
 """One model's state under `sparse`, and the order of its events.
 
-    exchange          a collective asks for the `turn`, and passes its gradients through the carry      `carry.py`
-    optimizer step    the weights move as their public copy                                     `public_weights.py`
-    next exchange     the carry is committed, or rolled back if the script has skipped the step          `usage.py`
+    an exchange begins    the carry is dropped if the script has discarded gradients                     `usage.py`
+                          the ranks vote on whether its steps are regular                              `pattern.py`
+    a collective sends    it asks for the `turn`, and passes its gradients through the carry             `carry.py`
+    an optimizer steps    the weights move as their public copy                                 `public_weights.py`
 
 Turns depend only on what all ranks share: the step counter, which gradients were exchanged, and votes. All else may
 differ between ranks, and never selects a collective.
@@ -10,38 +11,47 @@ differ between ranks, and never selects a collective.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import Any
+from functools import partial
+from operator import attrgetter
+from weakref import WeakSet
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decent_opt.collectives.sparse import hooks
+from decent_opt._compile import untraced
+from decent_opt._patching import once
+from decent_opt._private_api import SPARSE
 from decent_opt.collectives.sparse.carry import Carry, Places
-from decent_opt.collectives.sparse.optimizers import check_optimizer, is_wrapper, momentum_of
+from decent_opt.collectives.sparse.optimizers import additive_class, follow_base_step, inherits_step, momentum_of
+from decent_opt.collectives.sparse.pattern import StepPattern
 from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, PublicWeights, Spans
 from decent_opt.collectives.sparse.usage import GradientUsage
 from decent_opt.collectives.turns import WHOLE, Turn
+from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.monitoring.optimizer_events import Order, follow_scalers, members_of, scaled_step, subscribe
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.steps import StepCounter
 
 _PATIENCE = 100  # exchanges, which is more than most steps have
+_models: WeakSet[Sparse] = WeakSet()
+_lock = threading.Lock()  # Horovod connects on a thread.
 
 
 class Sparse:
-    """The turns, the carry and the residuals of one model. The defaults suit an all-reduce without an attachment.
+    """The turns, the carry and the residuals of one model. `bind` connects it to the model's other ranks.
 
     Attributes:
-        on_any_rank: A blocking logical OR over the model's ranks.
         steps: The counter that turns follow.
         has_attachment: Whether that counter is an attachment's, which reports the exchanges to it.
-        ends_steps: Whether the model's optimizers end those steps. Otherwise the engine does.
         share: `weight_share` if weights cross the network, and otherwise 1.
         warmup_steps: The last step of `steps` that is not compressed, or 0.
         loss_scale: Returns the factor that the current gradients include.
         dense_keys: The gradients that are never sliced.
-        has_replicas: Whether other ranks update the same weights.
         is_draining: Whether the model is paused or about to pause, so that nothing may be delayed.
         has_optimizer: Whether any optimizer has updated the model.
     """
@@ -50,24 +60,48 @@ class Sparse:
         self.config = config
         self.period = config.slices
         self.carry = Carry(config)
-        self.usage = GradientUsage(self.carry, self.period)
-        self.on_any_rank: Callable[[bool], bool] = bool
+        self.usage = GradientUsage()
         self.weights = PublicWeights(self._locate_exchanged)
-        self.steps = StepCounter(lambda: None)
-        self.has_attachment = False
-        self.ends_steps = True
-        self.share = 1.0
         self.warmup_steps = config.warmup_steps
         self.loss_scale: Callable[[], Tensor | float] = lambda: 1.0
         self.dense_keys: set[Hashable] = set()
-        self.has_replicas = True
         self.is_draining = False
         self.has_optimizer = False
         self._streaks: dict[Hashable, range] = {}  # the latest consecutive steps that have exchanged a gradient
         self._exchanges = 0
-        self._has_noted_irregular = False
-        self._stepping: tuple[Optimizer, list[Tensor]] | None = None
-        hooks.subscribe(self)
+        self._notes: dict[str, str | None] = {}  # by topic; None once it is printed
+        self._stepping: tuple[Optimizer, list[Tensor], bool] | None = None  # with whether its update is additive
+        self.bind(())
+        with _lock:
+            _follow_optimizers()
+            _models.add(self)
+
+    def bind(
+        self,
+        levels: Sequence[Transport],
+        steps: StepCounter | None = None,
+        *,
+        ends_steps: bool = True,
+        has_replicas: bool = True,
+        sends_weights: bool = False,
+    ) -> None:
+        """Connect the model to its other ranks. The defaults suit an all-reduce without an attachment.
+
+        Args:
+            levels: Transports that, one after the other, reach those ranks.
+            steps: The counter of the model's attachment.
+            ends_steps: Whether the model's optimizers end its steps. Otherwise the engine does.
+            has_replicas: Whether other ranks update the same weights.
+        """
+        self.pattern = StepPattern(levels, accumulates=ends_steps)
+        self.steps = steps or StepCounter(lambda: None)
+        self.steps.ignores_optimizers = True  # `after_update` knows which of them train this model.
+        if self.period > 1 or ends_steps:
+            self.steps.agree_by(self._begin_exchange, lambda _: True)
+        self.has_attachment = steps is not None
+        self.ends_steps = ends_steps
+        self.has_replicas = has_replicas
+        self.share = self.config.weight_share if sends_weights else 1.0
 
     @property
     def is_warming_up(self) -> bool:
@@ -78,6 +112,11 @@ class Sparse:
     def moves_weights(self) -> bool:
         """Whether anything is delayed, so that the weights need the look-ahead."""
         return self.period > 1 or self.share < 1
+
+    @property
+    def has_deviated(self) -> bool:
+        """Whether this rank has a reason for whole gradients that the others may not know yet."""
+        return self.usage.has_discarded or self.pattern.has_deviated
 
     def resume_at(self, steps: int) -> None:
         """Shorten the warm-up by the steps of a checkpoint."""
@@ -90,13 +129,12 @@ class Sparse:
         """Return the turn of gradients that are sent together now.
 
         They are sent whole unless the previous step had all of them too. Otherwise a layer that is used in every second
-        step would always send the same slice, and so would a model that no known optimizer steps.
+        step would always send the same slice.
         """
         step = self.steps.number
-        self.usage.begin_exchange(step)
-        if self.ends_steps and self.period > 1:  # An engine applies all gradients or none.
-            self.usage.check(step, self.on_any_rank)
-        is_sliced = self._delays and not self.usage.is_irregular
+        self._drop_discarded()
+        self.usage.begin_exchange()
+        is_sliced = self.period > 1 and self._delays and self.pattern.allows_slices()
         for key in keys:
             streak = self._streaks.get(key)
             first = streak.start if streak is not None and streak.stop >= step else step
@@ -112,72 +150,106 @@ class Sparse:
         """Count an exchange, and tell the user if gradients cannot be sliced."""
         if not self.has_attachment:
             self.steps.is_exchanging = False
-        if self.usage.is_irregular and not self._has_noted_irregular:
-            self._has_noted_irregular = True
-            report.note(
-                "sparse sends whole gradients for as long as the script discards gradients or loads weights in many "
-                "steps, as with optimizers that take turns. Slices that wait for their turn would be lost."
-            )
+        self.usage.may_be_cleared = self.period > 1 and not self.usage.has_stepped
         self._exchanges += 1
-        if self._exchanges == _PATIENCE and self.ends_steps and not self.has_optimizer:
+        if self._exchanges == _PATIENCE and not self.has_optimizer:
             report.note(
                 f"sparse has seen no torch optimizer step this model's parameters in {_PATIENCE} backward passes. It "
                 "sends whole gradients until one does, so it cannot serve a script that keeps its own master weights."
             )
+        if self.pattern.was_interrupted and self.period > 1 and "optimizer" not in self._notes:
+            self._notes.setdefault(
+                "pattern",
+                "sparse sends whole gradients, because the script has discarded gradients, loaded weights or run more "
+                "backward passes than in earlier steps. It slices them again whenever the steps are regular.",
+            )
+        for note in filter(None, self._notes.values()):
+            report.note(note)
+        self._notes = dict.fromkeys(self._notes)
 
     def discard(self) -> None:
         """Note that the gradients since the last step are dropped, unless an optimizer steps before the next ones."""
         if not self.usage.has_stepped:
             self.usage.discard()
 
+    def _begin_exchange(self, has_ended: bool) -> Callable[[], bool]:
+        self._drop_discarded()
+        return self.pattern.begin_exchange(has_ended)
+
+    def _drop_discarded(self) -> None:
+        """Drop the whole carry after a discard, because its sums mix the discarded gradients with older ones."""
+        if self.usage.has_discarded:
+            self.usage.forget_discards()
+            self.carry.drop()
+            self.pattern.has_deviated = True
+
     # -- the script's calls --------------------------------------------------------------------------------------
 
-    def before_step(self, optimizer: Optimizer, scaler: Any, claimed: set[Tensor]) -> None:
+    def before_update(self, optimizer: Optimizer, is_additive: bool, claimed: set[Tensor]) -> None:
         """Copy the weights that an optimizer is about to update. Of nested calls, the innermost counts.
 
         Args:
+            is_additive: Whether it will only add to them. Otherwise they move as it decides.
             claimed: The tensors that a model with a later exchange moves, such as a new wrapper of the same module.
 
         Raises:
-            ConfigError: If the optimizer trains this model, and is not supported.
+            ConfigError: If the step trains this model, and is being captured into a CUDA graph.
         """
-        if is_wrapper(optimizer):
-            originals = getattr(optimizer, "inner_param_to_orig_param", {})  # of Megatron's offloaded weights
-            self.weights.find(originals, originals)
-            return
         self.weights.find(_tensors_of(optimizer), {})
         if not (own := self._own(optimizer)):
             return
-        if scaler is not None:
-            self.loss_scale = lambda: scaler._scale
+        if own[0].is_cuda and torch.cuda.is_current_stream_capturing():
+            raise ConfigError(
+                "optimizer.step() must stay outside CUDA graphs with sparse, because replays would skip the "
+                "look-ahead, got a capture. In Megatron, turn off optimizer_cuda_graph."
+            )
+        if (scaled := scaled_step()) is not None:
+            SPARSE.check(scaled.scaler)
+            self.loss_scale = partial(attrgetter("_scale"), scaled.scaler)
         if getattr(optimizer, "found_inf", None):  # A fused optimizer skips on the device, so this waits for it.
             return
-        self._stepping = optimizer, own
         pending = set(filter(self.usage.is_pending, own)) - claimed
         claimed |= pending
+        self._stepping = optimizer, own, is_additive or not pending
         momenta: dict[Tensor, float] = {}
-        if pending and self.moves_weights:
-            check_optimizer(optimizer)
+        if is_additive and self.moves_weights and self._delays:
             for group in optimizer.param_groups:
                 tensors = [tensor for tensor in group["params"] if tensor in pending and tensor.grad is not None]
                 momenta |= dict.fromkeys(tensors, momentum_of(group))
-        self.weights.remember(momenta if self._delays else {})
+        if any(tensor.itemsize < 4 for tensor in momenta):
+            self._notes.setdefault(
+                "dtype",
+                "warning: the optimizer updates 16-bit weights, whose rounding errors the look-ahead of sparse "
+                "amplifies. Keep float32 master weights, as in mixed precision, or use the default method.",
+            )
+        self.weights.remember(momenta)
 
-    def after_step(self, optimizer: Optimizer) -> None:
+    def after_update(self, optimizer: Optimizer) -> None:
         """Move the weights, and end the step."""
         if self._stepping is None or self._stepping[0] is not optimizer:
             return
+        _, own, is_additive = self._stepping
+        self._stepping = None
         self.weights.publish(self.period, self.share)
         if self.is_draining:
-            self.weights.flush(tensor for tensor in self._stepping[1] if tensor.grad is not None)
-        self.usage.step(self._stepping[1])
-        self._stepping = None
+            self.weights.flush(tensor for tensor in own if tensor.grad is not None)
+        if self.moves_weights and not is_additive:
+            self.pattern.has_deviated = True
+            self._notes.setdefault(
+                "optimizer",
+                f"warning: sparse sends whole gradients and moves all weights, without its look-ahead, because this "
+                f"{type(optimizer).__name__} is not known to only add updates to the weights (docs/sparse.md).",
+            )
+        self.usage.step(own)
+        self.pattern.has_stepped = True
         self.has_optimizer = True
         if self.ends_steps:
             self.steps.end_step()
 
     def on_zero_grad(self, owner: Optimizer | nn.Module) -> None:
         """Note which of the model's gradients the script has cleared."""
+        if self.ends_steps and isinstance(owner, Optimizer) and not _is_wrapper(owner):
+            self.weights.find(_tensors_of(owner), {})  # It may not have stepped yet.
         self.usage.discard(tensor for tensor in self._own(owner) if tensor.requires_grad)
 
     def on_load(self, owner: Optimizer | nn.Module) -> None:
@@ -195,8 +267,9 @@ class Sparse:
         """Start from the state that a new worker has, after so many steps."""
         self.clear()
         self._streaks.clear()
-        self.usage = GradientUsage(self.carry, self.period)
-        self.steps = StepCounter(lambda: None)
+        self.usage.close()
+        self.usage = GradientUsage()
+        self.bind(())
         self.resume_at(steps)
 
     def clear(self) -> None:
@@ -206,7 +279,9 @@ class Sparse:
 
     def close(self) -> None:
         """Release the memory, and leave the optimizers alone."""
-        hooks.unsubscribe(self)
+        with _lock:
+            _models.discard(self)
+        self.usage.close()
         self.clear()
         self._streaks.clear()
 
@@ -225,3 +300,41 @@ def _tensors_of(owner: Optimizer | nn.Module) -> Iterator[Tensor]:
     if isinstance(owner, nn.Module):
         return owner.parameters()
     return (tensor for group in owner.param_groups for tensor in group["params"])
+
+
+def _is_wrapper(optimizer: Optimizer) -> bool:
+    """Return whether other optimizers make its updates, as in `ZeroRedundancyOptimizer`."""
+    return additive_class(optimizer) is None and bool(members_of(optimizer))
+
+
+@once
+def _follow_optimizers() -> None:
+    follow_scalers()
+    subscribe("before_update", Order.METHOD, _before_update)
+    subscribe("after_update", Order.METHOD, partial(_for_all_models, Sparse.after_update))
+    subscribe("zero_grad", Order.METHOD, partial(_for_all_models, Sparse.on_zero_grad))
+    subscribe("load", Order.METHOD, partial(_for_all_models, Sparse.on_load))
+    subscribe("load_weights", Order.METHOD, partial(_for_all_models, Sparse.on_load))
+
+
+@untraced
+def _before_update(optimizer: Optimizer, is_in_base_step: bool = False) -> None:
+    if _is_wrapper(optimizer):
+        originals = getattr(optimizer, "inner_param_to_orig_param", {})  # of Megatron's offloaded weights
+        _for_all_models(lambda model: model.weights.find(originals, originals))
+        return
+    base = additive_class(optimizer)
+    is_additive = base is not None and (is_in_base_step or inherits_step(optimizer, base))
+    if _models and base is not None and not is_additive:
+        after = partial(_for_all_models, Sparse.after_update)
+        follow_base_step(base, partial(_before_update, is_in_base_step=True), after)
+    _for_all_models(Sparse.before_update, optimizer, is_additive, set())
+
+
+@untraced
+def _for_all_models(method: Callable[..., None], *arguments: object) -> None:
+    """Call a method of each model, beginning with the one that has exchanged gradients last."""
+    with _lock:
+        models = sorted(_models, key=lambda model: -model.usage.exchanged_at)
+    for model in models:
+        method(model, *arguments)

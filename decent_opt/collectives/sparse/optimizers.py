@@ -1,50 +1,78 @@
-"""The optimizers whose updates the look-ahead can extrapolate.
+"""The step functions whose updates the look-ahead can extrapolate.
 
-They must add to their weights. One that overwrites them from a copy of its own, like Schedule-Free, would undo each
-look-ahead, and that would count as its next update.
+They only add to the weights. One that projects or clamps them, or overwrites them from a copy of its own, would undo
+each look-ahead, and that would count as its next update. A subclass may do any of this, so only its call of the known
+`step` is extrapolated.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import cache, partial, wraps
+from inspect import isfunction, unwrap
 from typing import Any
 
 from torch.optim import Optimizer
 
-from decent_opt.errors import ConfigError
+from decent_opt._patching import patch_subclass
+from decent_opt.monitoring.optimizer_events import after_closure
 
-_SUPPORTED = {
-    "torch": {"SGD", "Adam", "AdamW", "Muon"},
-    "deepspeed": {"FusedAdam", "DeepSpeedCPUAdam"},
+_BITSANDBYTES = ("Adam", "AdamW", "Lion", "PagedAdam", "PagedAdamW", "PagedLion")
+_ADDITIVE = {
+    "torch": {"SGD", "Adam", "AdamW", "Muon", "Adafactor"},
+    "transformers": {"Adafactor"},
+    "deepspeed": {"FusedAdam", "DeepSpeedCPUAdam", "FusedLion", "DeepSpeedCPULion"},
     "apex": {"FusedAdam", "FusedSGD"},
     "transformer_engine": {"FusedAdam", "FusedSGD"},
+    "lion_pytorch": {"Lion"},
+    "bitsandbytes": {name + bits for name in _BITSANDBYTES for bits in ("", "8bit", "32bit")},
+    "torchao": {"_AdamW", *(name + bits for name in ("Adam", "AdamW") for bits in ("4bit", "8bit", "Fp8"))},
 }
 
 
-def is_wrapper(optimizer: Optimizer) -> bool:
-    """Return whether other optimizers make its updates, as in `ZeroRedundancyOptimizer`."""
-    attributes = (value if isinstance(value, list | tuple) else [value] for value in vars(optimizer).values())
-    return not _is_supported(optimizer) and any(isinstance(one, Optimizer) for many in attributes for one in many)
+def additive_class(optimizer: Optimizer) -> type[Optimizer] | None:
+    """Return the optimizer's class, or the base class, whose `step` is known to only add to the weights."""
+    kind: type = type(optimizer)
+    return None if getattr(optimizer, "master_weights", False) else _additive_base(kind)
 
 
-def check_optimizer(optimizer: Optimizer) -> None:
-    """Raise `ConfigError` unless this is a supported optimizer or a subclass of one."""
-    name = type(optimizer).__name__
-    if not _is_supported(optimizer):
-        raise ConfigError(
-            "optimizer must be torch's SGD, Adam, AdamW or Muon, or the Adam of DeepSpeed or Megatron, for the "
-            f"look-ahead of sparse, got {name}. The default method works with any optimizer."
-        )
-    if getattr(optimizer, "master_weights", False):
-        raise ConfigError(
-            f"master_weights must be False for the look-ahead of sparse, got a {name} with its own copy of the "
-            "weights. In Megatron, turn off use_precision_aware_optimizer."
-        )
+def inherits_step(optimizer: Optimizer, base: type[Optimizer]) -> bool:
+    """Return whether the optimizer's `step` is that of a base class, without any additions."""
+    return unwrap(type(optimizer).step) is unwrap(base.step)
+
+
+def follow_base_step(base: Any, before: Callable[[Optimizer], None], after: Callable[[Optimizer], None]) -> None:
+    """Run two functions around each call of a class's `step` by a subclass. Idempotent."""
+    if getattr(base.step, "is_followed", False):
+        return
+    is_hooked = getattr(base.step, "hooked", False)  # torch's wrapper runs the script's hooks, so it stays outside.
+    update = base.step.__wrapped__ if is_hooked else base.step
+
+    @wraps(update)
+    def step(*args: Any, **kwargs: Any) -> Any:
+        optimizer = args[0]
+        if (own_base := additive_class(optimizer)) is None or inherits_step(optimizer, own_base):
+            return update(*args, **kwargs)
+        args, kwargs = after_closure(partial(before, optimizer), args, kwargs)
+        result = update(*args, **kwargs)
+        after(optimizer)
+        return result
+
+    vars(step).update(is_followed=True, hooked=is_hooked)
+    patch_subclass("torch.optim.Optimizer", base, "step", Optimizer.profile_hook_step(step) if is_hooked else step)
 
 
 def momentum_of(group: dict[str, Any]) -> float:
-    """Return the current momentum of a parameter group."""
-    return float(group["betas"][0] if "betas" in group else group["momentum"])
+    """Return the current momentum of a parameter group. Adafactor has none by default."""
+    return float(group["betas"][0] if "betas" in group else group.get("momentum") or group.get("beta1") or 0)
 
 
-def _is_supported(optimizer: Optimizer) -> bool:
-    return any(cls.__name__ in _SUPPORTED.get(cls.__module__.partition(".")[0], ()) for cls in type(optimizer).__mro__)
+@cache
+def _additive_base(kind: type) -> type[Optimizer] | None:
+    overridden: set[str] = set()
+    for base in kind.__mro__:
+        if base.__name__ in _ADDITIVE.get(base.__module__.partition(".")[0], ()):
+            # Its `step` may call the methods that it adds to torch's, such as `update_step` in bitsandbytes.
+            return None if overridden & set(dir(base)) - set(dir(Optimizer)) else base
+        overridden.update(name for name, value in vars(base).items() if isfunction(value))
+    return None

@@ -1,22 +1,17 @@
-"""Follow what a script does with a model's gradients between two exchanges, and keep the carry consistent with it.
-
-    its optimizers step                 commit the carry
-    it discards all gradients           roll the carry back
-    it discards only some               drop the carry, which cannot tell them apart
-
-A script that makes the carry lose gradients in many steps, such as a GAN in one module, gets whole gradients instead.
-"""
+"""Follow what the script on this rank does with a model's gradients between two exchanges."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Hashable, Iterable
+from functools import partial
 from itertools import count
+from weakref import ref
 
-from torch import Tensor
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
-from decent_opt.collectives.sparse.carry import Carry
+from decent_opt._compile import untraced
 
-CHECK_EVERY = 32  # steps, after checks at 4, 8 and 16. Each costs a round trip.
 _clock = count(1)  # orders the exchanges of all models
 
 
@@ -26,21 +21,33 @@ class GradientUsage:
     Attributes:
         exchanged_at: The time of its latest exchange, or 0.
         has_stepped: Whether an optimizer has stepped since then.
-        is_irregular: Whether the ranks have agreed that the carry loses gradients too often.
+        may_be_cleared: Whether that exchange has ended, and neither a step nor another backward pass has followed.
     """
 
-    def __init__(self, carry: Carry, period: int) -> None:
+    def __init__(self) -> None:
         self.exchanged_at = 0
         self.has_stepped = False
-        self.is_irregular = False
-        self._carry = carry
-        self._period = period
+        self.may_be_cleared = False
         self._stepped_at: dict[Tensor, int] = {}  # for each optimizer's tensor, the exchange that it last applied
         self._discarded: set[int] = set()  # IDs of tensors, since the latest exchange
-        self._has_lost = False  # likewise
-        self._has_rolled_back = False  # since the latest step
-        self._lossy_steps: set[int] = set()  # since the latest check
-        self._checked_step = 0
+        self._has_lost_all = False  # likewise
+        self._hooks: dict[nn.Parameter, RemovableHandle] = {}
+
+    @property
+    def has_discarded(self) -> bool:
+        """Whether a gradient of the latest exchange was cleared before its step, or belongs to other weights."""
+        return bool(self._discarded) or self._has_lost_all
+
+    def forget_discards(self) -> None:
+        """Reset `has_discarded`."""
+        self._discarded.clear()
+        self._has_lost_all = False
+
+    def begin_exchange(self) -> None:
+        """Note that gradients are being sent."""
+        self.has_stepped = False
+        self.may_be_cleared = False
+        self.exchanged_at = next(_clock)
 
     def is_pending(self, tensor: Tensor) -> bool:
         """Return whether gradients were exchanged since a tensor's last step."""
@@ -52,40 +59,39 @@ class GradientUsage:
             self._stepped_at[tensor] = self.exchanged_at
             self._discarded.discard(id(tensor))  # ZeRO-3 clears the gradients that it has copied before it steps.
         self.has_stepped = True
+        self.may_be_cleared = False
 
     def discard(self, tensors: Iterable[Tensor] | None = None) -> None:
         """Note that the gradients of these tensors, or of all, have been cleared."""
         self._discarded.update(map(id, filter(self.is_pending, list(self._stepped_at) if tensors is None else tensors)))
 
     def lose(self) -> None:
-        """Note that the carry belongs to other weights."""
-        self._has_lost = True
+        """Note that no gradient so far will be applied."""
+        self._has_lost_all = self.exchanged_at > 0
 
-    def begin_exchange(self, step: int) -> None:
-        """Apply to the carry what has happened since the previous exchange."""
-        if self._discarded and not (self.has_stepped or self._has_lost) and self._has_discarded_all():
-            self._carry.roll_back()
-            if self._period > 2 or self._has_rolled_back:
-                self._lossy_steps.add(step)
-            self._has_rolled_back = True
-        elif self._discarded or self._has_lost:
-            self._carry.drop()
-            self._lossy_steps.add(step)
-        elif self.has_stepped:
-            self._carry.commit()
-            self._has_rolled_back = False
-        self._discarded.clear()
-        self.has_stepped = False
-        self._has_lost = False
-        self.exchanged_at = next(_clock)
+    def begin_backward(self, parameters: Iterable[Tensor]) -> None:
+        """Notice gradients that were cleared without `zero_grad`. Unless a step came first, this waits for the GPU."""
+        if self.may_be_cleared:
+            self.may_be_cleared = False
+            gradients = (parameter.grad for parameter in parameters)
+            shards = [getattr(gradient, "_local_tensor", gradient) for gradient in gradients if gradient is not None]
+            is_empty = shards and not any(shard.numel() for shard in shards)
+            if not (is_empty or any(shard.is_sparse or shard.any() for shard in reversed(shards))):
+                self.lose()
 
-    def check(self, step: int, on_any_rank: Callable[[bool], bool]) -> None:
-        """Update `is_irregular` if that is due. Collective."""
-        steps = step - self._checked_step
-        if steps >= min(max(4, self._checked_step), CHECK_EVERY):
-            self.is_irregular = on_any_rank(len(self._lossy_steps) > max(1, steps // 8))
-            self._lossy_steps.clear()
-            self._checked_step = step
+    def watch(self, keys: Iterable[Hashable]) -> None:
+        """Let the keys that are parameters call `begin_backward`, which a replica's engine does not report."""
+        for key in keys:
+            if type(key) is nn.Parameter and key.requires_grad and key not in self._hooks:
+                self._hooks[key] = key.register_hook(partial(_before_accumulation, ref(self)))
 
-    def _has_discarded_all(self) -> bool:
-        return all(id(tensor) in self._discarded for tensor in self._stepped_at if tensor.requires_grad)
+    def close(self) -> None:
+        """Remove the hooks of `watch`."""
+        while self._hooks:
+            self._hooks.popitem()[1].remove()
+
+
+@untraced
+def _before_accumulation(reference: ref[GradientUsage], _: Tensor) -> None:
+    if (usage := reference()) is not None:
+        usage.begin_backward(usage._hooks)

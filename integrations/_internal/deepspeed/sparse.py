@@ -11,7 +11,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt.collectives.sparse.method import Sparse
-from decent_opt.collectives.sparse.optimizers import check_optimizer
 from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, Spans, spans_in
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.duplicates import duplicates_of_engine
@@ -22,20 +21,18 @@ def prepare_engine(engine: Any, sparse: Sparse, hooks: Replacements) -> None:
     """Connect an engine to its state.
 
     Raises:
-        ConfigError: If its optimizer is not supported.
+        ConfigError: With SuperOffload.
     """
     if engine.basic_optimizer is None:
         return
     zero = engine.optimizer
     if "SuperOffload" in type(zero).__name__:
         raise ConfigError("super_offload must be false with sparse, because another process then steps, got true.")
-    if sparse.moves_weights:
-        check_optimizer(engine.basic_optimizer)
     sparse.weights.locate = partial(_master_weights, engine)
     sparse.loss_scale = lambda: float(getattr(zero, "loss_scale", 1.0))
     hooks.after(engine, "load_checkpoint", partial(_resume, engine, sparse))
     if zero is not engine.basic_optimizer:
-        hooks.after(zero, "step", sparse.discard)  # After an overflow, no optimizer has committed the carry.
+        hooks.after(zero, "step", sparse.discard)  # After an overflow, no optimizer has stepped.
     if not engine.zero_optimization():
         hooks.after(engine, "zero_grad", sparse.discard)
     if hasattr(zero, "_can_copy_back_from_cpu_adam"):  # That kernel would upload the weights before they have moved.

@@ -237,12 +237,8 @@ class FSDP2Adapter(EngineAdapter):
             deferred.end_pass()
 
     def _notice_cleared_gradients(self) -> None:
-        """Tell `sparse` if the script has set all gradients to None. HSDP's partial sums would look the same."""
-        sparse = self._attachment.state.sparse
-        if sparse is None or self._replicas or self._attachment.steps.is_exchanging or self._sharded.is_holding:
-            return
-        if all(parameter.sharded_param.grad is None for parameter in fsdp_parameters(self._groups)):
-            sparse.discard()
+        if (sparse := self._attachment.state.sparse) is not None and sparse.usage.may_be_cleared:
+            sparse.usage.begin_backward(parameter.sharded_param for parameter in fsdp_parameters(self._groups))
 
     def _collectives_for(self, arguments: Arguments, group: str, communication: str) -> Collectives | None:
         if not (self._attachment.is_active and self._sharded.active) or arguments[group] is None:

@@ -200,6 +200,8 @@ class FSDP1Adapter(EngineAdapter):
         """Run the function with which the root begins a backward pass."""
         if self._attachment.is_active:
             self._attachment.begin_backward()
+            if (sparse := self._attachment.state.sparse) is not None:
+                sparse.usage.begin_backward(handle.flat_param for handle in self._handles)
         original(root, module)
 
     def end_backward(self, original: Callable[..., None], root: Any, module: nn.Module) -> None:

@@ -178,9 +178,12 @@ class Reducer:
             must_connect |= (self._connection.rank, self._connection.size) != (transport.rank, transport.size)
         # A joined rank contributes its zeros on one device, so the flags must be where the gradients are.
         device = next(iter(self.parameters.values())).device
-        flags = torch.tensor([1.0, float(must_connect)], dtype=torch.float32, device=device)
+        has_deviated = self.sparse is not None and self.sparse.has_deviated
+        flags = torch.tensor([1.0, float(must_connect), float(has_deviated)], dtype=torch.float32, device=device)
         transport.average_([flags])
-        share_present, share_connecting = flags.tolist()
+        share_present, share_connecting, share_deviating = flags.tolist()
+        if self.sparse is not None:
+            self.sparse.pattern.must_ask = share_deviating > 0
         # A GPU divides by multiplying with the reciprocal, so n / n may be less than 1.
         self._has_joined_rank = round(share_present * transport.size) < transport.size
         # A joined rank's residuals fall behind, so all ranks restart theirs in the next step that they share.

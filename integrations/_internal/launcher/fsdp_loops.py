@@ -20,10 +20,9 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from decent_opt._compile import untraced
-from decent_opt._patching import add_global_hook, once, patch
+from decent_opt._patching import once, patch
 from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.mixture import stop_watching
 from decent_opt.communication import connect
@@ -44,6 +43,7 @@ from decent_opt.integrations._internal.launcher.messages import print_rank0, tel
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.fsdp import decentralize
+from decent_opt.monitoring.optimizer_events import Order, subscribe
 from decent_opt.state.initial_sync import broadcast_differing_, differing
 from decent_opt.worker.local_step import Closure, is_state_probe
 
@@ -189,7 +189,7 @@ def _patch_sharded_loops() -> None:
         return state_dict(self, *args, **kwargs)
 
     patch("torch.nn.Module", state_dict=average_at_state_dict)
-    add_global_hook(register_optimizer_step_pre_hook, _check_step)
+    subscribe("before_step", Order.METHOD, _check_step)
 
 
 @untraced

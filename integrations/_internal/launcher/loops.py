@@ -17,10 +17,9 @@ import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from decent_opt._compile import untraced
-from decent_opt._patching import add_global_hook, once, patch, patch_everywhere
+from decent_opt._patching import once, patch_everywhere
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
@@ -34,6 +33,7 @@ from decent_opt.integrations._internal.launcher.messages import tell_replaced, w
 from decent_opt.integrations._internal.launcher.scalars import patch_scalars, with_shared_norm
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.ddp import GossipState, disable_grad_sync, gossip_hook
+from decent_opt.monitoring.optimizer_events import Order, subscribe
 from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker import clip_grad
@@ -47,15 +47,9 @@ def patch_local_steps() -> None:
     patch_everywhere("torch.nn.utils", "clip_grad_norm_", clip)
     patch_averaging_points()
     patch_scalars()
-    add_global_hook(register_optimizer_step_post_hook, _after_step)
-    initialize = Optimizer.__init__
-
-    @functools.wraps(initialize)
-    def __init__(self: Optimizer, *args: Any, **kwargs: Any) -> None:
-        initialize(self, *args, **kwargs)
-        script.optimizers.add(self)  # `fsdp_loops.py` needs a model's optimizer before the first backward pass.
-
-    patch("torch.optim.Optimizer", __init__=__init__)
+    subscribe("after_step", Order.METHOD, _after_step)
+    # `fsdp_loops.py` needs a model's optimizer before the first backward pass.
+    subscribe("create", Order.METHOD, lambda optimizer: script.optimizers.add(optimizer))
 
 
 class LauncherGossipState(GossipState):
@@ -136,7 +130,7 @@ def begin_first_step(optimizer: Optimizer, model: DistributedDataParallel, has_c
         first.restore()
 
 
-def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+def _after_step(optimizer: Optimizer) -> None:
     for ddp in [ddp for ddp in script.first_gradients if trains(optimizer, ddp)]:
         script.first_gradients.pop(ddp).close()
     if (model := script.in_first_step.pop(optimizer, None)) is not None:

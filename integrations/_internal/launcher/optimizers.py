@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import gc
 import sys
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from decent_opt._patching import add_global_hook, is_in_integration, patch
+from decent_opt._patching import is_in_integration
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
@@ -25,6 +24,7 @@ from decent_opt.integrations._internal.launcher.messages import print_rank0, wor
 from decent_opt.integrations._internal.launcher.options import uses_allreduce
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import is_active
+from decent_opt.monitoring.optimizer_events import Order, subscribe
 from decent_opt.monitoring.optimizer_steps import has_gradient, observe_optimizers, trains
 from decent_opt.monitoring.process import is_decentralized
 
@@ -44,18 +44,8 @@ optimizer = decentralize(model, optimizer, mesh=mesh)"""
 
 def patch_loops() -> None:
     """Observe optimizers, to find those that need local steps and those that are not supported."""
-    original_load = Optimizer.load_state_dict
-
-    @wraps(original_load)
-    def load_state_dict(self: Optimizer, *args: Any, **kwargs: Any) -> None:
-        original_load(self, *args, **kwargs)
-        if takes_local_steps(self):  # A saved run resumes with the method that it was saved with.
-            script.resumed_optimizers.add(self)
-            leave_to_local_steps(self)
-            enable_local_steps()
-
-    patch("torch.optim.Optimizer", load_state_dict=load_state_dict)
-    add_global_hook(register_optimizer_step_pre_hook, _before_step)
+    subscribe("load", Order.LAUNCHER, _after_load)
+    subscribe("before_step", Order.LAUNCHER, _before_step)
     observe_optimizers()
 
 
@@ -66,15 +56,21 @@ def enable_local_steps() -> None:
     loops.patch_local_steps()
 
 
-def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+def _after_load(optimizer: Optimizer) -> None:
+    if takes_local_steps(optimizer):  # A saved run resumes with the method that it was saved with.
+        script.resumed_optimizers.add(optimizer)
+        leave_to_local_steps(optimizer)
+        enable_local_steps()
+
+
+def _before_step(optimizer: Optimizer, has_closure: bool) -> None:
     if optimizer in script.inspected_optimizers:
         return
     if is_decentralized(optimizer):
         script.inspected_optimizers.update((optimizer, vars(optimizer)["base"]))  # The base optimizer steps next.
         return
-    closure = args[1] if len(args) > 1 else kwargs.get("closure")
     model = next((model for model in script.ddp_models if trains(optimizer, model)), None)
-    if model is None and closure is None and not has_gradient(optimizer):
+    if model is None and not has_closure and not has_gradient(optimizer):
         return  # The step only creates the optimizer's state, and the script may still wrap its model.
     script.inspected_optimizers.add(optimizer)
     if not any(map(is_decentralized, script.inspected_optimizers)):
@@ -91,7 +87,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
     if not (loops.has_own_gossip_hook(model) or has_allreduce(model)):
         loops.patch_local_steps()
         loops.check_loop(model, optimizer, partial(lines_to_add, optimizer))
-        loops.begin_first_step(optimizer, model, has_closure=closure is not None)
+        loops.begin_first_step(optimizer, model, has_closure)
 
 
 def _report_unserved(optimizer: Optimizer) -> None:

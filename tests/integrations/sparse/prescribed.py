@@ -1,4 +1,4 @@
-"""A model whose gradients the test prescribes, under FSDP2 or DDP with one rank per host."""
+"""A model whose gradients the test prescribes, under FSDP or DDP with one rank per host."""
 
 from contextlib import contextmanager
 from functools import partial
@@ -41,8 +41,10 @@ class Run:
         self.module = Prescribed(dtype)
         if engine == "ddp":
             self.model = nn.parallel.DistributedDataParallel(self.module)
+        elif engine == "fsdp1":
+            self.model = fsdp.FullyShardedDataParallel(self.module, device_id=torch.device("cpu"), use_orig_params=True)
         else:
-            mesh = mesh_of(dist.group.WORLD, (dist.get_world_size(),))
+            mesh = mesh_of(dist.group.WORLD, (dist.get_world_size(), 1)[: 1 + (engine == "hsdp")])
             policy = fsdp.MixedPrecisionPolicy(reduce_dtype=torch.float32)  # which it divides before the sum
             self.model = fsdp.fully_shard(self.module, mesh=mesh, mp_policy=policy)
         self.parameter = self.module.weight

@@ -65,9 +65,8 @@ def test_a_carry_that_does_not_fit_on_one_rank_stops_all_in_the_first_pass(on_ho
 def accumulates(rank, engine):
     with sparse():
         run = Run(engine)
-        run.train([0])
         rows = []
-        for micro_batches in (2, 3, 1, 2):
+        for micro_batches in (3, 2, 3, 1, 2, 4, 4, 4):
             for step in range(micro_batches):
                 gradient = run.backward(step, factor=rank)
             rows.append(gradient.any(1).view(2, -1).float().mean(1).tolist())
@@ -76,8 +75,8 @@ def accumulates(rank, engine):
     return rows
 
 
-def test_turns_follow_optimizer_steps_however_many_passes_send(on_hosts):
-    assert on_hosts(accumulates)[0] == [[1, 0], [0, 1]] * 2
+def test_accumulation_is_sliced_unless_a_step_has_more_passes_than_any_before(on_hosts):
+    assert on_hosts(accumulates)[0] == [[1, 1], *[[1, 0], [0, 1]] * 2, [1, 1], [1, 1], [1, 0]]
 
 
 def alternates(rank, engine):
@@ -110,8 +109,7 @@ class OwnZeroGrad(torch.optim.SGD):
 
 
 def skips(rank, engine, value):
-    with sparse():
-        expected = Run(engine).train(range(6))
+    with sparse(lossless=True):
         run = Run(engine, partial(OwnZeroGrad, **SGD.keywords))
         run.train(range(3))
         factor = torch.ones(2 * SIDE, 1)
@@ -122,11 +120,14 @@ def skips(rank, engine, value):
             run.parameter.grad = None
         else:
             (run.optimizer if math.isfinite(value) else run.model).zero_grad()
-        assert torch.equal(run.train(range(3, 6)), expected[3:])
+        for step in (3, 4):
+            assert torch.equal(run.train([step])[0], exact_mean(engine, [step]))
+        gradient = run.train([5], factor=rank)[0]
+        assert rank or gradient.any(1).float().mean() == 0.5
 
 
 @pytest.mark.parametrize("value", [math.inf, math.nan, 1e6])
-def test_a_skipped_step_leaves_no_trace_and_its_owner_sees_an_overflow_at_once(on_hosts, value):
+def test_a_skipped_gradient_never_arrives_and_its_owner_sees_an_overflow_at_once(on_hosts, value):
     on_hosts(skips, value)
 
 
@@ -135,9 +136,8 @@ def skips_large_gradients(rank, engine):
         run = Run(engine)
         run.train([0])
         run.train([1], factor=1e6)
-        for _ in range(2):
-            assert run.backward(2).norm() > 1e5
-            run.optimizer.zero_grad()
+        assert run.backward(2).norm() > 1e5
+        run.optimizer.zero_grad()
         assert run.backward(2).norm() < 1e5
 
 
@@ -165,7 +165,8 @@ def scales(rank, engine, fused):
         run = Run(engine, partial(ADAMW, fused=fused))
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_factor=4.0, growth_interval=1)
         total = 0
-        for step, factor in enumerate([1, 1, math.inf, 1, 1, 0]):
+        # The skipped step would take the delayed half of its predecessor with it.
+        for step, factor in enumerate([1, 1, 1, 0, math.inf, 1, 1, 1, 1, 0]):
             before = run.weights
             scaler.scale(run.model(factor * gradient_of(step, rank))).backward()
             scaler.unscale_(run.optimizer)
@@ -175,7 +176,7 @@ def scales(rank, engine, fused):
             scaler.update()
             run.optimizer.zero_grad()
             assert torch.equal(run.weights, before) == (factor == math.inf)
-        expected = exact_mean(engine, [0, 1, 3, 4])
+        expected = exact_mean(engine, [0, 1, 2, 5, 6, 7, 8])
         assert (total - expected).norm() < 0.08 * expected.norm()
 
 
@@ -213,31 +214,6 @@ def wraps(rank, engine):
 
 def test_subclasses_wrappers_closures_and_hooks_see_one_look_ahead_per_step(on_hosts):
     on_hosts(wraps)
-
-
-def with_master_weights(parameters):
-    optimizer = ADAMW(parameters)
-    optimizer.master_weights = True  # as in Transformer Engine's FusedAdam
-    return optimizer
-
-
-def refuses(rank, engine, make_optimizer, message):
-    with sparse():
-        run = Run(engine, make_optimizer)
-        before = run.weights
-        run.backward(0)
-        make_optimizer([nn.Parameter(torch.ones(1))]).step()  # which trains something else
-        with pytest.raises(ConfigError, match=message):
-            run.optimizer.step()
-        assert torch.equal(run.weights, before)
-
-
-@pytest.mark.parametrize(
-    ("make_optimizer", "message"),
-    [(torch.optim.Adagrad, "optimizer must be .* got Adagrad"), (with_master_weights, "master_weights must be False")],
-)
-def test_an_unsupported_optimizer_raises_before_its_first_update(on_hosts, make_optimizer, message):
-    on_hosts(refuses, make_optimizer, message)
 
 
 def updates_by_hand(rank, engine):
@@ -393,7 +369,7 @@ def takes_turns(rank, engine, tau):
             optimizers[own].zero_grad()
             model(own).backward()
             rows = local(layers[own].weight.grad).mean(1)
-            assert rows.min() > (0.9 if step > 6 else -0.1) and rows.max() < 1.1, step
+            assert rows.min() > 0.9 and rows.max() < 1.1, step
             optimizers[own].step()
     return output.getvalue()
 
