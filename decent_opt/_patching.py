@@ -15,6 +15,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, cast
 
+from decent_opt._debug import debug
+
 DDP = "torch.nn.parallel.DistributedDataParallel"
 _FULLY_SHARD = "torch.distributed.fsdp._fully_shard"
 _FSDP1 = "torch.distributed.fsdp.fully_sharded_data_parallel"
@@ -184,12 +186,14 @@ def patch(owner: str, **attributes: object) -> None:
     """Replace attributes of an imported module or class until `revert_patches`. `owner` is its name in `PATCHES`."""
     _check_listed(owner, attributes)
     for name, value in attributes.items():
+        debug("patch %s.%s", owner, name)
         _undo.callback(_replace(_resolve(owner), name, value))
 
 
 def patch_subclass(owner: str, subclass: type, name: str, value: object) -> None:
     """Like `patch`, but for one subclass of the listed class."""
     _check_listed(owner, [name])
+    debug("patch %s.%s.%s", subclass.__module__, subclass.__name__, name)
     _undo.callback(_replace(subclass, name, value))
 
 
@@ -199,12 +203,14 @@ def patch_everywhere(owner: str, name: str, value: object) -> None:
     original = getattr(_resolve(owner), name)
     for path, module in list(sys.modules.items()):
         if getattr(module, "__dict__", {}).get(name) is original and not path.startswith("decent_opt."):
+            debug("patch %s.%s", path, name)
             _undo.callback(_replace(module, name, value))
 
 
 def add_global_hook(register: Callable[[Any], Any], hook: Callable[..., object]) -> None:
     """Register a process-wide hook with one of torch's functions, until `revert_patches`."""
     _check_listed(register.__module__, [register.__name__])
+    debug("patch with %s", register.__name__)
     _undo.callback(register(hook).remove)
 
 

@@ -49,6 +49,7 @@ def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--metrics", metavar="PATH", help="write the run's records and summary as JSON lines")
     parser.add_argument("--tensorboard", metavar="FOLDER", help="write the run's records for TensorBoard")
+    parser.add_argument("--debug", action="store_true", help="log each patch, attachment, vote and pause on every rank")
     parser.add_argument("-m", "--module", action="store_true", help="SCRIPT is the name of a module, as in python -m")
     parser.add_argument("words", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     arguments = parser.parse_args(words)
@@ -60,7 +61,9 @@ def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     is_command = not arguments.module and _is_program(script, has_separator)
     return argparse.Namespace(
         config=arguments.config,
-        launcher_flags=Flags(arguments.compare, arguments.require, arguments.metrics, arguments.tensorboard),
+        launcher_flags=Flags(
+            arguments.compare, arguments.require, arguments.metrics, arguments.tensorboard, arguments.debug
+        ),
         module=arguments.module,
         script=script,
         flags=flags,

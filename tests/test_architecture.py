@@ -18,6 +18,7 @@ ROOT = "the package itself"  # `import decent_opt`: its public names, for those 
 
 # Low to high. Folders of the same layer do not import each other.
 LAYERS: list[set[str]] = [
+    {"_debug"},
     {"_version", "_compile", "_extras", "_patching", "errors"},
     {"_moved", "_private_api"},
     {"config", "native"},
@@ -226,3 +227,14 @@ def test_the_check_notices(module: str, source: str, complaint: str) -> None:
 )
 def test_the_check_lets_pass(module: str, source: str) -> None:
     assert violations(source, module) == []
+
+
+def test_no_further_module_inspects_the_stack_the_heap_or_the_source() -> None:
+    """Released behavior needs these. Answer a new ambiguity with an error and an explicit option instead."""
+    launcher = ("averaging", "callers", "optimizers", "rendezvous", "running_process", "slurm")
+    allowed = {"_extras", "worker.local_step", "integrations._internal.fsdp1.grad_access"}
+    allowed |= {f"integrations._internal.launcher.{name}" for name in launcher}
+    words = (
+        r"_getframe|_current_frames|currentframe|inspect\.stack|getsource|linecache|\w+_stack\(frame|gc\.get_(obj|ref)"
+    )
+    assert {module for module, path in sources().items() if re.search(words, path.read_text("utf-8"))} <= allowed

@@ -41,6 +41,9 @@ def run(
     tensorboard: Annotated[
         str | None, typer.Option(metavar="FOLDER", help="Write the run's records for TensorBoard.", show_default=False)
     ] = None,
+    debug: Annotated[
+        bool, typer.Option("--debug", help="Log each patch, attachment, vote and pause on every rank.")
+    ] = False,
 ) -> None:
     """Run a training command with compressed communication, without changing its script.
 
@@ -73,7 +76,7 @@ def run(
     from decent_opt.integrations._internal.launcher.start import run_command
 
     try:
-        run_command(config, command, Flags(compare, require, metrics, tensorboard))
+        run_command(config, command, Flags(compare, require, metrics, tensorboard, debug))
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from decent_opt._debug import debug
 from decent_opt.communication.distributed import DistributedTransport
 
 # Rank 0 may host the store and end first, and a script may have destroyed its process group.
@@ -30,6 +31,7 @@ def start_vote(transports: Sequence[DistributedTransport], flag: bool) -> Callab
 
 def maximum(transports: Sequence[DistributedTransport], values: Sequence[float]) -> list[float]:
     """Return the elementwise maximum over transports that, one after the other, reach all ranks. Collective."""
+    debug("vote on a maximum: %s", values)
     tensor = torch.tensor(values, dtype=torch.float64, device="cpu")
     for transport in transports:
         transport.start_maximum_(tensor)()
@@ -50,6 +52,7 @@ class Polls:
 
     def answer(self, topic: str, value: object) -> None:
         """Add an answer of this rank, which must be serializable as JSON."""
+        debug("vote in the poll %r: %r", topic, value)
         with suppress(*_STORE_ERRORS):
             _store().append(f"{self._prefix}/{topic}", json.dumps([dist.get_rank(), value]) + "\n")
 
@@ -70,6 +73,7 @@ class Polls:
                 lines = _store().get(key)
             for rank, value in map(json.loads, lines[:length].splitlines()):
                 answers.setdefault(rank, []).append(value)
+        debug("vote: the poll %r has ended with %r", topic, answers)
         return answers
 
 

@@ -9,12 +9,12 @@ import os
 from enum import Enum
 from urllib.parse import quote, unquote_to_bytes
 
+from decent_opt import _debug
 from decent_opt.config.layers import first_process_layer
 from decent_opt.config.sources import OFF
 from decent_opt.errors import ConfigError
 
 MEET = "DECENT_OPT_MEET"  # The variable with the address of an elastic run.
-_ON = ("1", "true", "yes", "on")
 _OFF = ("", "0", "false", "no", "off")
 
 
@@ -26,6 +26,7 @@ class Switch(Enum):
     COMPARE = "DECENT_OPT_COMPARE"
     METRICS = "DECENT_OPT_METRICS"
     TENSORBOARD = "DECENT_OPT_TENSORBOARD"
+    DEBUG = _debug.VARIABLE
 
     @property
     def flag(self) -> str:
@@ -46,9 +47,9 @@ class Switch(Enum):
     def is_on(self) -> bool:
         """Whether a switch without an argument is set. Raises `ConfigError` if its value is not a boolean."""
         word = self.text.strip().lower()
-        if word not in _ON + _OFF:
+        if word not in _debug.ON + _OFF:
             raise ConfigError(f"{self.value} must be 1 or 0, got {self.text!r}.")
-        return word in _ON
+        return word in _debug.ON
 
     def export(self, text: str = "1") -> None:
         """Set the switch for this process and its children."""

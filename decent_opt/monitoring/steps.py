@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary
 
 from torch.optim import Optimizer
 
+from decent_opt._debug import debug
 from decent_opt.monitoring.process import process
 
 Vote = Callable[[bool], Callable[[], bool]]
@@ -78,6 +79,7 @@ class StepCounter:
         count_compiled_step()
         self.settle()
         if self._vote is not None and self._number:
+            debug("vote on whether step %d has ended: %s", self._number, self._has_ended)
             self._wait_for_vote()  # so that votes cannot pile up
             self._wait_for_vote = self._vote(self._has_ended)
             self._needs_vote = not self._has_ended
@@ -90,6 +92,7 @@ class StepCounter:
         if self._needs_vote:
             self._needs_vote = False
             if self._wait_for_vote():
+                debug("vote: another rank has ended step %d", self._number)
                 self._number += 1
                 self._on_step_end()
 

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch import nn
 
 from decent_opt._compile import untraced
+from decent_opt._debug import debug
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.sharded.collectives import ShardedCollectives
@@ -164,6 +165,7 @@ def attach(
     for module in layout.modules:
         if (earlier := vars(module).get(_ATTRIBUTE)) is not None:
             earlier.close()
+    debug("attach %s to %d ranks on %s with %s", type(adapter).__name__, layout.ranks, layout.device, config.given())
     attachment = Attachment(adapter, layout, config, monitor, allreduce)
     try:
         if script.on_attach is not None:
@@ -374,6 +376,7 @@ class Attachment:
             Disagreement, PeerLost: If other ranks do not pause at this point.
         """
         if self.is_active:
+            self._log("pause")
             if check:
                 self._check_all_ranks("pause")
             self._install()  # A model that starts paused must count its steps too.
@@ -383,6 +386,7 @@ class Attachment:
     def retire(self) -> None:
         """Pause without any overhead, for the rest of the run. Ranks communicate only if gradients are held."""
         if not self.is_retired:
+            self._log("retire")
             self.is_retired = True
             self._suspend()
             self.monitor.report.pause()
@@ -393,6 +397,7 @@ class Attachment:
     def resume(self, check: bool = True) -> None:
         """Compress again after `pause`. The cache stays valid, because it is compared with the weights. Collective."""
         if not (self.is_active or self.is_closed):
+            self._log("resume")
             if check:
                 self._check_all_ranks("resume")
             self.is_retired = False
@@ -409,6 +414,7 @@ class Attachment:
         """
         if self.is_closed:
             return
+        self._log("close")
         self.is_closed = True
         self._suspend()
         self.step_hooks.undo()
@@ -475,6 +481,9 @@ class Attachment:
         if self.state.has_replicas:
             transports += [self.allreduce.intra_node, self.allreduce.transport]
         return [one for one in transports if isinstance(one, DistributedTransport) and one.size > 1]
+
+    def _log(self, action: str) -> None:
+        debug("%s %s after %d exchanges", action, type(self.adapter).__name__, self.state.step)
 
     def _suspend(self) -> None:
         self.drain()

@@ -17,6 +17,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from decent_opt._debug import debug
 from decent_opt.communication import DistributedTransport, Transport, votes
 
 MAX_PAUSE = 32  # steps. A deviation can lose half of a step's gradient, so this bounds the share that is lost.
@@ -108,12 +109,14 @@ class StepPattern:
         if not self._whole_steps:
             self._pause = min(2 * self._pause, MAX_PAUSE)
         self._whole_steps = max(2, self._pause)  # so that the next step can show whether it deviates too
+        debug("pause slicing for %d steps; this rank has deviated: %s", self._whole_steps, self.has_deviated)
         self.is_slicing = False
         self.was_interrupted = True
         self.has_deviated = False
 
     def _has_any_deviated(self) -> bool:
         flag = self.has_deviated
+        debug("vote on whether a step was irregular: %s", flag)
         if self._has_background_votes:
             return votes.start_vote(self._voters, flag)()
         for level in self._levels:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, Protocol
 
 import torch.distributed as dist
 from torch import Tensor
+from torch.optim import Optimizer
 
 from decent_opt.collectives.sparse.method import Sparse
 from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, Spans, spans_in
@@ -17,7 +18,21 @@ from decent_opt.integrations._internal.duplicates import duplicates_of_engine
 from decent_opt.integrations._internal.replacements import Replacements
 
 
-def prepare_engine(engine: Any, sparse: Sparse, hooks: Replacements) -> None:
+class Engine(Protocol):
+    """The part of `DeepSpeedEngine` that is used here."""
+
+    module: Any  # a `PipelineModule` with `pipeline_parallelism`
+    basic_optimizer: Optimizer | None
+    optimizer: Any  # one of six wrappers, whose attributes depend on the stage and the dtype
+    global_steps: int
+    pipeline_parallelism: bool
+
+    def zero_optimization(self) -> bool: ...
+
+    def zero_optimization_partition_weights(self) -> bool: ...
+
+
+def prepare_engine(engine: Engine, sparse: Sparse, hooks: Replacements) -> None:
     """Connect an engine to its state.
 
     Raises:
@@ -28,7 +43,7 @@ def prepare_engine(engine: Any, sparse: Sparse, hooks: Replacements) -> None:
     zero = engine.optimizer
     if "SuperOffload" in type(zero).__name__:
         raise ConfigError("super_offload must be false with sparse, because another process then steps, got true.")
-    sparse.weights.locate = partial(_master_weights, engine)
+    sparse.weights.locate = partial(_master_weights, engine, engine.basic_optimizer)
     sparse.loss_scale = lambda: float(getattr(zero, "loss_scale", 1.0))
     hooks.after(engine, "load_checkpoint", partial(_resume, engine, sparse))
     if zero is not engine.basic_optimizer:
@@ -40,12 +55,12 @@ def prepare_engine(engine: Any, sparse: Sparse, hooks: Replacements) -> None:
     sparse.resume_at(engine.global_steps)
 
 
-def _resume(engine: Any, sparse: Sparse) -> None:
+def _resume(engine: Engine, sparse: Sparse) -> None:
     sparse.restart()
     sparse.resume_at(engine.global_steps)
 
 
-def _master_weights(engine: Any, tensors: Sequence[Tensor]) -> dict[Tensor, Spans]:
+def _master_weights(engine: Engine, optimizer: Optimizer, tensors: Sequence[Tensor]) -> dict[Tensor, Spans]:
     """Locate the parameters in the tensors that the optimizer updates."""
     zero = engine.optimizer
     found: dict[Tensor, Spans] = {}
@@ -56,7 +71,7 @@ def _master_weights(engine: Any, tensors: Sequence[Tensor]) -> dict[Tensor, Span
             found[master] = [slice(*span) for p, span in zip(group, pairwise(ends), strict=True) if p not in duplicates]
         return found
 
-    stepped = {tensor for group in engine.basic_optimizer.param_groups for tensor in group["params"]}
+    stepped = {tensor for group in optimizer.param_groups for tensor in group["params"]}
     if stepped.isdisjoint(tensors):  # An abandoned engine may have lost its process groups.
         return {}
     # Pipeline stages partition a tied weight differently, so its copies stay equal only if they step as usual.

@@ -56,9 +56,37 @@ def handles_absence(frame: FrameType, may_start_ranks: bool) -> bool:
 
 @cache
 def _converts_at_once(source: str, line: int, name: object) -> bool:
-    """Return whether a line has `int(os.getenv(name))`, which fails without the variable, and no test for it."""
-    text = "".join(source.split("\n")[line - 1 : line])
-    return text.count(f"{name}") == 1 and re.search(rf"\bint\([\w.]*get(env)?\(.{name}.\)\)", text) is not None
+    """Return whether each lookup of a variable on a line is `int(os.getenv(name))`, which fails without it."""
+    nodes = [node for node in ast.walk(_parsed(source)) if isinstance(node, ast.Call | ast.Compare)]
+    nodes = [node for node in nodes if node.lineno <= line <= (node.end_lineno or 0)]
+    calls = [node for node in nodes if isinstance(node, ast.Call)]
+    converted = [call.args[0] for call in calls if call.args and ast.unparse(call.func) == "int"]
+    lookups = [node for node in nodes if _may_look_up(node, name)]
+    return bool(lookups) and all(node in converted and _has_no_default(node) for node in lookups)
+
+
+def _may_look_up(node: ast.Call | ast.Compare, name: object) -> bool:
+    if isinstance(node, ast.Compare):
+        keys = [node.left] if isinstance(node.ops[0], ast.In | ast.NotIn) else []
+    else:
+        is_accessor = ast.unparse(node.func).rpartition(".")[2] in ("get", "getenv", "pop", "setdefault")
+        keys = _arguments_of(node)[:1] if is_accessor else []
+    return any(key.value == name if isinstance(key, ast.Constant) else not isinstance(key, ast.Call) for key in keys)
+
+
+def _has_no_default(node: ast.AST) -> bool:
+    return isinstance(node, ast.Call) and all(ast.unparse(default) == "None" for default in _arguments_of(node)[1:])
+
+
+def _arguments_of(call: ast.Call) -> list[ast.expr]:
+    return [*call.args, *(keyword.value for keyword in call.keywords)]
+
+
+def _parsed(source: str) -> ast.Module:
+    try:
+        return ast.parse(source)
+    except SyntaxError:  # The file has been edited since the job started.
+        return ast.parse("")
 
 
 def _module_of(frame: FrameType) -> str:
@@ -74,12 +102,8 @@ def _source_of(file: str) -> str:
 @cache
 def _handled_at(source: str, line: int) -> frozenset[str]:
     """Return the names of the exceptions from which a line of source code recovers."""
-    try:
-        tree = ast.parse(source)
-    except SyntaxError:  # The file has been edited since the job started.
-        return frozenset()
     names: set[str] = set()
-    for node in ast.walk(tree):
+    for node in ast.walk(_parsed(source)):
         if isinstance(node, ast.Try | ast.With) and node.body[0].lineno <= line <= (node.body[-1].end_lineno or 0):
             names.update(_handled_by(node))
     return frozenset(names)

@@ -144,6 +144,7 @@ class Flags:
     require: bool = False
     metrics: str | None = None
     tensorboard: str | None = None
+    debug: bool = False
 
 
 NO_FLAGS = Flags()
@@ -167,6 +168,7 @@ def export_flags(flags: Flags, config: DecentConfig) -> None:
         )
     values = {
         Switch.COMPARE: "1" if compares else "",
+        Switch.DEBUG: "1" if Switch.DEBUG.is_on or flags.debug else "",
         Switch.REQUIRE: "1" if Switch.REQUIRE.is_on or flags.require else "",
         Switch.METRICS: _writable_path(Switch.METRICS, flags.metrics, is_folder=False),
         Switch.TENSORBOARD: _writable_path(Switch.TENSORBOARD, flags.tensorboard, is_folder=True),

@@ -51,17 +51,17 @@ def on_another_host(added: dict[str, str] | None) -> mock._patch_dict:
 @pytest.mark.parametrize("form", ["flags", "variables", "assignments"])
 def test_switches_reach_other_hosts_with_absolute_paths(tmp_path: Path, form: str) -> None:
     file = "new folder/$run 100%.jsonl"
-    values = {"COMPARE": "yes", "REQUIRE": "1", "METRICS": file, "TENSORBOARD": "board"}
+    values = {"COMPARE": "yes", "REQUIRE": "1", "METRICS": file, "TENSORBOARD": "board", "DEBUG": "1"}
     variables = {f"DECENT_OPT_{name}": value for name, value in values.items()}
     if form == "flags":
-        flags = ["--compare", "--require", "--metrics", file, "--tensorboard", "board"]
+        flags = ["--compare", "--require", "--metrics", file, "--tensorboard", "board", "--debug"]
         added, _ = launch(*flags, "--", "true", DECENT_OPT_METRICS="overridden", DECENT_OPT_COMPARE="0")
     elif form == "variables":
         added, _ = launch("true", **variables)
     else:
         added, _ = launch("--", *(f"{name}={value}" for name, value in variables.items()), "true")
     with on_another_host(added):
-        assert Switch.COMPARE.is_on and Switch.REQUIRE.is_on
+        assert Switch.COMPARE.is_on and Switch.REQUIRE.is_on and Switch.DEBUG.is_on
         assert Switch.METRICS.text == str(tmp_path / file)
         assert Switch.TENSORBOARD.text == str(tmp_path / "board")
 

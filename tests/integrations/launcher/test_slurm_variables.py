@@ -31,6 +31,9 @@ TESTS = [
     "os.getenv(NAME)",
     "int(os.getenv('RANK')) if 'RANK' in os.environ else 0",
     "try: int(os.environ.get('RANK'))\nexcept TypeError: pass",
+    "(int(os.getenv('RANK'))\n if os.getenv('RANK') else 0)",
+    "int(os.getenv('RANK') or 0), int(os.getenv('LOCAL_RANK', default=0))",
+    "os.getenv(NAME)  # not int(os.getenv('RANK'))",
     "os.environ.pop(NAME, None)",
     "os.path.expandvars('$' + NAME)",
     "try: os.environ[NAME]\nexcept KeyError: pass",
@@ -42,6 +45,11 @@ TESTS = [
 ]
 READS = [
     "int(os.getenv('LOCAL_RANK'))",
+    "LOCAL_RANK = int(os.getenv('LOCAL_RANK'))",
+    "rank = int(os.environ.get('LOCAL_RANK'))  # LOCAL_RANK selects the GPU",
+    "rank = int(\n    os.getenv(\n        'LOCAL_RANK',\n    )\n)",
+    "ranks = {'RANK': int(os.getenv('RANK', None)), 'LOCAL_RANK': int(os.getenv('LOCAL_RANK'))}",
+    "assert int(os.getenv('RANK')) in range(4)",
     "import sys\ntry: os.environ[NAME]\nexcept KeyError: sys.exit('use torchrun')",
     "os.environ[NAME]",
     "try: os.environ[NAME]\nfinally: pass",

@@ -2,12 +2,14 @@
 
 from contextlib import contextmanager
 from functools import partial
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed import fsdp
 
+from decent_opt.collectives.state import ExchangeState
 from decent_opt.integrations._internal.attachment import attachment_of
 from tests.integrations.engines import launcher, mesh_of
 
@@ -75,4 +77,11 @@ class Run:
 @contextmanager
 def sparse(**options):
     with launcher(**{"host_size": 1, "algorithm": "sparse", **options}) as output:
+        yield output
+
+
+@contextmanager
+def unquantized(**options):
+    """Slice gradients, but send the slices exactly, so that a test can account for each element."""
+    with mock.patch.object(ExchangeState, "is_exact", True), sparse(**options) as output:
         yield output

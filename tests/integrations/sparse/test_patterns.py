@@ -1,6 +1,7 @@
 """Steps that leave the regular pattern get whole gradients, whatever each rank does."""
 
 import random
+import re
 from unittest import mock
 
 import pytest
@@ -10,7 +11,7 @@ from torch import nn
 
 from decent_opt.collectives.sparse.pattern import MAX_PAUSE, StepPattern
 from decent_opt.communication import DistributedTransport
-from tests.integrations.sparse.prescribed import SIDE, Run, local, sparse
+from tests.integrations.sparse.prescribed import SIDE, Run, local, sparse, unquantized
 
 CLEARINGS = {
     "optimizer": lambda run: run.optimizer.zero_grad(),
@@ -50,7 +51,7 @@ def sum_after_training(engine, _):
 def sees_plain_gradients(rank, engine, script):
     expected = script(engine, CLEARINGS["none"])
     for name, clear in CLEARINGS.items():
-        with sparse(lossless=True) as output:
+        with unquantized() as output:
             assert torch.equal(script(engine, clear), expected), name
         assert rank or "sparse sends whole gradients" in output.getvalue()
 
@@ -104,7 +105,7 @@ def follows_drawn_actions(rank, engine, period, seeds):
     for seed in seeds:
         actions = draw_actions(random.Random(seed), engine, dist.get_world_size())
         expected, _ = applied_gradients(engine, actions)
-        with sparse(lossless=True, tau=1 / period, host_size=dist.get_world_size() // 2):
+        with unquantized(tau=1 / period, host_size=dist.get_world_size() // 2):
             applied, sliced_passes = applied_gradients(engine, actions)
         total_sliced += sliced_passes
         assert applied.max() <= 1, seed
@@ -123,7 +124,7 @@ def test_no_gradient_is_applied_twice_and_only_a_discard_loses_any(own_ranks, en
 
 
 def one_rank_skips(rank):
-    with sparse(lossless=True):
+    with unquantized():
         run = Run("ddp")
         run.train(range(3))
         run.backward(3)
@@ -161,3 +162,17 @@ def test_a_periodic_deviation_rarely_meets_a_carry(every):
         pattern.begin_exchange(has_ended=True)
         pattern.allows_slices()
     assert 0 < losses <= MAX_PAUSE.bit_length()
+
+
+def logs(rank, switch):
+    with mock.patch.dict("os.environ", DECENT_OPT_DEBUG=switch), sparse() as output:
+        run = Run("ddp")
+        run.train(range(2))
+        run.attachment.pause()
+        run.attachment.resume()
+    return set(re.findall(rf"^decent-opt debug \S+ \[rank {rank}, pid \d+\] (\w+)", output.getvalue(), re.MULTILINE))
+
+
+def test_the_debug_switch_logs_each_kind_of_event_on_every_rank(own_ranks):
+    assert own_ranks.run(logs, 2, ("1",)) == [{"patch", "attach", "vote", "pause", "resume"}] * 2
+    assert own_ranks.run(logs, 2, ("0",)) == [set()] * 2

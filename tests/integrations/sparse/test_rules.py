@@ -15,7 +15,17 @@ from decent_opt.collectives.sparse import method
 from decent_opt.compression.public_copy import PROBE, Segment, publish_
 from tests.helpers.torch_features import MUON
 from tests.integrations.engines import mesh_of
-from tests.integrations.sparse.prescribed import ADAMW, SGD, SIDE, Prescribed, Run, gradient_of, local, sparse
+from tests.integrations.sparse.prescribed import (
+    ADAMW,
+    SGD,
+    SIDE,
+    Prescribed,
+    Run,
+    gradient_of,
+    local,
+    sparse,
+    unquantized,
+)
 
 
 @pytest.fixture(params=["fsdp2", "ddp"])
@@ -109,7 +119,7 @@ class OwnZeroGrad(torch.optim.SGD):
 
 
 def skips(rank, engine, value):
-    with sparse(lossless=True):
+    with unquantized():
         run = Run(engine, partial(OwnZeroGrad, **SGD.keywords))
         run.train(range(3))
         factor = torch.ones(2 * SIDE, 1)
