@@ -380,7 +380,7 @@ def _with_sparse(job: Job, method: Method, shards: int) -> Iterator[Method]:
     yield method
     preset = DecentConfig(algorithm="sparse")
     options = method.options | {"algorithm": "sparse"}
-    if options.pop("bits", None) != preset.bits or job.eight_bit:  # The look-ahead does not support 8-bit Adam.
+    if options.pop("bits", None) != preset.bits:
         return
     share = gradient_bits(job, preset.bits, shards, preset.slices) / gradient_bits(job, preset.bits, shards)
     exchange = replace(method.exchange, sent=share * method.exchange.sent)

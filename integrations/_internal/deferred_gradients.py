@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 from torch.utils.module_tracker import ModuleTracker
 
+from decent_opt._debug import debug
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.sharded import fast_path
 from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
@@ -131,7 +132,9 @@ class DeferredGradients:
             return False
         # A step may have many passes. The count stays 0 for a script that updates its weights by hand.
         is_early = 0 < self._steps.completed < fast_path.STRICT_STEPS
-        return not self._collective.on_any_rank(is_early or self._was_accessed or self._is_observed())
+        objects = is_early or self._was_accessed or self._is_observed()
+        debug("vote against deferring gradients: %s", objects)
+        return not self._collective.on_any_rank(objects)
 
     @torch.compiler.disable
     @torch.inference_mode(False)

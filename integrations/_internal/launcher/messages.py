@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import torch.distributed as dist
 
+from decent_opt._debug import debug
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
@@ -88,6 +89,7 @@ def tell_replaced(
         source: The user's options, if there are others than those of this process.
         monitor: The model's. Without it, the first exchange of any model confirms the line.
     """
+    debug("attach: %s trains on %d ranks", what, among)
     record_active()
     if among == 1:
         print_rank0(f"{what} trains unchanged, because there is only one process. Start several, as torchrun does.")

@@ -4,6 +4,7 @@ import os
 import re
 import sys
 from functools import partial
+from itertools import cycle, islice
 from pathlib import Path
 
 import harness  # isort: skip
@@ -175,7 +176,7 @@ def accelerate_loop(engine, folder, resumes):
 
     def run(first, last):
         count = written()
-        for batch in batches[first * MICRO_BATCHES : last * MICRO_BATCHES]:
+        for batch in islice(cycle(batches), first * MICRO_BATCHES, last * MICRO_BATCHES):
             with accelerator.accumulate(model):
                 loss = model(input_ids=batch, labels=batch).loss
                 accelerator.backward(loss)

@@ -128,7 +128,8 @@ def overflows(rank, driver):
             if step == 5 and (attachment := attachment_of(run.model)):
                 attachment.drain()
             run.model.set_gradient_accumulation_boundary(True)
-            factor = (math.inf if rank == 3 else 30) if step == 2 else 1
+            # The skipped step would take the delayed half of its predecessor with it.
+            factor = {3: 0, 4: math.inf if rank == 3 else 30}.get(step, 1)
             run.model.backward(factor * run.loss(step))
             run.step()
         return run.weights() - start, run.model.skipped_steps

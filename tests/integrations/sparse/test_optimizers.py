@@ -1,19 +1,15 @@
 """The look-ahead extrapolates only updates that are known to add to the weights."""
 
 from functools import partial
-from pkgutil import resolve_name
 from unittest import mock
 
 import pytest
 import torch
 from torch import nn
-from torch.distributed import fsdp
 
 from decent_opt import ConfigError
-from tests.integrations.engines import mesh_of
+from tests.integrations.sparse.autoencoder import trains_like_plain
 from tests.integrations.sparse.prescribed import ADAMW, SGD, Run, local, sparse, unquantized
-
-long = pytest.mark.long
 
 
 def normalize(optimizer, *_):
@@ -107,51 +103,16 @@ def test_other_optimizers_get_whole_gradients_without_a_look_ahead(own_ranks, en
     own_ranks.run(trains_plainly, 2, (engine, make_optimizer))
 
 
-def final_loss(rank, engine, name, options):
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(64, 128, bias=False), nn.Tanh(), nn.Linear(128, 64, bias=False))
-    if engine == "ddp":
-        model = nn.parallel.DistributedDataParallel(model)
-    else:
-        fsdp.fully_shard(model, mesh=mesh_of(torch.distributed.group.WORLD, (2,)))
-    optimizer = resolve_name(name)(model.parameters(), **options)
-    torch.manual_seed(rank)
-    losses = []
-    with torch.compiler.set_stance("force_eager"):  # torchao would compile for a minute.
-        for x in torch.randn(80, 64, 64):
-            loss = (model(x) - x).square().mean()
-            loss.backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            losses.append(loss.item())
-    return sum(losses[-10:]) / 10
-
-
-def trains(rank, engine, name, options):
-    plain = final_loss(rank, engine, name, options)
-    with sparse() as output:
-        loss = final_loss(rank, engine, name, options)
-    assert "whole gradients" not in output.getvalue()
-    return loss, plain
-
-
 @pytest.mark.parametrize(
-    ("engine", "name", "options"),
+    ("name", "options"),
     [
-        ("ddp", "torch.optim:Adafactor", {"lr": 0.03}),
-        ("ddp", "transformers:Adafactor", {"lr": 3e-3, "relative_step": False, "scale_parameter": False}),
-        ("ddp", "lion_pytorch:Lion", {"lr": 1e-3}),
-        ("fsdp2", "lion_pytorch:Lion", {"lr": 1e-3}),
-        pytest.param("ddp", "bitsandbytes.optim:AdamW8bit", {"lr": 3e-3}, marks=long),
-        pytest.param("ddp", "bitsandbytes.optim:Lion8bit", {"lr": 1e-3}, marks=long),
-        pytest.param("ddp", "torchao.optim:AdamW4bit", {"lr": 3e-3}, marks=long),
-        pytest.param("fsdp2", "torchao.optim:AdamW8bit", {"lr": 3e-3}, marks=long),
+        ("torch.optim:Adafactor", {"lr": 0.03}),
+        ("transformers:Adafactor", {"lr": 3e-3, "relative_step": False, "scale_parameter": False}),
     ],
 )
-def test_memory_saving_optimizers_train_with_slices(own_ranks, engine, name, options):
-    loss, plain = own_ranks.run(trains, 2, (engine, name, options))[0]
-    # Both start at 1.1, so this allows a twentieth of the improvement.
-    assert plain < 0.25 and loss == pytest.approx(plain, abs=0.05)
+def test_adafactor_trains_with_slices(own_ranks, name, options):
+    """tests/programs/test_optimizers.py covers the optimizers of further packages."""
+    own_ranks.run(trains_like_plain, 2, ("ddp", name, options))
 
 
 def warnings_with(rank, dtype):
