@@ -14,6 +14,7 @@ import logging
 import math
 from collections.abc import Collection
 from fnmatch import fnmatchcase
+from itertools import product
 from typing import NamedTuple, cast
 
 import torch
@@ -223,6 +224,16 @@ class ModelBuckets:
         if fragment not in self._cache:
             self._cache[fragment] = self._cut(trainable, fragment)
         return self._cache[fragment]
+
+    def restore_entries(self) -> None:
+        """Put the tensors that a round has just updated back into the state, if the script has offloaded it since."""
+        for (parameter, key), entry in zip(product(self._trainable.values(), self._keys), self._entries, strict=True):
+            state = self._replica.optimizer.state.get(parameter, {})
+            copy = state.get(key)
+            if entry is None or copy is None or copy is entry or entry.device != parameter.device:
+                continue
+            if (copy.shape, copy.stride(), copy.dtype) == (entry.shape, entry.stride(), entry.dtype):
+                state[key] = entry
 
     def of_parameters(self, parameters: dict[str, Tensor], fragment: Fragment) -> list[BucketState]:
         """Return the buckets that a fragment has while exactly these parameters are trainable."""

@@ -37,6 +37,7 @@ from decent_opt._compile import untraced
 from decent_opt.algorithms.base import Algorithm, SharedMomentum
 from decent_opt.algorithms.onebit.first_moment import is_like
 from decent_opt.algorithms.onebit.grad_noise import products
+from decent_opt.state.moves import follow_aliases
 from decent_opt.state.optimizer_state import NORM
 from decent_opt.state.param_groups import STEP
 from decent_opt.state.sharding import ShardedState
@@ -96,6 +97,7 @@ def clip_grad_norm_(
         return _torch_clip_grad_norm_(parameters, max_norm, norm_type, error_if_nonfinite, foreach)
 
     # Estimate the norm of the mean gradient.
+    follow_aliases(rounds.algorithm.optimizer)
     noise_share, squares = _share_of_noise(rounds, momentum.key, parameters, corrected)
     is_whole = rounds.algorithm.transports.shards is None and rounds.sharded_state is None and by_mesh.keys() == {None}
     if is_whole and not squares.is_cpu and not error_if_nonfinite:  # this saves a pass over the gradients

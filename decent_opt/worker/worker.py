@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -45,6 +45,7 @@ from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.initial_sync import digests
 from decent_opt.state.lora import warn_if_both_factors_train
+from decent_opt.state.moves import Placement, follow_aliases
 from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, PRESET, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
 from decent_opt.state.saved_options import record_options, saved_method
@@ -178,7 +179,7 @@ class Worker:
     def close(self) -> None:
         """Complete the round in flight and release the transports."""
         try:
-            self.algorithm.finish_round()
+            self.finish_round()
             if self.sharded_state is not None and self.config.overlap_steps and not self._closed:
                 self.sharded_state.broadcast_()
             self._monitor.report.finish()
@@ -250,6 +251,7 @@ class Worker:
                 "the forward and backward pass, and call step() after each replay"
             )
         self.wait_until_read()
+        self._placement = Placement(self.optimizer)
         if self.elastic is not None:
             self.elastic.before_step()
         self.replica.wait_for_mixers()
@@ -316,10 +318,17 @@ class Worker:
     def wait_until_read(self) -> None:
         """Wait until the message thread has finished reading the parameters. Call this before changing them."""
         self.algorithm.wait_until_read()
+        follow_aliases(self.optimizer)
 
     def finish_round(self) -> None:
         """Wait for the round in flight, if there is one, and complete it."""
-        self.algorithm.finish_round()
+        with self._as_trained():
+            self.algorithm.finish_round()
+
+    def _as_trained(self) -> AbstractContextManager[None]:
+        """Return a context for work between steps, in which the parameters are where the last step had them."""
+        self.wait_until_read()
+        return self._placement.restored(self.non_optimized.buffers())
 
     def record_gradient_average(self, sent: int, began: float, gradients: Sequence[Tensor]) -> None:
         """Record an exact average of gradients that an integration started at `began` and has just finished."""
@@ -335,7 +344,8 @@ class Worker:
     def consensus_(self) -> None:
         """Replace every worker's parameters and buffers by their average, after completing the round in flight."""
         if not self.alone:
-            self._consensus.reach_()
+            with self._as_trained():
+                self._consensus.reach_()
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
@@ -343,19 +353,23 @@ class Worker:
         if self.alone:
             yield
             return
-        self.wait_until_read()
-        with self._consensus.held():
+        with ExitStack() as block:
+            with self._as_trained():
+                block.enter_context(self._consensus.held())
+            block.callback(follow_aliases, self.optimizer)  # The script may move its model inside the block.
             yield
 
     def consensus_distance(self) -> float:
         """Return sqrt((1/n) sum_k ||x_k - xbar||^2) of the parameters, exactly."""
-        return 0.0 if self.alone else self._consensus.distance()
+        with self._as_trained():
+            return 0.0 if self.alone else self._consensus.distance()
 
     # -- saving and loading --------------------------------------------------------------------------------------
 
     def flush_state(self) -> None:
         """Write everything in flight into the optimizer's state. Call this before saving or copying the state."""
-        self.algorithm.flush_state()
+        with self._as_trained():
+            self.algorithm.flush_state()
 
     def before_load(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         """Prepare for `load_state_dict`, and return the state dict to load.
@@ -393,6 +407,7 @@ class Worker:
                 group.pop(param_groups.SHARD, None)
                 group.pop(param_groups.KEEPERS, None)
         self._state_created = False
+        self._placement = Placement(self.optimizer)
         self._in_warmup = in_force[STEP] < in_force[WARMUP]
 
     def _replace_algorithm(self, setup: AlgorithmSetup) -> None:

@@ -135,6 +135,7 @@ class CPDSGDMAlgorithm(Algorithm):
         if round is None:
             return
         stats = self.gossip.receive()
+        self._buckets.restore_entries()
         stats.spread = stats.spread * self.parts**0.5  # extrapolate from one fragment to the whole model
         self._observe_norms(stats, round)
         self._recover(stats, round)

@@ -268,6 +268,7 @@ class OneBitSync(Algorithm):
         if round is None:
             return
         stats = self.messages.receive()
+        self._buckets.restore_entries()
         stats.spread = stats.spread * self.parts**0.5  # extrapolate from one fragment to the whole model
         self._errors.observe(stats, self.fragment_of(round))
         self._recover(stats, round)

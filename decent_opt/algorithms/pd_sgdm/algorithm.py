@@ -64,6 +64,7 @@ class PDSGDMAlgorithm(Algorithm):
             self.gossip = PeriodicGossip(self.transport, topology, self.bucket_bytes, dtype)
         self.overlapped_gossip = OverlappedGossip(self.transport, topology, self.bucket_bytes, dtype)
         self._in_flight: tuple[int, dict[str, Tensor]] | None = None  # an overlapped round's number and tensors
+        self._sent: list[Tensor] = []  # their memory when it started
 
     def exchange(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
         self.own.create(self.replica.trainable().values(), with_outer_momentum=False)  # for new parameters
@@ -113,6 +114,7 @@ class PDSGDMAlgorithm(Algorithm):
         if self.replica.device.type == "cpu":  # on an accelerator this would synchronize, so `_receive` does it
             self.recovery.handle(_nonfinite_names(tensors, stats), stats, self.transport, round)
         self._in_flight = (round, tensors)
+        self._sent = [tensor.detach() for tensor in mixed]
         self.set_entry(DUE, self.group[STEP] + self.config.overlap_steps)
 
     @torch.no_grad()
@@ -121,6 +123,8 @@ class PDSGDMAlgorithm(Algorithm):
         if self.group[DUE] is None:
             return
         self.set_entry(DUE, None)
+        if self._in_flight is not None and _have_moved(list(self._in_flight[1].values()), self._sent):
+            self.flush_state()  # The round's buckets would correct the old memory.
         if self._in_flight is not None:
             round, parameters = self._receive()
         else:
@@ -144,12 +148,19 @@ class PDSGDMAlgorithm(Algorithm):
         assert self._in_flight is not None
         round, tensors = self._in_flight
         self._in_flight = None
+        self._sent = []
         stats = self.overlapped_gossip.finish(into)
         nonfinite = [] if stats.reported else _nonfinite_names(tensors, stats)
         self.recovery.after_mixing(nonfinite, stats, self.transport, round)
         self.warn_if_identical(stats)
         self.record("gossip", round, stats, tensors.values())
         return round, list(tensors.values())
+
+
+def _have_moved(tensors: list[Tensor], earlier: list[Tensor]) -> bool:
+    """Return whether some tensors have new memory, in which their elements have the same order."""
+    moved = [(new, old) for new, old in zip(tensors, earlier, strict=True) if new.data_ptr() != old.data_ptr()]
+    return bool(moved) and all((new.shape, new.stride()) == (old.shape, old.stride()) for new, old in moved)
 
 
 def _nonfinite_names(tensors: dict[str, Tensor], stats: RoundStats) -> list[str]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
@@ -40,6 +40,13 @@ from decent_opt.state.lora import warn_if_both_factors_train
 from decent_opt.state.param_groups import DUE, ROUND
 from decent_opt.worker.local_step import Scaling
 from decent_opt.worker.worker import Worker
+
+
+class OffloadingOptimizer(Protocol):
+    """The part of a ZeRO optimizer behind `engine.offload_states`."""
+
+    def offload_states(self, include: set[str], *, pin_memory: bool) -> None: ...
+    def reload_states(self) -> None: ...
 
 
 class DecentEngine(EngineExtension):
@@ -76,12 +83,13 @@ class DecentEngine(EngineExtension):
                 }
             )
         masters.clean()
+        self._buffers: dict[str, Tensor] = dict(engine.module.named_buffers())
         self.rounds = Worker(
             cast(torch.optim.Optimizer, self.carrier),
             config.model_copy(update={"shard_group_size": None, "host_size": None}) if masters.shares else config,
             transport,
             self.monitor,
-            dict(engine.module.named_buffers()),
+            self._buffers,
         )
         # Rounds mix the master weights, but DeepSpeed would send gradients, which usually have 16 bits.
         weights = self._trained_masters()
@@ -114,6 +122,7 @@ class DecentEngine(EngineExtension):
     def step(self, *args: Any, **kwargs: Any) -> Any:
         """Run DeepSpeed's step. If it was an optimizer step, count it and run a round if one is due."""
         before = self.engine.global_steps
+        self._follow_buffers()
         self.rounds.before_step()
         self.carrier.follow_schedule()
         with self.masters.postponing_gather() as gathers:
@@ -200,18 +209,20 @@ class DecentEngine(EngineExtension):
 
     def consensus_(self) -> None:
         """Replace each worker's parameters with the average, x_k <- (1/n) sum_j x_j. Collective."""
+        self._follow_buffers()
         self.rounds.consensus_()
-        self.masters.refresh()
+        self._refresh()
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
         """Temporarily replace the parameters with the workers' average, for evaluation or saving. Collective."""
+        self._follow_buffers()
         try:
             with self.rounds.averaged():
-                self.masters.refresh()
+                self._refresh()
                 yield
         finally:
-            self.masters.refresh()
+            self._refresh()
 
     def consensus_distance(self) -> float:
         """Return the consensus distance sqrt((1/n) sum_k ||x_k - xbar||^2). Collective."""
@@ -225,4 +236,19 @@ class DecentEngine(EngineExtension):
     def close(self) -> None:
         """Finish a round in flight and release the process group after the last step. Optional and collective."""
         self.rounds.close()
+        self._refresh()
+
+    def _follow_buffers(self) -> None:
+        if self._buffers:  # `Module.to` replaces them.
+            self._buffers.update(self.engine.module.named_buffers())
+
+    def _refresh(self) -> None:
+        """Update the model from the master weights between two steps, when the script may have offloaded both."""
+        optimizer: OffloadingOptimizer = self.engine.optimizer
+        offloaded = set(getattr(optimizer, "offloaded_states", ()))
+        if offloaded:
+            optimizer.reload_states()
         self.masters.refresh()
+        if offloaded:
+            # If DeepSpeed has pinned buffers, it reloads from them, so they must get the new values.
+            optimizer.offload_states(offloaded, pin_memory=any("pin_buffer" in name for name in vars(optimizer)))

@@ -57,12 +57,13 @@ class OptimizerMirror:
             group.update(source, params=group["params"])
             for shard in group["params"]:
                 entries = self.original.state.get(shard.whole, {})
-                pairs = self._pairs.get(shard, {})
+                pairs = self._pairs.setdefault(shard, {})
                 for key in pairs.keys() - entries.keys():
                     self.local.state[shard].pop(key, None)
                 for key, value in entries.items():
                     if key not in pairs or pairs[key][1] is not value:
                         self.local.state[shard][key] = value.to_local() if isinstance(value, DTensor) else value
+                        pairs[key] = (self.local.state[shard][key], value)
 
     def update_original(self) -> None:
         """Show the script what a step has changed."""

@@ -12,9 +12,10 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt.errors import Unsupported
 from decent_opt.state.ddp_ignored import is_ddp_ignored, leave_alone
+from decent_opt.state.moves import Alias
 
 
-class Shard(nn.Parameter):
+class Shard(Alias):
     """The local shard of a DTensor parameter, which shares the parameter's storage and gradient."""
 
     whole: DTensor
@@ -27,6 +28,11 @@ class Shard(nn.Parameter):
         if is_ddp_ignored(whole):
             leave_alone(shard)
         return shard
+
+    def follow(self) -> None:
+        local = self.whole._local_tensor
+        if (local.data_ptr(), local.device, local.dtype) != (self.data_ptr(), self.device, self.dtype):
+            self.data = local
 
     @property
     def requires_grad(self) -> bool:  # type: ignore[override]

@@ -77,8 +77,8 @@ class _Reads:
         return steps_between >= MIN_STEPS_BETWEEN_READS and not self.is_swapped()
 
     def is_swapped(self) -> bool:
-        """Return whether the weights have changed since the last step."""
-        return not all(map(torch.equal, self._sample(), self._after_step))
+        """Return whether the weights have changed since the last step, other than by a move or a cast."""
+        return not all(torch.equal(new, old.to(new)) for new, old in zip(self._sample(), self._after_step, strict=True))
 
     def _sample(self) -> list[Tensor]:
         return [p.detach().as_strided((min(p.numel(), 64),), (1,)).clone() for p in self._sampled]
