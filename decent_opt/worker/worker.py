@@ -109,6 +109,7 @@ class Worker:
         self.replica = Replica(optimizer, model)
         self._monitor = monitor
         self._closed = False
+        self._is_as_trained = False
         self._state_created = False
         fresh = at_start is None
         learner = optimizer if isinstance(optimizer, LearnsFromAverages) else None
@@ -318,17 +319,25 @@ class Worker:
     def wait_until_read(self) -> None:
         """Wait until the message thread has finished reading the parameters. Call this before changing them."""
         self.algorithm.wait_until_read()
-        follow_aliases(self.optimizer)
+        if not self._is_as_trained:
+            follow_aliases(self.optimizer)
 
     def finish_round(self) -> None:
         """Wait for the round in flight, if there is one, and complete it."""
-        with self._as_trained():
+        with self.as_trained():
             self.algorithm.finish_round()
 
-    def _as_trained(self) -> AbstractContextManager[None]:
-        """Return a context for work between steps, in which the parameters are where the last step had them."""
+    @contextmanager
+    def as_trained(self) -> Iterator[None]:
+        """Put the parameters back where the last step had them, for work between two steps."""
         self.wait_until_read()
-        return self._placement.restored(self.non_optimized.buffers())
+        was_as_trained = self._is_as_trained
+        self._is_as_trained = True
+        try:
+            with self._placement.restored(self.non_optimized.buffers()):
+                yield
+        finally:
+            self._is_as_trained = was_as_trained
 
     def record_gradient_average(self, sent: int, began: float, gradients: Sequence[Tensor]) -> None:
         """Record an exact average of gradients that an integration started at `began` and has just finished."""
@@ -344,7 +353,7 @@ class Worker:
     def consensus_(self) -> None:
         """Replace every worker's parameters and buffers by their average, after completing the round in flight."""
         if not self.alone:
-            with self._as_trained():
+            with self.as_trained():
                 self._consensus.reach_()
 
     @contextmanager
@@ -354,21 +363,21 @@ class Worker:
             yield
             return
         with ExitStack() as block:
-            with self._as_trained():
+            with self.as_trained():
                 block.enter_context(self._consensus.held())
             block.callback(follow_aliases, self.optimizer)  # The script may move its model inside the block.
             yield
 
     def consensus_distance(self) -> float:
         """Return sqrt((1/n) sum_k ||x_k - xbar||^2) of the parameters, exactly."""
-        with self._as_trained():
+        with self.as_trained():
             return 0.0 if self.alone else self._consensus.distance()
 
     # -- saving and loading --------------------------------------------------------------------------------------
 
     def flush_state(self) -> None:
         """Write everything in flight into the optimizer's state. Call this before saving or copying the state."""
-        with self._as_trained():
+        with self.as_trained():
             self.algorithm.flush_state()
 
     def before_load(self, state_dict: dict[str, Any]) -> dict[str, Any]:

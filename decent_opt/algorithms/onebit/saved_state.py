@@ -136,14 +136,16 @@ class SavedState:
         """Take the stored second moments out of the state, and drop received ones that are about other buckets."""
         stored = self._first_entries().pop(MOMENTS, None)
         received = self._exchange.received_moments
-        if stored is not None and not received and are_same(self._last_round.parameters, self._replica.mixed):
+        has_same_parameters = are_same(self._last_round.parameters, self._replica.mixed)
+        if stored is not None and not received and has_same_parameters:
             spans = [second_moment_sync.span(pass_index, state.bucket.numel) for state in buckets]
             sizes = list(map(second_moment_sync.nbytes, spans))
             if sum(sizes) == stored.shape[1]:
                 for state, both in zip(buckets, stored.split(sizes, dim=1), strict=True):
                     sent, answer = both.to(state.bucket.device, torch.uint8)
                     received.append((state, sent, answer))
-        if not {id(state) for state, _, _ in received} <= set(map(id, buckets)):
+        key = bucket_identity if has_same_parameters else id  # Parameters that have moved get new, equal buckets.
+        if not {key(state) for state, _, _ in received} <= set(map(key, buckets)):
             received.clear()
 
     # -- discarding ----------------------------------------------------------------------------------------------
