@@ -26,6 +26,10 @@ _ZERO3 = "deepspeed.runtime.zero.partition_parameters"
 _TRANSFORMERS_ZERO = "transformers.integrations.deepspeed"
 _MEGATRON = "megatron.core.distributed"
 _HOROVOD_OPS = "horovod.torch.mpi_ops"
+COLLECTIVES_OF_SCRIPTS = (
+    "all_reduce reduce broadcast all_gather all_gather_into_tensor all_gather_object broadcast_object_list "
+    "destroy_process_group"
+)
 _FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
 
 # When the patches apply -> (module or class, its attributes, reason).
@@ -98,7 +102,11 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.distributed", "barrier", "Average the replicas at barriers."),
         ("torch.distributed.checkpoint", "save async_save", "Average FSDP2's replicas before their shards are saved."),
         ("torch.distributed.checkpoint.state_dict_saver", "save async_save", "Cover another import path."),
-        ("torch.optim.Optimizer", "__init__", "Find an FSDP2 model's optimizer before its first step."),
+        ("torch.optim.Optimizer", "__init__", "Find a model's optimizers before their first step."),
+        ("torch.nn.utils", "get_total_norm clip_grads_with_norm_", "Let all ranks decide on the same norm."),
+        ("torch.distributed", COLLECTIVES_OF_SCRIPTS, "First join the round of a step that this rank has skipped."),
+        ("torch.optim.Optimizer", "zero_grad", "Notice a skipped step."),
+        ("torch.nn.Module", "zero_grad", "Notice a skipped step."),
         ("torch.utils.data.DataLoader", "__iter__", "Average the replicas at epoch boundaries."),
         ("accelerate.data_loader.DataLoaderShard", "__iter__", "Average the replicas at epoch boundaries."),
         ("torch.amp.GradScaler", "update", "Keep the loss scale equal on all ranks."),

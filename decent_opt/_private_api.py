@@ -376,6 +376,7 @@ LAUNCHER_LOCAL_STEPS = PrivateApi(
             "Tensor._make_wrapper_subclass",
             "amp.GradScaler()._per_optimizer_states",
             "autograd._unsafe_preserve_version_counter",
+            "nn.Module()._forward_pre_hooks",
         ),
         "torch._C._distributed_c10d": ("Backend._get_sequence_number_for_group",),
         "torch.utils._pytree": ("tree_map_only",),

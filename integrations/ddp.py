@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
 from decent_opt import islands
 from decent_opt._private_api import GOSSIP_HOOK
@@ -39,7 +40,8 @@ from decent_opt.integrations._internal.ddp.script_hooks import (
 )
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.optim import Decentralized
-from decent_opt.optim.multi import together
+from decent_opt.optim.multi import CombinedOptimizer, together
+from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.optimizer_state import for_base, restore_own_entries
 from decent_opt.worker.base import wait_as_long_as
 from decent_opt.worker.local_step import Scaling, called, is_state_probe
@@ -207,7 +209,8 @@ class GossipState:
                 "optimizer must be a plain torch optimizer, got one that is already decentralized. Pass its `.base`, "
                 "or do not register gossip_hook."
             )
-        GOSSIP_HOOK.check(optimizer)
+        members = optimizer.joined if isinstance(optimizer, CombinedOptimizer) else [optimizer]
+        GOSSIP_HOOK.check(*members)
         if isinstance(optimizer, LearnsFromAverages):
             raise ConfigError(
                 f"{type(optimizer).__name__} is not supported with a communication hook, because it needs the "
@@ -241,15 +244,20 @@ class GossipState:
         self._warmup_bytes = self._backwards = 0
         self._probe = self._corrects = False
         self._found_inf: Tensor | None = None
-        self._native_scaling = bool(getattr(optimizer, "_step_supports_amp_scaling", False))
-        # Otherwise GradScaler would not call `step` on a rank that overflowed, and that rank would miss a round.
-        optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
+        self._native_scaling = {one: bool(getattr(one, "_step_supports_amp_scaling", False)) for one in members}
         self._loading: dict[str, Any] = {}
-        optimizer.register_state_dict_pre_hook(self._before_save)
-        optimizer.register_load_state_dict_pre_hook(self._before_load)
-        optimizer.register_load_state_dict_post_hook(self._after_load)
-        self._hooks = [optimizer.register_step_pre_hook(hook).id for hook in (self._call_closure, self._before_step)]
-        optimizer.register_step_post_hook(self._after_step)
+        self._handles: list[RemovableHandle] = []
+        for member in members:
+            # Otherwise GradScaler would not call `step` on a rank that overflowed, and that rank would miss a round.
+            member._step_supports_amp_scaling = True  # type: ignore[attr-defined]
+            self._handles += [
+                member.register_state_dict_pre_hook(self._before_save),
+                member.register_load_state_dict_pre_hook(self._before_load),
+                member.register_load_state_dict_post_hook(self._after_load),
+                member.register_step_pre_hook(self._call_closure),
+                member.register_step_pre_hook(self._before_step),
+                member.register_step_post_hook(self._after_step),
+            ]
 
     def _before_save(self, _: torch.optim.Optimizer) -> None:
         self.rounds.flush_state()
@@ -283,11 +291,11 @@ class GossipState:
         self._corrects = steps_alone and self.rounds.local_step.prepare(optimizer, scaling)
         if scaling.found_inf is None:
             return
-        parameters = list(self.rounds.replica.every_parameter().values())
-        if self._corrects or not self._native_scaling:
+        parameters = parameters_of(optimizer)
+        if self._corrects or not self._native_scaling[optimizer]:
             scaling.unscale_(parameters)
             optimizer.grad_scale = None  # type: ignore[attr-defined]
-        if not self._native_scaling:
+        if not self._native_scaling[optimizer]:
             if scaling.overflowed:
                 # Without gradients the optimizer's step changes nothing, which is how to skip it from a hook.
                 self._overflowed = [(p, p.grad) for p in parameters if p.grad is not None]
@@ -301,14 +309,18 @@ class GossipState:
         self._hidden.__exit__(None, None, None)
         if self._corrects:
             self.rounds.local_step.complete(optimizer, self._found_inf)
-            for key in self._hooks:  # Run our hooks after the others, which may modify gradients.
-                optimizer._optimizer_step_pre_hooks.move_to_end(key)  # type: ignore[attr-defined]
+            for handle in self._handles:  # Run our hooks after the others, which may modify gradients.
+                if handle.id in optimizer._optimizer_step_pre_hooks:
+                    optimizer._optimizer_step_pre_hooks.move_to_end(handle.id)  # type: ignore[attr-defined]
         for parameter, gradient in self._overflowed:
             parameter.grad = gradient
         self._overflowed = []
         if self._probe:
             return
         self._backwards = 0
+        self._end_update(optimizer)
+
+    def _end_update(self, member: torch.optim.Optimizer) -> None:
         self.rounds.after_step()
 
     def all_reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:

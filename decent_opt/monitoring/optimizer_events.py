@@ -79,6 +79,13 @@ def members_of(optimizer: Optimizer) -> list[Optimizer]:
     return list(dict.fromkeys(one for one in found if isinstance(one, Optimizer) and one is not optimizer))
 
 
+def is_container(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer has members, and no parameter that they lack."""
+    members = members_of(optimizer)
+    held = {id(p) for member in members for group in member.param_groups for p in group["params"]}
+    return bool(members) and all(id(p) in held for group in optimizer.param_groups for p in group["params"])
+
+
 @once
 def follow_scalers() -> None:
     """Make `scaled_step` work."""

@@ -100,7 +100,7 @@ class ConnectedOptimizer(OptimizerWrapper):
         self._chooses_method = False
         if isinstance(self._config, ConfigError):
             return
-        optimizers = getattr(self.mixed, "optimizers", [self.mixed])
+        optimizers = getattr(self.mixed, "joined", [self.mixed])
         if (reason := reason_for_allreduce(optimizers, self._config, workers)) is not None:
             self._default = DefaultAllReduce(self._config, reason, frozenset(self.mixed.param_groups[0]))
             self._config = DecentConfig.load(self._config, algorithm="allreduce")

@@ -144,13 +144,13 @@ class CombinedOptimizer(torch.optim.Optimizer):
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         # Skip torch's constructor, which would create separate parameter groups and state.
-        self.optimizers = list(optimizers)
-        self.state = CombinedState(self.optimizers)  # type: ignore[assignment]
+        self.joined = list(optimizers)
+        self.state = CombinedState(self.joined)  # type: ignore[assignment]
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
         """The parameter groups of all optimizers, in order."""
-        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        return [group for optimizer in self.joined for group in optimizer.param_groups]
 
 
 class CombinedState(MutableMapping[Tensor, dict[str, Any]]):

@@ -261,7 +261,7 @@ def _register_aliases(optimizer: torch.optim.Optimizer) -> None:
 
     Such a group is either new or comes from an older checkpoint, which stored hyperparameters only under option names.
     """
-    for member in getattr(optimizer, "optimizers", [optimizer]):  # a model may have several joined optimizers
+    for member in getattr(optimizer, "joined", [optimizer]):  # a model may have several joined optimizers
         new = [group for group in member.param_groups if SHOWN not in group]
         if not new:
             continue

@@ -149,7 +149,7 @@ class Replica(Mixer):
         self._seen: list[Tensor] = []  # kept alive so that their ids are not reused
         self.on_change: Callable[[dict[str, Tensor]], None] = lambda trainable: None
         self.keeps: Callable[[Tensor], bool] = lambda parameter: True
-        self.stepping = getattr(optimizer, "optimizers", [optimizer])  # a model may have several joined optimizers
+        self.stepping = getattr(optimizer, "joined", [optimizer])  # a model may have several joined optimizers
         self.kind = " and ".join(type(one).__name__ for one in self.stepping)
         found = [weight_like_state_of(one) for one in self.stepping]
         self.weight_like = [entry for weight_like in found if weight_like is not None for entry in weight_like.steering]

@@ -394,5 +394,5 @@ def _fingerprint(
             f'algorithm must be "pd" or "cpd" with LocalAdamW, which takes local steps, got "{config.algorithm}". '
             "Use decentralize() with torch.optim.AdamW."
         )
-    optimizers = getattr(optimizer, "optimizers", [optimizer])
+    optimizers = getattr(optimizer, "joined", [optimizer])
     return method_fingerprint(config) | replica_fingerprint(optimizers, config, model, fresh)

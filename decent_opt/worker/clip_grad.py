@@ -32,6 +32,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 from torch.nn import utils
+from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 
 from decent_opt._compile import untraced
 from decent_opt.algorithms.base import Algorithm, SharedMomentum
@@ -104,7 +105,7 @@ def clip_grad_norm_(
         local_norm = squares.sqrt()
     else:
         gradients = ([p.grad for p in on_mesh] for on_mesh in by_mesh.values())
-        norms = [utils.get_total_norm(on_mesh, 2, error_if_nonfinite, foreach) for on_mesh in gradients]
+        norms = [get_total_norm(on_mesh, 2, error_if_nonfinite, foreach) for on_mesh in gradients]
         full_norms = (part.full_tensor() if hasattr(part, "full_tensor") else part for part in norms)
         local_norm = reduce(torch.hypot, (part.float() for part in full_norms))
     averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.algorithm.group[STEP])
@@ -120,7 +121,7 @@ def clip_grad_norm_(
             rounds.sharded_state.take_from_keeper_(norm, next(iter(corrected.values())))
 
     for on_mesh in by_mesh.values():
-        utils.clip_grads_with_norm_(on_mesh, max_norm, norm, foreach)
+        clip_grads_with_norm_(on_mesh, max_norm, norm, foreach)
     return norm
 
 

@@ -223,7 +223,7 @@ class LocalStep:
     def _step_unless_recovering(self, base: torch.optim.Optimizer, closure: Closure | None) -> Any:
         """Step the base optimizer, unless this worker is still recovering from non-finite values."""
         if not self.algorithm.recovery.is_recovering():
-            return base.step(closure)
+            return base.step() if closure is None else base.step(closure)  # A container may take no closure.
         with torch.enable_grad():
             loss = None if closure is None else closure()
         if hasattr(base, "sit_out"):  # its step is collective among the ranks of a replica, as in sharded Muon

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 
 class LauncherState:
-    """Apart from `kept`, it keeps none of the script's objects alive."""
+    """Apart from `kept` and `open_steps`, it keeps none of the script's objects alive."""
 
     def __init__(self) -> None:
         # decisions
@@ -45,8 +45,13 @@ class LauncherState:
         self.has_used_own_replica = False
         self.saves = 0  # the averages that saves of sharded models have caused
 
+        # local steps, in `launcher/stages.py` and `launcher/skips.py`
+        self.optimizers: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # oldest first
+        self.open_steps: dict[object, Callable[[], None]] = {}  # by worker, the function that ends its step
+        self.skip_step: Callable[[], Callable[[], None] | None] = lambda: None  # a weak reference
+        self.has_cleared_gradients = True  # since the last training pass
+
         # local steps under FSDP2, in `launcher/fsdp_loops.py`
-        self.optimizers: WeakSet[Optimizer] = WeakSet()
         self.pending_loops: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()
         self.sharded_loops: WeakSet[Any] = WeakSet()
         self.replica_transports: dict[Any, Any] = {}  # by mesh, to the ranks that hold the same shards

@@ -52,6 +52,7 @@ from decent_opt.integrations._internal.launcher.messages import (
 from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
+from decent_opt.integrations._internal.launcher.skips import follow_skips
 from decent_opt.integrations._internal.launcher_state import script
 
 Pair = tuple[nn.Module, Optimizer]
@@ -191,6 +192,8 @@ def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) ->
             decentralized = accelerate.decentralized(ready[id(optimizer)])
             register_for_averaging(decentralized)
             average_before(model, decentralized.local_worker, "eval")
+            if accelerator.num_processes > 1:  # Otherwise no wrapper keeps the hook out of the model's pickles.
+                follow_skips(engine, decentralized.skip_step)
             wrap_clipping(accelerator, with_shared_norm)
             _require_all_ranks_to_save(accelerator)
     return ready

@@ -29,7 +29,8 @@ from decent_opt._patching import after_import, patch
 from decent_opt.buckets.collectives import average_
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
+from decent_opt.integrations._internal.launcher.rendezvous import BARRIERS, Point, Rendezvous
+from decent_opt.integrations._internal.launcher.skips import end_open_steps, reach
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.state.initial_sync import differing
@@ -101,10 +102,12 @@ def register_for_averaging(mixing: Any) -> None:
     if script.rendezvous is not None:
         script.rendezvous.close()
         script.rendezvous = None
+        script.skip_step = lambda: None
     if any(worker.alone or worker.elastic is not None for worker in registered()):
         return
-    script.rendezvous = Rendezvous([transport for worker in registered() for transport in worker.transports])
-    Replacements().before(rounds, "before_step", _count_step)
+    transports = [transport for worker in registered() for transport in worker.transports]
+    script.rendezvous = Rendezvous(transports, rounds.replica.device)
+    Replacements().before(rounds, "before_step", functools.partial(_count_step, rounds))
 
 
 def average_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
@@ -128,6 +131,7 @@ def average_replicas() -> None:
     Raises:
         Disagreement: If the ranks do not call this after the same step.
     """
+    reach(BARRIERS)
     if _stepped() and script.rendezvous is not None:
         script.rendezvous.barrier()
     _average()
@@ -141,12 +145,14 @@ def average_for_saving() -> bool:
     rendezvous = script.rendezvous
     if not dist.is_initialized() or threading.current_thread() is not threading.main_thread():
         return False
+    end_open_steps()
     if rendezvous is None:
         _average()
         return True
     callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
     if any(name.startswith("torch.distributed.checkpoint.") for name in callers):
         # These functions are collective. `all_arrive` could be misled by the collectives of an asynchronous save.
+        reach(BARRIERS)
         rendezvous.barrier()
     elif not rendezvous.all_arrive(Point.SAVE):
         _meet_if_all_arrive()  # The others may be waiting at a barrier.
@@ -195,8 +201,11 @@ def _rounds(mixing: Any) -> Worker:
     return rounds
 
 
-def _count_step() -> None:
-    if script.rendezvous is not None:
+@untraced
+def _count_step(rounds: Worker) -> None:
+    if rounds not in registered()[-1:]:  # With several models, a rank cannot tell whose step it has missed.
+        script.skip_step = lambda: None
+    if script.rendezvous is not None and rounds not in script.open_steps:
         script.rendezvous.count_step()
 
 
@@ -223,6 +232,7 @@ def _average() -> None:
 
 def _meet_if_all_arrive() -> None:
     """Average the replicas, unless some ranks skip this point."""
+    end_open_steps()
     if script.rendezvous is None:
         _average()
         return
@@ -242,7 +252,10 @@ def _meet_if_all_arrive() -> None:
 
 
 def _before_read(model: nn.Module, method: str) -> None:
-    if (reads := script.reads.get(model)) is not None and reads.wants_average(method):
+    if (reads := script.reads.get(model)) is None:
+        return
+    end_open_steps()
+    if reads.wants_average(method):
         # Between a forward and a backward pass, autograd would reject the changed weights. It uses them instead.
         tensors = tuple(t for t in (*model.parameters(), *model.buffers()) if not t.is_inference())
         with torch.autograd._unsafe_preserve_version_counter(tensors):

@@ -1,6 +1,6 @@
 """Run a plain FSDP2 loop with a method that takes local steps.
 
-At the first training pass, `decentralize` wraps a mirror of the script's optimizer, which then takes its steps.
+At the first training pass, `decentralize` wraps mirrors of the script's optimizers, which then take their steps.
 
 The DTensors still claim to be replicated across hosts, so `torch.distributed.checkpoint` writes each shard from an
 arbitrary replica. Weights and moments are therefore averaged before they are saved. The method's own state, such as
@@ -9,7 +9,6 @@ public copies, restarts from the average, so the checkpoint is that of a plain r
 
 from __future__ import annotations
 
-import gc
 from contextlib import closing
 from functools import wraps
 from types import MethodType
@@ -41,18 +40,13 @@ from decent_opt.integrations._internal.launcher.averaging import (
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced
 from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.skips import count_pass, follow_skips
+from decent_opt.integrations._internal.launcher.stages import Loop, choose_members, holds_any
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.fsdp import decentralize
-from decent_opt.monitoring.optimizer_events import Order, subscribe
+from decent_opt.monitoring.optimizer_events import Order, is_container, subscribe
 from decent_opt.state.initial_sync import broadcast_differing_, differing
 from decent_opt.worker.local_step import Closure, is_state_probe
-
-_ONE_OPTIMIZER = (
-    'An FSDP2 model must have one optimizer with local steps, got a second one. Use algorithm="sparse", or add to the '
-    "script:"
-    "\n    from decent_opt.integrations.fsdp import decentralize"
-    "\n    first, second = decentralize(model, [first, second])"
-)
 
 
 class PendingLoop:
@@ -71,91 +65,136 @@ class PendingLoop:
         if not uses_own_all_reduce(model):  # The script has called decent-opt itself.
             del script.pending_loops[model]
             return
-        trained = {id(p) for p in _sharded_parameters(model) if p.requires_grad}
-        if sum(_holds_any(optimizer, trained) for optimizer in script.optimizers) > 1:
-            gc.collect()  # Some ranks may not have freed a discarded optimizer yet.
-        optimizers = [optimizer for optimizer in script.optimizers if _holds_any(optimizer, trained)]
-        if len(optimizers) > 1:
-            raise ConfigError(_ONE_OPTIMIZER)
-        if optimizers:
+        parameters = _sharded_parameters(model)
+        trained = {id(p) for p in parameters if p.requires_grad}
+        if any(holds_any(one, trained) for one in script.optimizers) and (members := choose_members(parameters, [])):
             del script.pending_loops[model]
-            script.sharded_loops.add(ShardedLoop(model, optimizers[0], self._mesh))
+            script.sharded_loops.add(ShardedLoop(model, members, self._mesh))
         elif trained and not self._has_told:
             self._has_told = True
             print_rank0(f"{type(model).__name__} is not compressed until a torch optimizer holds its parameters.")
 
 
-class ShardedLoop:
-    """Local steps for the script's model and optimizer, whose hooks keep this object alive. Construction is collective.
+class ShardedLoop(Loop):
+    """Local steps for the script's model, whose hooks keep this object alive. Construction is collective.
 
     Raises:
         ConfigError, Disagreement: On every rank, as in `decentralize`.
     """
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer, mesh: DeviceMesh) -> None:
+    def __init__(self, model: nn.Module, members: list[Optimizer], mesh: DeviceMesh) -> None:
         patch_local_steps()
         _patch_sharded_loops()
-        self._mirror = OptimizerMirror(optimizer)
-        config = without_layout(merge(), mesh)
-        self._stepping = decentralize(model, self._mirror.local, choose_method=False, config=config)
-        self.rounds = self._stepping.local_worker
-        self._mirror.update_original()
-        self._parameters = set(map(id, _sharded_parameters(model)))
-        self._is_stepping = False
-
-        self._replace_step(optimizer)
-        optimizer.register_state_dict_pre_hook(self._before_save)
-        optimizer.register_load_state_dict_post_hook(self._after_load)
+        self._model = model
+        self._mesh = mesh
+        self._is_in_step = False  # including the script's step hooks
+        self._parameters: set[int] = set()
+        super().__init__(members)
+        for optimizer in list(script.optimizers):
+            self.replace_step(optimizer)
         model.register_load_state_dict_pre_hook(lambda *_: self.rounds.wait_until_read())
-        stop_watching(model)
-        script.inspected_optimizers.add(optimizer)
-        script.replica_transports[mesh] = self.rounds.transport
-        register_for_averaging(self._stepping)
-        average_before(model, self.rounds, "eval")
-        what = f"{type(model).__name__} with FSDP2 in {mesh.size(0)} shard groups"
-        tell_replaced(what, mesh.size(), [], merge(), self.rounds.config)
+        with torch.enable_grad():
+            count_pass(model)  # This pass has begun without the hook.
+
+    def consensus_(self) -> None:
+        super().consensus_()
+        free_gathered(self._model)
 
     def check_step(self, optimizer: Optimizer) -> None:
         """Raise `ConfigError` for a step that would update the model without rounds, so that its replicas diverge."""
-        if self._is_stepping or not _holds_any(optimizer, self._parameters) or is_state_probe(optimizer, None):
-            return
-        if optimizer is not self._mirror.original:
-            raise ConfigError(_ONE_OPTIMIZER)
-        raise ConfigError(
-            "The script must call optimizer.step() with local steps under FSDP2, got a reference to that method from "
-            "before the first forward pass. Use `lambda: optimizer.step()` in its place."
-        )
+        if not self._is_in_step and self._is_update(optimizer):
+            raise ConfigError(
+                "The script must call optimizer.step() with local steps under FSDP2, got a reference to that method "
+                "from before the first forward pass, or an optimizer that was created without the model's parameters."
+            )
 
-    def _replace_step(self, optimizer: Optimizer) -> None:
+    def replace_step(self, optimizer: Optimizer) -> None:
+        """Take the steps of an optimizer if it has parameters of the model, even if it is for a later stage."""
+        self._parameters = set(map(id, _sharded_parameters(self._model)))  # A load with `assign` replaces them.
+        if not holds_any(optimizer, self._parameters):
+            return
         plain_step = optimizer.step
 
         @wraps(getattr(plain_step, "__func__", plain_step))  # This keeps the mark that a scheduler has set.
-        def step(optimizer: Optimizer, closure: Closure | None = None) -> Any:
-            return plain_step() if is_state_probe(optimizer, closure) else self._step_with_hooks(optimizer, closure)
+        def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+            if not self._is_update(optimizer):
+                return plain_step(*args, **kwargs)
+            return self._step_with_hooks(optimizer, *args, **kwargs)
 
-        # With this flag a GradScaler calls `step` on every rank, even after an overflow, so that all of them reject it.
-        vars(optimizer).update(step=MethodType(step, optimizer), _step_supports_amp_scaling=True)
+        vars(optimizer)["step"] = MethodType(step, optimizer)
+
+    def _is_update(self, optimizer: Optimizer) -> bool:
+        """Return whether the step that an optimizer begins trains the model by itself."""
+        is_of_model = optimizer in self.members or holds_any(optimizer, self._parameters)
+        return is_of_model and not (is_container(optimizer) or is_state_probe(optimizer, None))
+
+    def _attach(self) -> None:
+        model = self._model
+        mesh = self._mesh
+        self._mirrors = {member: OptimizerMirror(member) for member in self.members}
+        bases = [mirror.local for mirror in self._mirrors.values()]
+        config = without_layout(merge(), mesh)
+        with torch.no_grad():
+            if len(bases) == 1:
+                wrappers = [decentralize(model, bases[0], choose_method=False, config=config)]
+            else:
+                wrappers = decentralize(model, bases, choose_method=False, config=config)
+        self._wrappers = dict(zip(self.members, wrappers, strict=True))
+        self.rounds = wrappers[-1].local_worker
+        vars(wrappers[-1])["counts_steps"] = False  # The script may step the members in any order.
+        self._handles = []
+        for member, mirror in self._mirrors.items():
+            mirror.update_original()
+            # With this flag a GradScaler calls `step` on every rank, even after an overflow, so that all reject it.
+            vars(member)["_step_supports_amp_scaling"] = True
+            self._handles.append(member.register_state_dict_pre_hook(self._before_save))
+            self._handles.append(member.register_load_state_dict_post_hook(self._after_load))
+        stop_watching(model)
+        script.inspected_optimizers.update(self.members)
+        script.replica_transports[mesh] = self.rounds.transport
+        register_for_averaging(self)
+        average_before(model, self.rounds, "eval")
+        follow_skips(model, self._skip_step)
+        what = f"{type(model).__name__} with FSDP2 in {mesh.size(0)} shard groups"
+        tell_replaced(what, mesh.size(), [], merge(), self.rounds.config)
+
+    def _detach(self) -> None:
+        for handle in self._handles:
+            handle.remove()
 
     @untraced
-    def _step_with_hooks(self, optimizer: Optimizer, closure: Closure | None) -> Any:
+    def _step_with_hooks(self, optimizer: Optimizer, closure: Closure | None = None) -> Any:
+        if optimizer not in self.members:
+            self.begin_stage(optimizer, _sharded_parameters(self._model))
         vars(optimizer)["_opt_called"] = True  # Otherwise a scheduler warns about the order of the calls.
-        self._is_stepping = True
+        self._is_in_step = True
         try:
             return Optimizer.profile_hook_step(self._step)(optimizer, closure=closure)
         finally:
-            self._is_stepping = False
+            self._is_in_step = False
 
     def _step(self, optimizer: Optimizer, closure: Closure | None = None) -> Any:
+        self._begin_update(optimizer)
         self._adopt_changes()
-        vars(self._stepping)["found_inf"] = getattr(optimizer, "found_inf", None)
-        loss = self._stepping.step(closure)
-        self._mirror.update_original()
+        vars(self._wrappers[optimizer])["found_inf"] = getattr(optimizer, "found_inf", None)
+        loss = self._wrappers[optimizer].step(closure)
+        self._end_update(optimizer)
+        self._mirrors[optimizer].update_original()
         return loss
 
+    def _step_without_gradients(self, member: Optimizer) -> None:
+        self._step(member)
+
+    def _count_step(self) -> None:
+        self.rounds.after_step()
+        if not self._is_in_step:  # The script may have evaluated since the update.
+            free_gathered(self._model)
+
     def _adopt_changes(self) -> None:
-        for group in self._mirror.added_groups():
-            self._stepping.add_param_group(group)
-        self._mirror.update_local()
+        for member, mirror in self._mirrors.items():
+            for group in mirror.added_groups():
+                self._wrappers[member].add_param_group(group)
+            mirror.update_local()
 
     @torch.no_grad()
     def _before_save(self, _: Optimizer) -> None:
@@ -169,9 +208,11 @@ class ShardedLoop:
     def _after_load(self, _: Optimizer) -> None:
         """Restart the method, whose public copies and pending corrections belong to the previous weights."""
         self._adopt_changes()
-        self._stepping.load_state_dict(self._stepping.plain_state_dict())
-        self._mirror.update_original()
-        register_for_averaging(self._stepping)
+        states = [wrapper.plain_state_dict() for wrapper in self._wrappers.values()]
+        for member, state in zip(self.members, states, strict=True):
+            self._wrappers[member].load_state_dict(state)
+            self._mirrors[member].update_original()
+        register_for_averaging(self)
 
 
 @once
@@ -190,6 +231,12 @@ def _patch_sharded_loops() -> None:
 
     patch("torch.nn.Module", state_dict=average_at_state_dict)
     subscribe("before_step", Order.METHOD, _check_step)
+    subscribe("create", Order.METHOD, _replace_step)
+
+
+def _replace_step(optimizer: Optimizer) -> None:
+    for loop in script.sharded_loops:
+        loop.replace_step(optimizer)
 
 
 @untraced
@@ -220,7 +267,3 @@ def _shards_on(mesh: DeviceMesh, module: nn.Module) -> dict[str, torch.Tensor]:
 def _sharded_parameters(model: nn.Module) -> list[nn.Parameter]:
     """Return the DTensors that optimizers hold. After an evaluation, `parameters()` may yield gathered tensors."""
     return [parameter.sharded_param for parameter in fsdp_parameters(fsdp_groups(model))]
-
-
-def _holds_any(optimizer: Optimizer, ids: set[int]) -> bool:
-    return any(id(p) in ids for group in optimizer.param_groups for p in group["params"])

@@ -22,6 +22,7 @@ from decent_opt._compile import untraced
 from decent_opt._patching import once, patch_everywhere
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import merge
+from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
 from decent_opt.integrations._internal.launcher.averaging import (
@@ -31,12 +32,18 @@ from decent_opt.integrations._internal.launcher.averaging import (
 )
 from decent_opt.integrations._internal.launcher.messages import tell_replaced, workers
 from decent_opt.integrations._internal.launcher.scalars import patch_scalars, with_shared_norm
+from decent_opt.integrations._internal.launcher.skips import follow_skips, patch_skips
+from decent_opt.integrations._internal.launcher.stages import Loop, choose_members
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.ddp import GossipState, disable_grad_sync, gossip_hook
-from decent_opt.monitoring.optimizer_events import Order, subscribe
+from decent_opt.monitoring.optimizer_events import Order, is_container, subscribe
 from decent_opt.monitoring.optimizer_steps import trains
+from decent_opt.optim.multi import CombinedOptimizer
+from decent_opt.state.optimizer_state import remove_own_entries
+from decent_opt.state.saved_options import saved_method
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker import clip_grad
+from decent_opt.worker.local_step import is_state_probe
 
 
 @once
@@ -47,12 +54,12 @@ def patch_local_steps() -> None:
     patch_everywhere("torch.nn.utils", "clip_grad_norm_", clip)
     patch_averaging_points()
     patch_scalars()
+    patch_skips()
     subscribe("after_step", Order.METHOD, _after_step)
-    # `fsdp_loops.py` needs a model's optimizer before the first backward pass.
-    subscribe("create", Order.METHOD, lambda optimizer: script.optimizers.add(optimizer))
+    subscribe("create", Order.METHOD, lambda optimizer: script.optimizers.setdefault(optimizer, None))
 
 
-class LauncherGossipState(GossipState):
+class LauncherGossipState(Loop, GossipState):
     """A `GossipState` that works with any DDP model.
 
     After the warm-up, DDP's synchronization is disabled, so it no longer all-reduces the map of used parameters. With
@@ -61,7 +68,16 @@ class LauncherGossipState(GossipState):
 
     def __init__(self, optimizer: Optimizer, model: DistributedDataParallel) -> None:
         self.model = model
-        config = resolve(None, {})
+        self._config = resolve(None, {})
+        Loop.__init__(self, choose_members(model.parameters(), [optimizer]))
+        # The garbage collector cannot see a cycle through DDP's C++ reducer, so only DDP's own list holds this state.
+        model.register_comm_hook(proxy(self), gossip_hook)
+        model._comm_hooks[-1] = (gossip_hook, self)
+
+    def _attach(self) -> None:
+        model = self.model
+        optimizer = self.members[0] if len(self.members) == 1 else CombinedOptimizer(self.members)
+        config = self._config
         self._hosts, options = choose_hosts(model, optimizer, getattr(config, "host_size", None))
         if isinstance(config, DecentConfig):  # Otherwise `--config` would override these options.
             options = {"config": config, **options}
@@ -69,22 +85,41 @@ class LauncherGossipState(GossipState):
         find_unused = model.find_unused_parameters
         model.find_unused_parameters = False
         try:
-            super().__init__(optimizer, ddp=model, **options)
+            GossipState.__init__(self, optimizer, ddp=model, **options)
         finally:
             model.find_unused_parameters = find_unused
-        # The garbage collector cannot see a cycle through DDP's C++ reducer, so only DDP's own list holds this state.
-        model.register_comm_hook(proxy(self), gossip_hook)
-        model._comm_hooks[-1] = (gossip_hook, self)
         self._guard = None if self._hosts is None else DriftGuard(model, self.rounds)
         suggest_hosts(model, self.rounds)
+        script.inspected_optimizers.update(self.members)
+        register_for_averaging(self)
+        average_before(model.module, self.rounds, "eval", "state_dict")
+        follow_skips(model, self._skip_step)
+        what = f"{type(model.module).__name__} with {self.rounds.replica.kind}"
+        tell_replaced(what, workers(), [], merge(), self.rounds.config)
+
+    def _detach(self) -> None:
+        # A checkpoint may have selected the method.
+        self._config = resolve_method(self.rounds.requested, saved=saved_method(self.rounds.group)).config
+        for handle in self._handles:
+            handle.remove()
+        for member in self.members:
+            vars(member)["_step_supports_amp_scaling"] = self._native_scaling[member]
+            remove_own_entries(member)
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if self._guard is not None:
-            self._guard.before_step()
+        if not is_state_probe(optimizer, None):
+            self._begin_update(optimizer)
         super()._before_step(optimizer, args, kwargs)
+        # This collective comes last, because only now can a host that skips this step know of it.
+        if self._guard is not None and not (self._stepped or self._probe):
+            self._guard.before_step()
 
-    def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        super()._after_step(optimizer, args, kwargs)
+    def _step_without_gradients(self, member: Optimizer) -> None:
+        self._before_step(member, (member,), {})
+        self._after_step(member, (member,), {})
+
+    def _count_step(self) -> None:
+        self.rounds.after_step()
         if self.rounds.averages_gradients:
             return
         if self._hosts is not None:
@@ -97,10 +132,6 @@ class LauncherGossipState(GossipState):
             disable_grad_sync(self.model)
             self.model.gradient_as_bucket_view = as_bucket_view
 
-    def consensus_(self) -> None:
-        """Replace all replicas with their average. This is a collective call."""
-        self.rounds.consensus_()
-
 
 def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Wrap `clip_grad_norm_` so that `max_norm` applies to the mean gradient of all workers, as under DDP."""
@@ -108,8 +139,7 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     @functools.wraps(clip)
     def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
         parameters = clip_grad.listed(parameters)
-        hooks = (state for model in script.ddp_models for _, state in model._comm_hooks)
-        for state in (*(hook for hook in hooks if isinstance(hook, LauncherGossipState)), *script.sharded_loops):
+        for state in (*filter(None, map(_state_of, script.ddp_models)), *script.sharded_loops):
             if clip_grad.estimates_mean(state.rounds, parameters):
                 return clip_grad.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
         with ExitStack() as stack:
@@ -122,6 +152,14 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
 
 def begin_first_step(optimizer: Optimizer, model: DistributedDataParallel, has_closure: bool) -> None:
     """Start local steps with this step, or after it if its gradients are not known or belong to a host. Collective."""
+    if is_container(optimizer):  # Its members step next.
+        return
+    if (state := _state_of(model)) is not None:
+        if is_state_probe(optimizer, None):
+            script.inspected_optimizers.discard(optimizer)
+        else:
+            state.begin_stage(optimizer, model.parameters())
+        return
     first = script.first_gradients.get(model)
     has_hosts = getattr(resolve(None, {}), "host_size", None) not in (None, 1)
     if first is None or not first.has_backward or has_closure or has_hosts:
@@ -139,12 +177,11 @@ def _after_step(optimizer: Optimizer) -> None:
 
 @untraced
 def _start(optimizer: Optimizer, model: DistributedDataParallel) -> LauncherGossipState:
-    state = LauncherGossipState(optimizer, model)
-    register_for_averaging(state)
-    average_before(model.module, state.rounds, "eval", "state_dict")
-    names = f"{type(model.module).__name__} with {type(optimizer).__name__}"
-    tell_replaced(names, workers(), [], merge(), state.rounds.config)
-    return state
+    return LauncherGossipState(optimizer, model)
+
+
+def _state_of(model: DistributedDataParallel) -> LauncherGossipState | None:
+    return next((state for _, state in model._comm_hooks if isinstance(state, LauncherGossipState)), None)
 
 
 def has_own_gossip_hook(model: DistributedDataParallel) -> bool:
@@ -168,14 +205,7 @@ def check_loop(model: DistributedDataParallel, optimizer: Optimizer, lines_to_ad
             f"The optimizer must compute the loss once per step, got {type(optimizer).__name__}. "
             f"Add to the script:{lines_to_add()}"
         )
-    if any(isinstance(state, LauncherGossipState) for _, state in model._comm_hooks):
-        raise ConfigError(
-            'A model must have one optimizer with local steps, got a second one. Use algorithm="allreduce", or add to '
-            "the script:"
-            "\n    from decent_opt.integrations.ddp import decentralize"
-            "\n    first, second = decentralize(model, [first, second])"
-        )
-    if model._comm_hooks:
+    if model._comm_hooks and _state_of(model) is None:
         hook = model._comm_hooks[0][0]
         raise ConfigError(
             "The model must not have a communication hook with local steps, which send no gradients, got "

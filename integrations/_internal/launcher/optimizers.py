@@ -24,7 +24,7 @@ from decent_opt.integrations._internal.launcher.messages import print_rank0, wor
 from decent_opt.integrations._internal.launcher.options import uses_allreduce
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import is_active
-from decent_opt.monitoring.optimizer_events import Order, subscribe
+from decent_opt.monitoring.optimizer_events import Order, members_of, subscribe
 from decent_opt.monitoring.optimizer_steps import has_gradient, observe_optimizers, trains
 from decent_opt.monitoring.process import is_decentralized
 
@@ -59,6 +59,7 @@ def enable_local_steps() -> None:
 def _after_load(optimizer: Optimizer) -> None:
     if takes_local_steps(optimizer):  # A saved run resumes with the method that it was saved with.
         script.resumed_optimizers.add(optimizer)
+        script.optimizers.setdefault(optimizer, None)
         leave_to_local_steps(optimizer)
         enable_local_steps()
 
@@ -67,7 +68,7 @@ def _before_step(optimizer: Optimizer, has_closure: bool) -> None:
     if optimizer in script.inspected_optimizers:
         return
     if is_decentralized(optimizer):
-        script.inspected_optimizers.update((optimizer, vars(optimizer)["base"]))  # The base optimizer steps next.
+        _leave_to_script(optimizer)
         return
     model = next((model for model in script.ddp_models if trains(optimizer, model)), None)
     if model is None and not has_closure and not has_gradient(optimizer):
@@ -80,7 +81,7 @@ def _before_step(optimizer: Optimizer, has_closure: bool) -> None:
     if model is None:
         _report_unserved(optimizer)
         return
-    if optimizer not in script.resumed_optimizers and uses_allreduce():
+    if uses_allreduce() and not (optimizer in script.resumed_optimizers or _has_local_steps(model)):
         return
     from decent_opt.integrations._internal.launcher import loops
 
@@ -88,6 +89,18 @@ def _before_step(optimizer: Optimizer, has_closure: bool) -> None:
         loops.patch_local_steps()
         loops.check_loop(model, optimizer, partial(lines_to_add, optimizer))
         loops.begin_first_step(optimizer, model, has_closure)
+
+
+def _leave_to_script(optimizer: Optimizer) -> None:
+    """Never inspect an optimizer that the script has decentralized, or those inside it, which step next."""
+    script.inspected_optimizers.add(optimizer)
+    for member in members_of(optimizer):
+        if member not in script.inspected_optimizers:
+            _leave_to_script(member)
+
+
+def _has_local_steps(model: nn.parallel.DistributedDataParallel) -> bool:
+    return any(state is loop for _, state in model._comm_hooks for loop in script.averaged_at)
 
 
 def _report_unserved(optimizer: Optimizer) -> None:

@@ -6,7 +6,7 @@ too, or until one of them has moved past it. A thread publishes the position of 
 never wait for the store.
 
 The same positions reveal ranks that have taken different numbers of steps, which would otherwise wait for each other
-until the timeout.
+until the timeout. A rank that has skipped a step finds in them what it has missed (`skips.py`).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import os
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -37,6 +38,16 @@ from decent_opt.errors import Disagreement, PeerLost
 PUBLISH_SECONDS = 0.1  # The interval at which the thread publishes a position that has changed.
 STALL_SECONDS = 5.0  # How long a rank must stand still before the thread checks for a deadlock.
 CHECK_SECONDS = 30.0  # After this, a barrier waits in a collective instead, which also notices a peer that has died.
+HISTORY = 32  # The number of changes in the steps' counts that a rank publishes.
+
+# What a rank counts between two steps.
+PASSES = "passes"
+FIRST_PASSES = "passes after zero_grad"
+COLLECTIVES = "collectives"
+BARRIERS = "barriers"
+NORMS = "norms"
+STAGES = "stages"
+
 _COUNTING = ("gloo", "nccl", "xccl")  # The backends that number their collectives.
 _ADVICE = (
     "With local steps, losses, gradients and metrics differ between ranks, so a condition on them can skip a step or "
@@ -67,6 +78,8 @@ class Position:
         point: The `Point` at which it is waiting.
         declined: The points at which it has stopped waiting since its last step.
         ended: Whether its script has ended.
+        counts: What it has counted since its last step.
+        history: The counts that preceded its last steps, each with the first of a run of steps that had them.
     """
 
     steps: int
@@ -75,6 +88,14 @@ class Position:
     point: int = Point.NONE
     declined: list[int] = field(default_factory=list)
     ended: bool = False
+    counts: dict[str, int] = field(default_factory=dict)
+    history: list[tuple[int, dict[str, int]]] = field(default_factory=list)
+
+    def counts_before(self, step: int) -> Counter[str]:
+        """Return what the rank has counted so far between a step and the previous one."""
+        if step > self.steps:
+            return Counter(self.counts if step == self.steps + 1 else {})
+        return _look_up(self.history, step)
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -89,9 +110,10 @@ class Rendezvous:
 
     Args:
         ignored: The workers' transports. Their messages are sent in the background, and do not mark progress.
+        device: Where the gradients' norms are summed.
     """
 
-    def __init__(self, ignored: Sequence[Transport]) -> None:
+    def __init__(self, ignored: Sequence[Transport], device: torch.device) -> None:
         own_groups = [transport.group for transport in ignored if isinstance(transport, DistributedTransport)]
         self._world = WeakSet([dist.group.WORLD])
         self._first_groups = WeakSet(group for group in distributed_c10d._world.pg_map if group not in own_groups)
@@ -104,7 +126,11 @@ class Rendezvous:
         self._counting = threading.Lock()  # Never held while waiting for the store, because each step takes it.
         self._publishing = threading.Lock()
         self._closed = threading.Event()
-        self._steps = 0
+        self.steps = 0
+        self.counts: Counter[str] = Counter()
+        self._history: list[tuple[int, dict[str, int]]] = []
+        self._skipped = -1  # the last step that `catch_up` has taken
+        self._device = device
         self._sums = 0
         self._before_step = _collectives(self._groups)
         self._point = Point.NONE
@@ -127,9 +153,50 @@ class Rendezvous:
     def count_step(self) -> None:
         """Record that this rank begins an optimizer step."""
         with self._counting:
-            self._steps += 1
+            self.steps += 1
             self._before_step = _collectives(self._groups) + self._sums
             self._declined = []
+            if not self._history or self._history[-1][1] != self.counts:
+                self._history = [*self._history, (self.steps, dict(self.counts))][-HISTORY:]
+            self.counts = Counter()
+
+    def count(self, *kinds: str) -> None:
+        """Record an event between two steps."""
+        with self._counting:
+            self.counts.update(kinds)
+
+    def catch_up(self, kinds: Sequence[str], skip_step: Callable[[], None]) -> None:
+        """Call `skip_step` if another rank has stepped before the event that this one has just counted."""
+
+        def includes_event(counts: Counter[str]) -> bool:
+            return any(counts[kind] >= self.counts[kind] for kind in kinds)
+
+        if all(includes_event(_look_up(self._history, self.steps - age)) for age in (0, 1)):
+            return
+        for own, positions in self._poll(Point.NONE, CHECK_SECONDS):
+            is_decided = True
+            for other in positions:
+                counts = other.counts_before(own.steps + 1)
+                if includes_event(counts) or (other.steps > own.steps and not counts):  # The latter are forgotten.
+                    continue
+                if counts[STAGES] > self.counts[STAGES]:
+                    self.fail(f"All ranks must take a new optimizer's first step, but rank {self.rank} skipped it.")
+                while self.counts[NORMS] < counts[NORMS]:  # This rank has skipped the clipping too.
+                    self.count(NORMS)
+                    self.start_sum_(torch.zeros(1, dtype=torch.float64, device=self._device))
+                if other.steps > own.steps:
+                    later = self.counts - counts
+                    self.counts = counts
+                    skip_step()
+                    self.counts = later
+                    self._skipped = self.steps
+                    return
+                if other.steps == own.steps and other.point == Point.NORM:
+                    self._declined = [*{*self._declined, Point.NORM}]
+                is_waiting = other.steps == own.steps and other.point > Point.NORM
+                is_decided &= other.ended or is_waiting or counts[COLLECTIVES] > self.counts[COLLECTIVES]
+            if is_decided:
+                return
 
     def start_sum_(self, value: Tensor) -> Callable[[], Tensor]:
         """Start to sum a tensor over all ranks, and return a function that waits for the sum and returns it.
@@ -174,7 +241,9 @@ class Rendezvous:
         """
         for own, positions in self._poll(Point.BARRIER, CHECK_SECONDS):
             for rank, other in enumerate(positions):
-                if other.steps > own.steps:
+                # A rank that has left its loop has made up for one step, after which the others may wait for it.
+                is_in_collective = other.counts_before(own.steps + 1)[COLLECTIVES] > self.counts[COLLECTIVES]
+                if other.steps > own.steps or (is_in_collective and self._skipped == own.steps):
                     self.fail(self._describe_lag(rank, "a barrier or the end of an epoch"))
             if all(other.steps == own.steps and other.point in (Point.AVERAGE, Point.BARRIER) for other in positions):
                 break
@@ -223,7 +292,9 @@ class Rendezvous:
                 recent = _collectives(self._groups) + self._sums - self._before_step
                 total = _collectives(self._world) + self._sums
                 ended = self._closed.is_set() or not dist.is_initialized()
-                position = Position(self._steps, recent, total, self._point, self._declined, ended)
+                position = Position(
+                    self.steps, recent, total, self._point, self._declined, ended, dict(self.counts), self._history
+                )
             if position != self._published:
                 self._store.set(str(self.rank), json.dumps(asdict(position)))
                 self._published = position
@@ -271,6 +342,10 @@ class Rendezvous:
         deadline = time.monotonic() + STALL_SECONDS
         while not self._last_sum.is_completed() and time.monotonic() < deadline:
             time.sleep(0.01)
+
+
+def _look_up(history: list[tuple[int, dict[str, int]]], step: int) -> Counter[str]:
+    return Counter(next((counts for first, counts in reversed(history) if first <= step), {}))
 
 
 def _has_arrived(other: Position, own: Position) -> bool:
