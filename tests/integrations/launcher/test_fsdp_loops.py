@@ -261,8 +261,6 @@ def unsupported_steps(rank: int) -> None:
         scaler.scale(loss_of(model, rows(rank, 0))).backward()
         with pytest.raises(ConfigError, match="got a reference"):
             early_step()
-        with pytest.raises(ConfigError, match="must have one optimizer"):
-            torch.optim.SGD(model.parameters()).step()
         with pytest.raises(ConfigError, match="GradScaler is not supported"):
             scaler.step(optimizer)
         model, optimizer = build()

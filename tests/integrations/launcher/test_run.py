@@ -366,7 +366,7 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
     ("kind", "config", "sentence", "line"),
     [
         ("alone", "allreduce", "that none of them wraps", "optimizer = decentralize(model, optimizer)"),
-        ("several", "onebit", "got a second one", "first, second = decentralize(model, [first, second])"),
+        ("several", "onebit", "must take turns of at least 16 steps", 'algorithm="allreduce"'),
         ("hook", "onebit", "must not have a communication hook", "got fp16_compress_hook. Remove"),
         ("meets", "", "DECENT_OPT_MEET must be unset with an unmodified loop", "Use decentralize() from"),
     ],
@@ -545,7 +545,14 @@ def test_save_state_on_rank_0_alone_is_rejected_on_all_ranks(ranks: RankPool, tm
         assert "save_state must be called on all ranks with local steps" in notices
 
 
-def test_a_step_that_one_rank_skips_is_reported_at_the_next_barrier(ranks: RankPool, tmp_path: Path) -> None:
+@pytest.mark.long
+@FRAMEWORKS
+def test_one_rank_may_skip_a_step(ranks: RankPool, tmp_path: Path, framework: str) -> None:
+    first, second = observed(ranks, tmp_path, "skip_by_own_gradient", framework)
+    assert first == second
+
+
+def test_a_rank_that_stops_early_is_reported_at_the_next_barrier(ranks: RankPool, tmp_path: Path) -> None:
     # With this period no round is due, which would keep rank 0 waiting, because the pool's processes do not exit.
     for _, notices in decisions(ranks, tmp_path, "skip_alone", config='{"period": 8}'):
         assert "rank 1 has reached a barrier or the end of an epoch after fewer steps than rank 0" in notices
@@ -554,7 +561,7 @@ def test_a_step_that_one_rank_skips_is_reported_at_the_next_barrier(ranks: RankP
 
 @pytest.mark.long
 @pytest.mark.parametrize(("kind", "where"), [("skip_alone", "a barrier"), ("skip_alone_and_reduce", "a collective")])
-def test_a_step_that_one_rank_skips_ends_the_job(kind: str, where: str) -> None:
+def test_a_rank_that_stops_early_ends_the_job(kind: str, where: str) -> None:
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
     script = ["-m", "decent_opt.run", "--config", "onebit", str(SCRIPTS / "decisions.py"), kind]
     ended = subprocess.run([*launcher, "--nproc-per-node", "2", *script], capture_output=True, text=True, timeout=200)

@@ -176,6 +176,16 @@ def evaluate_on_rank_0(training):
     return losses
 
 
+def skip_by_own_gradient(training):
+    for step in range(6):
+        (training.loss() * (math.nan if (step, training.rank) == (3, 1) else 1)).backward()
+        if training.model[0].bias.grad.isfinite().all():
+            training.clip(training.model.parameters(), 1.0)
+            training.optimizer.step()
+    dist.barrier()
+    return training.evaluate()
+
+
 def skip_alone(training):
     training.steps(4 - training.rank)
 

@@ -13,7 +13,7 @@ def main(kind):
     ddp = model if kind == "alone" else DDP(model)
     if kind == "hook":
         ddp.register_comm_hook(None, fp16_compress_hook)
-    parts = [[model.weight], [model.bias]] if kind == "several" else [list(model.parameters())]
+    parts = [[model.weight, model.bias], [model.bias]] if kind == "several" else [list(model.parameters())]
     if kind == "meets":
         os.environ["DECENT_OPT_MEET"] = "127.0.0.1:1"
     optimizers = [torch.optim.SGD(part, lr=0.1) for part in parts]
