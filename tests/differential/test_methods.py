@@ -66,7 +66,9 @@ def errors_of(rank, driver, method):
 @pytest.mark.parametrize("host_size", [1, 2])
 @pytest.mark.parametrize(("driver", "method"), [*((one, "sparse") for one in SPARSE), (Fsdp2(), "cpd")], ids=str)
 def test_an_engines_scenarios_give_the_plain_update(own_ranks, driver, method, host_size):
-    first, *others = own_ranks.run(errors_of, 2 * host_size, (driver.but(host_size=host_size, shape=(2 * host_size,)), method))
+    first, *others = own_ranks.run(
+        errors_of, 2 * host_size, (driver.but(host_size=host_size, shape=(2 * host_size,)), method)
+    )
     assert all(errors == first for errors in others)
     # Two bits cause an error of 0.07 in these steps, and each skip loses a quarter of a step. A discarded gradient that
     # arrived in every step, or a slice that never did, would cause over 0.25.
@@ -115,5 +117,14 @@ def test_scripts_resume_in_a_new_job_and_end_near_the_plain_run(method, tmp_path
         for scenario in scenarios:
             own = ours.results[scenario][0]
             expected = plain.results[scenario][0]
-            a = own["weights"] - expected["initial"]; b = expected["weights"] - expected["initial"]
-            print("LOSS", mode, scenario, own["steps"], (a-b).norm()/b.norm(), a.norm()/b.norm(), [torch.equal(r["weights"], own["weights"]) for r in ours.results[scenario]])
+            a = own["weights"] - expected["initial"]
+            b = expected["weights"] - expected["initial"]
+            print(
+                "LOSS",
+                mode,
+                scenario,
+                own["steps"],
+                (a - b).norm() / b.norm(),
+                a.norm() / b.norm(),
+                [torch.equal(r["weights"], own["weights"]) for r in ours.results[scenario]],
+            )
