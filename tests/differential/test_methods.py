@@ -31,6 +31,7 @@ SCRIPTS = {
     "a discarded pass in every step": "ldl " * 16,
     "passes between two stages": "l " * 8 + "lrd" * 4 + "l " * 8,
 }
+MAX_DISTANCE = 0.5  # In so few steps, the look-ahead's lead or the local steps' lag is about a third of the update.
 SPARSE = [Fsdp1(), CountingFsdp1(), Megatron(), *(Zero(stage=stage) for stage in (1, 2, 3))]
 
 
@@ -96,8 +97,7 @@ def test_fine_tuning_scripts_reach_the_plain_loss(method, hosts, tmp_path, monke
     for scenario in FINE_TUNING[method]:
         own = ours.results[scenario][0]
         expected = plain.results[scenario][0]
-        # In 16 steps, the look-ahead's lead or the local steps' lag is about a third of the update.
-        assert 0 < distance(own, expected) < 0.5, scenario
+        assert 0 < distance(own, expected) < MAX_DISTANCE, scenario
         final = mean(expected["losses"][-4:])
         assert mean(own["losses"][-4:]) == pytest.approx(final, abs=0.25 * abs(expected["losses"][0] - final)), scenario
 
@@ -109,22 +109,13 @@ RESUMING = {
 
 
 @pytest.mark.parametrize("method", RESUMING)
-def test_scripts_resume_in_a_new_job_and_end_near_the_plain_run(method, tmp_path):
+def test_scripts_resume_in_a_new_job_and_end_near_the_plain_run(method, tmp_path, monkeypatch):
+    monkeypatch.setenv("STEPS", "32")
     scenarios = RESUMING[method]
     plain = launch("resume.py", tmp_path / "plain", ["train", *scenarios], None, fork=True)
-    for mode in ("train", "resume"):
+    for mode, steps in (("train", 32), ("resume", 16)):
         ours = launch("resume.py", tmp_path / "ours", [mode, *scenarios], ["--config", method], fork=mode == "train")
         for scenario in scenarios:
-            own = ours.results[scenario][0]
-            expected = plain.results[scenario][0]
-            a = own["weights"] - expected["initial"]
-            b = expected["weights"] - expected["initial"]
-            print(
-                "LOSS",
-                mode,
-                scenario,
-                own["steps"],
-                (a - b).norm() / b.norm(),
-                a.norm() / b.norm(),
-                [torch.equal(r["weights"], own["weights"]) for r in ours.results[scenario]],
-            )
+            for own in ours.results[scenario]:
+                assert own["steps"] == steps
+                assert 0 < distance(own, plain.results[scenario][0]) < MAX_DISTANCE, (mode, scenario)

@@ -12,8 +12,8 @@ gc.set_threshold(200_000)  # Collecting during the imports would take a quarter 
 import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
 
-STEPS = 8
-SAVED_STEP = 4
+STEPS = int(os.environ.get("STEPS", "8"))
+SAVED_STEP = STEPS // 2
 
 
 def main(scenarios, backend="gloo"):
