@@ -6,7 +6,7 @@
     before_update    optimizer                 after those hooks and the closure, so the gradients are complete
     after_update     optimizer                 the weights are updated, and no other hook has seen them
     after_step       optimizer                 `step` ends, after the optimizer's own hooks
-    zero_grad        optimizer or module       it has cleared its gradients
+    zero_grad        optimizer or module       it is about to clear its gradients
     load             optimizer                 it has loaded a state
     load_weights     module                    likewise
 
@@ -144,6 +144,9 @@ def _patch_methods(event: Event) -> None:
 def _reported(method: Callable[..., Any], event: Event) -> Callable[..., Any]:
     @wraps(method)
     def call(self: object, *args: Any, **kwargs: Any) -> Any:
+        if event == "zero_grad":
+            _notify(event, self)
+            return method(self, *args, **kwargs)
         result = method(self, *args, **kwargs)
         _notify(event, self)
         return result

@@ -49,7 +49,8 @@ class LauncherState:
         self.optimizers: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # oldest first
         self.open_steps: dict[object, Callable[[], None]] = {}  # by worker, the function that ends its step
         self.skip_step: Callable[[], Callable[[], None] | None] = lambda: None  # a weak reference
-        self.has_cleared_gradients = True  # since the last training pass
+        self.has_called_zero_grad = True  # since the last training pass
+        self.has_cleared_gradients = True  # whether such a call found any
 
         # local steps under FSDP2, in `launcher/fsdp_loops.py`
         self.pending_loops: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()

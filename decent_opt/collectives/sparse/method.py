@@ -247,7 +247,7 @@ class Sparse:
             self.steps.end_step()
 
     def on_zero_grad(self, owner: Optimizer | nn.Module) -> None:
-        """Note which of the model's gradients the script has cleared."""
+        """Note which of the model's gradients the script clears."""
         if self.ends_steps and isinstance(owner, Optimizer) and not _is_wrapper(owner):
             self.weights.find(_tensors_of(owner), {})  # It may not have stepped yet.
         self.usage.discard(tensor for tensor in self._own(owner) if tensor.requires_grad)

@@ -128,6 +128,7 @@ class Rendezvous:
         self._closed = threading.Event()
         self.steps = 0
         self.counts: Counter[str] = Counter()
+        self.dropped_passes = 0  # forward passes without a backward pass, each of which may be a skipped step
         self._history: list[tuple[int, dict[str, int]]] = []
         self._skipped = -1  # the last step that `catch_up` has taken
         self._device = device
@@ -165,15 +166,19 @@ class Rendezvous:
         with self._counting:
             self.counts.update(kinds)
 
-    def catch_up(self, kinds: Sequence[str], skip_step: Callable[[], None]) -> None:
-        """Call `skip_step` if another rank has stepped before the event that this one has just counted."""
+    def catch_up(self, kinds: Sequence[str], skip_step: Callable[[], None]) -> bool:
+        """Call `skip_step` and return True if another rank has stepped before the event that was just counted."""
 
         def includes_event(counts: Counter[str]) -> bool:
             return any(counts[kind] >= self.counts[kind] for kind in kinds)
 
+        def poll() -> Iterator[tuple[Position, list[Position]]]:
+            with suppress(dist.DistError):  # At `destroy_process_group`, the store's host may already have ended.
+                yield from self._poll(Point.NONE, CHECK_SECONDS)
+
         if all(includes_event(_look_up(self._history, self.steps - age)) for age in (0, 1)):
-            return
-        for own, positions in self._poll(Point.NONE, CHECK_SECONDS):
+            return False
+        for own, positions in poll():
             is_decided = True
             for other in positions:
                 counts = other.counts_before(own.steps + 1)
@@ -190,13 +195,14 @@ class Rendezvous:
                     skip_step()
                     self.counts = later
                     self._skipped = self.steps
-                    return
+                    return True
                 if other.steps == own.steps and other.point == Point.NORM:
                     self._declined = [*{*self._declined, Point.NORM}]
                 is_waiting = other.steps == own.steps and other.point > Point.NORM
                 is_decided &= other.ended or is_waiting or counts[COLLECTIVES] > self.counts[COLLECTIVES]
             if is_decided:
-                return
+                break
+        return False
 
     def start_sum_(self, value: Tensor) -> Callable[[], Tensor]:
         """Start to sum a tensor over all ranks, and return a function that waits for the sum and returns it.

@@ -41,6 +41,8 @@ def patch_scalars() -> None:
 
     @functools.wraps(total_norm)
     def get_total_norm(tensors: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        if torch.compiler.is_compiling():  # Leaving the graph is an error with `fullgraph=True`.
+            return total_norm(tensors, *args, **kwargs)
         tensors = listed(tensors)
         return _share_until_step(total_norm(tensors, *args, **kwargs), tensors)
 

@@ -222,6 +222,42 @@ def test_a_host_that_skips_a_step_joins_its_round(ranks, engine, kind, method):
     ranks.run(skipping_host, 2, (engine, kind, method))
 
 
+def passes_without_backward(rank, is_skip, log_every):
+    with launched("pd"):
+        model = build("DDP")
+        optimizer = SGD(model.parameters(), 0.05)
+        for step in range(9):
+            is_dropped = rank == 1 and step in (3, 4, 8)
+            if is_dropped:
+                model(torch.ones(1, 5))
+                optimizer.zero_grad()
+            if not (is_dropped and is_skip):
+                train(model, [optimizer], [step])
+            if step % log_every == 0:
+                dist.all_reduce(torch.zeros(1))
+        dist.barrier()
+        return script.rendezvous.steps
+
+
+@pytest.mark.parametrize("log_every", [1, 6, 100])
+@pytest.mark.parametrize("is_skip", [False, True])
+def test_a_pass_without_backward_is_a_skip_only_if_the_rank_falls_behind(ranks, is_skip, log_every):
+    assert ranks.run(passes_without_backward, 2, (is_skip, log_every)) == [9, 9]
+
+
+def ended_store(rank):
+    with launched("pd"):
+        model = build("DDP")
+        train(model, [SGD(model.parameters(), 0.05)], range(2))
+        backward(model, 2)
+        with mock.patch.object(Rendezvous, "_read", side_effect=dist.DistNetworkError):
+            dist.all_reduce(torch.zeros(1))
+
+
+def test_a_last_pass_does_not_need_the_store(ranks):
+    ranks.run(ended_store, 2)
+
+
 def overflowing_container(rank):
     with launched("onebit", host_size=dist.get_world_size() // 2):
         model = build("DDP")
