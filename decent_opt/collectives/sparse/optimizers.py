@@ -38,7 +38,7 @@ def additive_class(optimizer: Optimizer) -> type[Optimizer] | None:
 
 def inherits_step(optimizer: Optimizer, base: type[Optimizer]) -> bool:
     """Return whether the optimizer's `step` is that of a base class, without any additions."""
-    return unwrap(type(optimizer).step) is unwrap(base.step)
+    return unwrap(type(optimizer).step, stop=_is_foreign) is unwrap(base.step, stop=_is_foreign)
 
 
 def follow_base_step(base: Any, before: Callable[[Optimizer], None], after: Callable[[Optimizer], None]) -> None:
@@ -65,6 +65,11 @@ def follow_base_step(base: Any, before: Callable[[Optimizer], None], after: Call
 def momentum_of(group: dict[str, Any]) -> float:
     """Return the current momentum of a parameter group. Adafactor has none by default."""
     return float(group["betas"][0] if "betas" in group else group.get("momentum") or group.get("beta1") or 0)
+
+
+def _is_foreign(wrapper: Callable[..., Any]) -> bool:
+    """Return whether a wrapper is neither torch's nor ours. `functools.wraps` overwrites its `__module__`."""
+    return getattr(wrapper, "__globals__", {}).get("__name__", "").partition(".")[0] not in ("torch", "decent_opt")
 
 
 @cache

@@ -1,6 +1,6 @@
 """The look-ahead extrapolates only updates that are known to add to the weights."""
 
-from functools import partial
+from functools import partial, wraps
 from unittest import mock
 
 import pytest
@@ -26,6 +26,7 @@ def constrained_in_subclass(constrain, when, parameters):
     base = type("Adam", (torch.optim.Adam,), {"__module__": "torch", "step": _unhooked(torch.optim.Adam.step)})
 
     class Constrained(base):
+        @wraps(base.step)  # This must not pass for the inherited method.
         def step(self, closure=None):
             if when == "before":
                 constrain(self)
