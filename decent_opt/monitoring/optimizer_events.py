@@ -71,6 +71,8 @@ def subscribe(event: Event, order: Order, listener: Callable[..., None]) -> None
 
 def members_of(optimizer: Optimizer) -> list[Optimizer]:
     """Return the optimizers that a container or a wrapper holds, alone or in a list or a dict."""
+    if type(optimizer).__module__.startswith("torch.optim."):  # It has none, but may refer to its own container.
+        return []
     found: list[object] = []
     for name, value in vars(optimizer).items():
         if name != "state":

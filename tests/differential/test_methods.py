@@ -7,7 +7,6 @@ from importlib.metadata import version
 from statistics import mean
 
 import pytest
-import torch
 import torch.distributed as dist
 
 from decent_opt.integrations._internal.attachment import attachment_of

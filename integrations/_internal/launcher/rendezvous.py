@@ -31,6 +31,7 @@ from torch import Tensor
 from torch.distributed import distributed_c10d
 
 from decent_opt._compile import untraced
+from decent_opt._debug import debug
 from decent_opt.communication import DistributedTransport, Transport, time_limit
 from decent_opt.communication.groups import GROUP_DESCRIPTION
 from decent_opt.errors import Disagreement, PeerLost
@@ -192,6 +193,7 @@ class Rendezvous:
                 if other.steps > own.steps:
                     later = self.counts - counts
                     self.counts = counts
+                    debug("vote: another rank has taken step %d, which this one has skipped", own.steps + 1)
                     skip_step()
                     self.counts = later
                     self._skipped = self.steps
@@ -225,6 +227,7 @@ class Rendezvous:
         Raises:
             PeerLost: If a rank neither arrives nor moves on within the timeout.
         """
+        debug("vote on reaching %s after step %d", point.name, self.steps)
         for own, positions in self._poll(point, self._transport.timeout):
             if any(_has_passed(other, own) for other in positions):
                 self._declined = [*{*self._declined, point}]

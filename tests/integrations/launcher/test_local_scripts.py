@@ -76,6 +76,7 @@ class Container(Optimizer):
     def __init__(self, optimizers):
         super().__init__([p for one in optimizers for group in one.param_groups for p in group["params"]], {})
         self.optimizers = optimizers
+        optimizers[0].container = self
 
     def step(self):
         for optimizer in self.optimizers:
