@@ -29,6 +29,7 @@ class Network:
         interfaces: Those on which the job's traffic may leave this host. Empty if their counters would mislead.
         ranks_on_host: The job's ranks on this host, each of which sends about as much as this one.
         remote_share: The share of this rank's counted bytes that go to other hosts.
+        machines: The number of real hosts, if `hosts` counts those of the option `host_size`.
     """
 
     workers: int
@@ -44,6 +45,7 @@ class Network:
     interfaces: Sequence[str] = ()
     ranks_on_host: int = 1
     remote_share: float = 1.0
+    machines: int | None = None
 
 
 class BandwidthEstimate:

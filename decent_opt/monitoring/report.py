@@ -509,7 +509,8 @@ class RunReport:
     @property
     def _emulates_hosts(self) -> bool:
         """Whether `host_size` divides one machine into several hosts, to try a job without a cluster."""
-        return self._has_host_size and self._network.hosts == 1 < self._network.workers
+        network = self._network
+        return self._has_host_size and (network.machines or network.hosts) == 1 < network.workers
 
     @property
     def _has_only_weights(self) -> bool:

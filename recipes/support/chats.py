@@ -177,7 +177,7 @@ class _Report:
         if self.raw_rows:
             print(f"Read {self.raw_rows} rows as raw text, without adding a chat template (see --text_format).")
         if self.wrapped_rows:
-            print(f"Read {self.wrapped_rows} rows of strings as chats. --text_format raw omits the chat template.")
+            print(f"Read {self.wrapped_rows} rows of strings as chats. For no chat template, pass --text_format raw.")
 
 
 def _readings(

@@ -31,6 +31,8 @@ ADVICE = {
     "overwrite_output_dir": "remove it; the recipes always write into an existing folder",
     "logging_dir": "set TENSORBOARD_LOGGING_DIR under env",
     "accelerate_config": "use deepspeed or fsdp",
+    **dict.fromkeys(("epochs", "num_epochs"), "use num_train_epochs"),
+    **dict.fromkeys(("batch_size", "micro_batch_size"), "use per_device_train_batch_size"),
     "mixed_precision": "use bf16 or fp16",
     "group_by_length": "use train_sampling_strategy: group_by_length",
 }

@@ -85,7 +85,8 @@ class ShardGroup:
         self.counterparts = [self.counterpart_on(host) for host in self.other_hosts]
         self.represented_on = [ranks[self.local_ranks.index(self.rank) :: len(self.local_ranks)] for ranks in hosts]
         self.represented = [owner for host in self.other_hosts for owner in self.represented_on[host]]
-        self.network = replace(survey(control, None), workers=len(hosts), hosts=len(hosts), remote_share=1.0)
+        network = survey(control, None)
+        self.network = replace(network, workers=len(hosts), hosts=len(hosts), remote_share=1.0, machines=network.hosts)
         self.owners = [self.rank, *self.represented]
         self._connect = connect
         self._scratch = Scratch()

@@ -160,8 +160,9 @@ class Sparse:
         if self.pattern.was_interrupted and self.period > 1 and "optimizer" not in self._notes:
             self._notes.setdefault(
                 "pattern",
-                "sparse sends whole gradients, because the script has discarded gradients, loaded weights or run more "
-                "backward passes than in earlier steps. It slices them again whenever the steps are regular.",
+                f"sparse sends whole gradients in step {self.steps.number}, because the script has discarded "
+                "gradients, loaded weights or run more backward passes than in earlier steps. It slices them again "
+                "whenever the steps are regular; --debug logs each change.",
             )
         for note in filter(None, self._notes.values()):
             report.note(note)

@@ -84,7 +84,9 @@ class StepPattern:
             is_unsure = not self.is_slicing or (self.must_ask and not self._has_background_votes)
             if is_unsure and not self._whole_steps and self._has_any_deviated():
                 self._interrupt()
-            self.is_slicing = not self._whole_steps
+            if not (self.is_slicing or self._whole_steps):
+                debug("resume slicing")
+                self.is_slicing = True
         return self.is_slicing
 
     @property
