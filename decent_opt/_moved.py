@@ -425,6 +425,7 @@ NAMES: dict[str, dict[str, str]] = {
         "messages": "cli.doctor.host_checks:messages",
         "packages": "cli.doctor.host_checks:packages",
     },
+    "cli.doctor.gpu_checks": {"CheckFailed": "cli.doctor.outcomes:CheckFailed"},
     "cli.plan": {
         "answer": "cli.plan.advice:answer",
         **{name: f"cli.plan.options:{name}" for name in ("Device", "Network", "Optimizer", "Precision")},

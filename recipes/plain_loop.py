@@ -12,24 +12,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import decentralize
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.api import (
-    ALGORITHMS,
-    Labelled,
-    Run,
-    count_of,
-    device_of,
-    evaluate,
-    flag,
-    image_classifier,
-    labelled_batch,
-    load_images,
-    name_of,
-    parse,
-    process_group,
-    report,
-    side_of,
-    world,
-)
+
+from decent_opt.recipes.api import (  # isort: skip
+    ALGORITHMS, Labelled, Run, count_of, device_of, evaluate, flag, image_classifier,
+    labelled_batch, load_images, name_of, parse, process_group, report, side_of, world,
+)  # fmt: skip
 
 
 @dataclass(frozen=True)

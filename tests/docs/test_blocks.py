@@ -24,6 +24,7 @@ from typer.testing import CliRunner
 
 import decent_opt
 from decent_opt.cli import app
+from decent_opt.cli.doctor import import_checks
 from decent_opt.config import DecentConfig
 from decent_opt.recipes.support.catalogue import HERE, RECIPES
 from decent_opt.run import read_arguments
@@ -185,6 +186,8 @@ def test_a_command_exists_and_takes_these_flags(
         if rest[0] in ("status", "reproduce", "checkpoint") or rest == ["doctor", "--gpu"]:
             parse_command(rest)
             return
+        # The doctor's imports take seconds, and tests/packaging runs them.
+        monkeypatch.setattr(import_checks, "import_errors", lambda groups: [""] * len(groups))
         result = CliRunner().invoke(app, rest)
         assert result.exit_code == 0, result.output
     elif program == "kubectl":

@@ -15,6 +15,7 @@ from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
 from decent_opt.collectives.sparse.carry import Carry
+from decent_opt.collectives.sparse.usage import GradientUsage
 from decent_opt.testing import _clear_dtensor_cache
 from tests.gpu.frameworks import flat, launched, on_hosts
 from tests.integrations.deepspeed import small_deepspeed
@@ -306,3 +307,18 @@ def test_megatron_publishes_its_master_weights_and_copies_stay_equal(ranks, sett
         assert run.moved_share == pytest.approx(0.1 if settings.get("is_sharded", True) else 1, abs=0.03)
         for key, weights in copies.items():
             assert torch.equal(first.setdefault(key, weights), weights), key
+
+
+@pytest.mark.parametrize("may_synchronize", [False, True])
+def test_zeros_count_as_a_discard_only_where_the_host_may_wait_but_none_always_does(may_synchronize):
+    parameter = torch.ones(4, device="cuda", requires_grad=True)
+    found = []
+    for gradient in (torch.ones_like(parameter), torch.zeros_like(parameter), None):
+        parameter.grad = gradient
+        usage = GradientUsage()
+        usage.begin_exchange()
+        usage.may_be_cleared = True
+        usage.may_synchronize = may_synchronize
+        usage.begin_backward([parameter])
+        found.append(usage.has_discarded)
+    assert found == [False, may_synchronize, True]

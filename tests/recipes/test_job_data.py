@@ -361,6 +361,6 @@ def test_dpo_moves_empty_reasoning_to_the_prompt_unless_an_answer_reasons(qwen3:
     assert [second] == qwen3.plain([reasoned])
 
 
-def test_open_orca_keeps_its_system_prompt() -> None:
-    (row,) = loaded([{"system_prompt": "Be brief.", "question": "Hi", "response": "Hello"}], chat_tokenizer())
+def test_open_orca_keeps_its_system_prompt(qwen2: Model) -> None:
+    (row,) = loaded([{"system_prompt": "Be brief.", "question": "Hi", "response": "Hello"}], qwen2.tokenizer)
     assert row["prompt"] == [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Hi"}]

@@ -49,8 +49,8 @@ def test_sparse_trades_memory_for_bytes(engine: str | None, owned: float, carrie
     assert engine is None or sparse.sent_between[0] < sparse.sent < sparse.sent_between[1]
 
 
-def test_an_unsupported_optimizer_gets_no_row() -> None:
-    assert not any(row.method.is_sparse for row in planned(eight_bit=True))
+def test_8_bit_adam_gets_a_row() -> None:
+    assert any(row.method.is_sparse for row in planned(eight_bit=True))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -24,12 +24,10 @@ import torch.distributed as dist
 
 from decent_opt.cli.doctor import distributed_checks, gpu_ranks, kernel_checks
 from decent_opt.cli.doctor.host_checks import versions
-from decent_opt.cli.doctor.outcomes import Check, CheckFailed, Outcome, attempt, describe_failures
+from decent_opt.cli.doctor.outcomes import Check, Outcome, attempt, describe_failures
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.errors import DecentError
-
-__all__ = ["CheckFailed", "all_checks", "report", "run"]
 
 _STATUS = {True: "ok", False: "FAILED", None: "skip"}
 _PRIVATE = {

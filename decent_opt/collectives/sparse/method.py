@@ -38,6 +38,7 @@ from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.steps import StepCounter
 
 _PATIENCE = 100  # exchanges, which is more than most steps have
+_READ_EVERY = 32  # Regular accumulation waits for the GPU only once in so many steps.
 _models: WeakSet[Sparse] = WeakSet()
 _lock = threading.Lock()  # Horovod connects on a thread.
 
@@ -151,6 +152,7 @@ class Sparse:
         if not self.has_attachment:
             self.steps.is_exchanging = False
         self.usage.may_be_cleared = self.period > 1 and not self.usage.has_stepped
+        self.usage.may_synchronize = not self.pattern.expects_another_pass or self.steps.number % _READ_EVERY == 0
         self._exchanges += 1
         if self._exchanges == _PATIENCE and not self.has_optimizer:
             report.note(

@@ -90,6 +90,11 @@ class StepPattern:
         return self.is_slicing
 
     @property
+    def expects_another_pass(self) -> bool:
+        """Whether one more backward pass in this step would still be sliced."""
+        return self.is_slicing and self._passes < self._usual_passes
+
+    @property
     def _has_background_votes(self) -> bool:
         return len(self._voters) == len(self._levels)
 

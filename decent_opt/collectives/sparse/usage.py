@@ -22,12 +22,14 @@ class GradientUsage:
         exchanged_at: The time of its latest exchange, or 0.
         has_stepped: Whether an optimizer has stepped since then.
         may_be_cleared: Whether that exchange has ended, and neither a step nor another backward pass has followed.
+        may_synchronize: Whether `begin_backward` may wait for a GPU to learn if its gradients are zero.
     """
 
     def __init__(self) -> None:
         self.exchanged_at = 0
         self.has_stepped = False
         self.may_be_cleared = False
+        self.may_synchronize = True
         self._stepped_at: dict[Tensor, int] = {}  # for each optimizer's tensor, the exchange that it last applied
         self._discarded: set[int] = set()  # IDs of tensors, since the latest exchange
         self._has_lost_all = False  # likewise
@@ -70,14 +72,15 @@ class GradientUsage:
         self._has_lost_all = self.exchanged_at > 0
 
     def begin_backward(self, parameters: Iterable[Tensor]) -> None:
-        """Notice gradients that were cleared without `zero_grad`. Unless a step came first, this waits for the GPU."""
-        if self.may_be_cleared:
-            self.may_be_cleared = False
-            gradients = (parameter.grad for parameter in parameters)
-            shards = [getattr(gradient, "_local_tensor", gradient) for gradient in gradients if gradient is not None]
-            is_empty = shards and not any(shard.numel() for shard in shards)
-            if not (is_empty or any(shard.is_sparse or shard.any() for shard in reversed(shards))):
-                self.lose()
+        """Notice gradients that the script has set to None or zero, without `zero_grad`."""
+        if not self.may_be_cleared:
+            return
+        self.may_be_cleared = False
+        gradients = (parameter.grad for parameter in parameters)
+        shards = [getattr(gradient, "_local_tensor", gradient) for gradient in gradients if gradient is not None]
+        is_readable = any(shard.numel() for shard in shards) and (self.may_synchronize or shards[-1].is_cpu)
+        if not shards or (is_readable and not any(shard.is_sparse or shard.any() for shard in reversed(shards))):
+            self.lose()
 
     def watch(self, keys: Iterable[Hashable]) -> None:
         """Let the keys that are parameters call `begin_backward`, which a replica's engine does not report."""
