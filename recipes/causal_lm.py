@@ -49,11 +49,11 @@ from decent_opt.recipes.api import (
     progress_bar,
     report,
     shards_of,
-    text_batch,
     topology_flag,
     with_adapters,
     world,
 )
+from decent_opt.recipes.api import text_batch as batch
 
 # The learning rate of each optimizer for a new model, for a pretrained one, and for adapters on one.
 RATES = {"sgd": (0.5, 0.05, 0.5), "adamw": (1e-3, 5e-5, 5e-4)}
@@ -192,7 +192,7 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
         note(0)
     for step in range(1, settings.steps + 1):
         began = time.perf_counter()
-        ids = text_batch(shard, settings.seed, rank, step, settings.batch, settings.context).to(device)
+        ids = batch(shard, settings.seed, rank, step, settings.batch, settings.context).to(device)
         replica(input_ids=ids, labels=ids, use_cache=False).loss.backward()
         if settings.clip:
             clip_grad_norm_(model.parameters(), settings.clip)

@@ -43,8 +43,8 @@ from decent_opt.recipes.api import (
     parse,
     pretrained,
     report,
-    text_batch,
 )
+from decent_opt.recipes.api import text_batch as batch
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ def train(settings: Settings, corpus: Corpus) -> Run:
         if micro % (settings.eval_every * accumulated) == 0:
             note(engine.global_steps)
         began = time.perf_counter()
-        ids = text_batch(shard, 0, rank, micro, size, settings.context).to(engine.device)
+        ids = batch(shard, 0, rank, micro, size, settings.context).to(engine.device)
         engine.backward(engine(input_ids=ids, labels=ids, use_cache=False).loss)
         engine.step()
         run.seconds += time.perf_counter() - began

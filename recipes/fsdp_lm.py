@@ -42,10 +42,10 @@ from decent_opt.recipes.api import (
     process_group,
     progress_bar,
     report,
-    text_batch,
     topology_flag,
     world,
 )
+from decent_opt.recipes.api import text_batch as batch
 
 
 @dataclass(frozen=True)
@@ -115,7 +115,7 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
             with optimizer.averaged() if isinstance(optimizer, Decentralized) else nullcontext():  # (*)
                 run.curve.append((step, evaluate(model, sample, device), sent(step)))
         began = time.perf_counter()
-        ids = text_batch(shard, 0, rank, step, settings.batch, settings.context).to(device)
+        ids = batch(shard, 0, rank, step, settings.batch, settings.context).to(device)
         model(input_ids=ids, labels=ids, use_cache=False).loss.backward()
         if settings.clip:
             clip_grad_norm_(model.parameters(), settings.clip)

@@ -34,9 +34,9 @@ from decent_opt.recipes.api import (
     period_flag,
     pretrained,
     report,
-    text_batch,
 )
 from decent_opt.recipes.api import name_of as method_name
+from decent_opt.recipes.api import text_batch as batch
 
 GRADIENT_METHODS = {
     "none": "Horovod's own all-reduce",
@@ -86,7 +86,7 @@ def train(settings: Settings, corpus: Corpus) -> Run:
             with optimizer.averaged() if isinstance(optimizer, Decentralized) else nullcontext():
                 run.curve.append((step - 1, evaluate(model, validation), bytes_sent(step - 1)))
         began = time.perf_counter()
-        ids = text_batch(shard, 0, hvd.rank(), step, settings.batch, settings.context)
+        ids = batch(shard, 0, hvd.rank(), step, settings.batch, settings.context)
         optimizer.zero_grad()
         model(input_ids=ids, labels=ids, use_cache=False).loss.backward()
         optimizer.step()

@@ -32,7 +32,6 @@ from decent_opt.recipes.api import (
     counted_all_reduce,
     flag,
     image_classifier,
-    labelled_batch,
     leave_together,
     load_images,
     method_flag,
@@ -50,6 +49,7 @@ from decent_opt.recipes.api import (
     topology_flag,
     world,
 )
+from decent_opt.recipes.api import labelled_batch as batch
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
             run.curve.append((step, loss, monitor.bytes_sent))
             bar.set_postfix_str(f"test loss {loss:.3f}")
         began = time.perf_counter()
-        inputs = on_device(labelled_batch(shard, settings.seed, rank, step, settings.batch), accelerator)
+        inputs = on_device(batch(shard, settings.seed, rank, step, settings.batch), accelerator)
         accelerator.backward(replica(**inputs).loss)
         if settings.clip:
             accelerator.clip_grad_norm_(model.parameters(), settings.clip)

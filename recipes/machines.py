@@ -20,13 +20,13 @@ from decent_opt.recipes.api import (
     evaluate,
     flag,
     image_classifier,
-    labelled_batch,
     load_images,
     options_of,
     parse,
     process_group,
     world,
 )
+from decent_opt.recipes.api import labelled_batch as batch
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ def main(settings: Settings) -> None:
         if place != shard(optimizer):  # a machine has joined or left
             place = shard(optimizer)
             own = train_set.shard(*place)
-        replica(**encoded(labelled_batch(own, 0, place[0], step, 32))).loss.backward()
+        replica(**encoded(batch(own, 0, place[0], step, 32))).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()

@@ -15,7 +15,7 @@ from decent_opt.errors import ConfigError
 
 from decent_opt.recipes.api import (  # isort: skip
     ALGORITHMS, Labelled, Run, count_of, device_of, evaluate, flag, image_classifier,
-    labelled_batch, load_images, name_of, parse, process_group, report, side_of, world,
+    labelled_batch as batch, load_images, name_of, parse, process_group, report, side_of, world,
 )  # fmt: skip
 
 
@@ -56,7 +56,7 @@ def main(settings: Settings) -> None:
             run.curve.append((step, run.loss, optimizer.monitor.bytes_sent))
         if step < settings.steps:
             began = time.perf_counter()
-            replica(**encoded(labelled_batch(shard, 0, rank, step, 32))).loss.backward()
+            replica(**encoded(batch(shard, 0, rank, step, 32))).loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             schedule.step()

@@ -31,7 +31,6 @@ from decent_opt.recipes.api import (
     device_of,
     evaluate,
     flag,
-    labelled_batch,
     load_texts,
     method_flag,
     method_of,
@@ -50,6 +49,7 @@ from decent_opt.recipes.api import (
     with_padding,
     world,
 )
+from decent_opt.recipes.api import labelled_batch as batch
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
             run.curve.append((step, loss, monitor.bytes_sent))
             bar.set_postfix_str(f"test loss {loss:.3f}")
         began = time.perf_counter()
-        replica(**encoded(labelled_batch(shard, settings.seed, rank, step, settings.batch))).loss.backward()
+        replica(**encoded(batch(shard, settings.seed, rank, step, settings.batch))).loss.backward()
         if settings.clip:
             clip_grad_norm_(model.parameters(), settings.clip)
         optimizer.step()

@@ -133,3 +133,8 @@ def test_a_copy_runs_under_torchrun(file: Path, tmp_path: Path) -> None:
     command = ["torchrun", "--nproc-per-node=4", f"--master-port={reserve_port()}", file.name]
     run_command([*command, *flags(file.stem, tmp_path)], tmp_path / "copy")
     assert saved(tmp_path / "copy" / "out")["steps"] == 4
+
+
+def test_a_recipe_still_exports_its_batch_function() -> None:
+    recipes = "decent_opt.recipes"
+    assert resolve_name(f"{recipes}.text_classification:batch") is resolve_name(f"{recipes}.support.labelled:batch")
