@@ -123,5 +123,10 @@ def format_seconds(seconds: float) -> str:
     return f"{seconds:.3g} s" if seconds < 100 else f"{seconds:.0f} s"
 
 
+def format_duration(seconds: float) -> str:
+    """Return a duration that may be long, in minutes from two minutes on."""
+    return format_seconds(seconds) if seconds < 120 else f"{seconds / 60:.1f} min"
+
+
 def _sender(network: Network) -> str:
     return "host" if network.turns > 1 else "rank"
