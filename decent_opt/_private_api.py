@@ -178,6 +178,8 @@ DDP_PYTHON_REDUCER = PrivateApi(
     "recognizing DDP's Python reducer", {"torch.nn.parallel": ("DistributedDataParallel()._use_python_reducer",)}
 )
 
+DDP_BROADCAST = PrivateApi("skipping DDP's broadcast", {"torch.distributed.utils": ("_sync_params_and_buffers",)})
+
 GOSSIP_HOOK = PrivateApi("gossip_hook", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks",)})
 
 DDP_HOSTS = PrivateApi(
@@ -448,6 +450,18 @@ DEEPSPEED = PrivateApi(
             "DeepSpeedEngine._get_shared_params",
             "DeepSpeedEngine._take_model_step",
             "DeepSpeedEngine._zero3_consolidated_16bit_state_dict",
+        ),
+    },
+)
+
+DEEPSPEED_BROADCASTS = PrivateApi(
+    "skipping DeepSpeed's broadcasts",
+    {
+        "deepspeed.runtime.engine": ("DeepSpeedEngine._broadcast_model",),
+        "deepspeed.runtime.zero.stage3": ("DeepSpeedZeroOptimizer_Stage3.create_reduce_and_remove_grad_hooks",),
+        "deepspeed.runtime.zero.partition_parameters": (
+            "Init._zero_init_param",
+            "zero_wrapper_for_fp_tensor_constructor",
         ),
     },
 )

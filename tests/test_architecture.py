@@ -48,7 +48,7 @@ GROUPS = {
 }
 INTEGRATION_LAYERS: list[set[str]] = [
     {"launcher_state"},
-    {"distributed", "divergence", "duplicates", "fallback", "replacements"},
+    {"broadcasts", "distributed", "divergence", "duplicates", "fallback", "replacements"},
     {"attachment", "forward_passes"},
     {"deferred_gradients"},
     {"ddp", "block_files"},

@@ -13,6 +13,7 @@ from decent_opt.buckets.bucket import make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
 from decent_opt.state import outer_momentum
+from decent_opt.state.checksums import checksums
 from decent_opt.state.param_groups import ROUND
 from decent_opt.state.sharding import ShardedState
 from decent_opt.worker.peer_loss import Surviving
@@ -56,7 +57,7 @@ class Consensus:
             ]
             all_remainders = [*remainders, *[None] * len(outer_state)]
             algorithm.apply_pending(algorithm.group[ROUND] - 1)
-            average_(algorithm.transport, [*tensors, *outer_state], algorithm.bucket_bytes, all_remainders)
+            self._average_([*tensors, *outer_state], all_remainders)
             algorithm.on_synchronized()
             if self._sharded is not None:
                 self._sharded.broadcast_()
@@ -83,7 +84,7 @@ class Consensus:
                     attempt.enter_context(restored([*tensors, *(r for r in remainders if r is not None)]))
                     with torch.no_grad():
                         algorithm.apply_pending(algorithm.group[ROUND] - 1)
-                        average_(transport, tensors, bucket_bytes, remainders)
+                        self._average_(tensors, remainders)
                     if self._sharded is not None:
                         attempt.enter_context(restored(self._sharded.others()))
                         self._sharded.broadcast_()
@@ -98,6 +99,14 @@ class Consensus:
         while True:
             with self._surviving():
                 return self._distance()
+
+    def _average_(self, tensors: list[Tensor], remainders: Remainders) -> None:
+        """Average the tensors, unless their checksums show that all workers have the same."""
+        transport = self.algorithm.transport
+        values = [tensor.detach() for tensor in (*tensors, *remainders) if tensor is not None and tensor.numel()]
+        own = checksums({str(index): tensor for index, tensor in enumerate(values)})
+        if any(other != own for other in transport.gather(own)):
+            average_(transport, tensors, self.algorithm.bucket_bytes, remainders)
 
     def _shared_tensors(self) -> tuple[list[Tensor], list[Tensor | None]]:
         """Return the tensors to average, and the remainder of each."""

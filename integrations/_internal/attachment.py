@@ -28,6 +28,7 @@ from decent_opt._debug import debug
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.sharded.collectives import ShardedCollectives
+from decent_opt.collectives.sharded.loaded import drop_loaded_shards
 from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import DistributedTransport, Transport, time_limit, votes
 from decent_opt.communication.bandwidth_test import synchronize
@@ -172,6 +173,8 @@ def attach(
             script.on_attach(attachment)
         if attachment.is_active:
             attachment._install()
+        else:
+            drop_loaded_shards()
     except Unsupported:
         attachment.close()  # The launcher may let the model train without it.
         raise

@@ -90,7 +90,7 @@ def export_model(trainer: Any, settings: Settings) -> None:
     if trainer.is_fsdp_enabled:  # With sharded checkpoints, `save_model` would silently write nothing.
         trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")
     if _can_convert(settings, trainer.args):
-        # Converting the shards before they are gathered halves the traffic, and the memory of the rank that writes.
+        # Shards that are converted before they are gathered can come from the cache, and halve the writer's memory.
         _cast_parameters(trainer.model, getattr(torch, settings.save_dtype or source_dtype(settings, trainer.args)))
     trainer.save_model()
     trainer.save_state()

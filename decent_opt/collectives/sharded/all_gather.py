@@ -104,6 +104,11 @@ class CachedAllGather:
         self._cache.use_current_stream(buffer.device)
         self._cache.store(self._pieces_in(key, buffer), self._group.rank, self._rows(buffer)[self._group.rank])
 
+    def preload(self, key: Hashable, owner: int, shard: Tensor) -> None:
+        """Cache a segment before its first all-gather. Its owner and counterparts must preload the same or nothing."""
+        self._cache.use_current_stream(shard.device)
+        self._cache.store(self._pieces_of(((key, len(shard)),), shard.dtype), owner, shard)
+
     def refresh_(self, buffers: Mapping[Any, Tensor]) -> None:
         """Like `gather_`, for flat buffers that hold the other ranks' previous shards, which then need no cache."""
         self.begin_refresh(buffers)

@@ -6,7 +6,8 @@ therefore crosses the network once per host. Counterparts have the same local ra
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from enum import IntEnum
 from functools import cached_property, partial
@@ -125,6 +126,15 @@ class ShardGroup:
             self._host_messages[device] = self._connect_host(carries="Muon's updates")
             connect_sends(self._host_messages[device], device)
         return self._host_messages[device]
+
+    @contextmanager
+    def host_broadcast(self) -> Iterator[Callable[[Tensor], None]]:
+        """Yield a function that broadcasts a contiguous tensor from this host's first rank to its others. Collective.
+
+        The connection ends with the context, because a model is loaded before the job may step aside.
+        """
+        with closing(self._connect_host(channels=HOST_CHANNELS, carries="pretrained weights")) as host:
+            yield lambda tensor: host.broadcast_([tensor.view(-1).view(torch.uint8)] if self.local_peers else [])
 
     @cached_property
     def outbox(self) -> Outbox:

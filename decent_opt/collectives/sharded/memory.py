@@ -80,6 +80,11 @@ class MemoryPool:
         self._slab = self._slab[nbytes + -nbytes % _ALIGNMENT :]
         return buffer
 
+    def release(self, nbytes: int) -> None:
+        """Return an unpinned buffer's memory to the budget. The caller drops the buffer."""
+        self.nbytes -= nbytes
+        self._publish(self.nbytes)
+
     def clear(self) -> None:
         """Return all memory to the budget. The caller drops its buffers."""
         self.nbytes = 0

@@ -28,6 +28,7 @@ from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_ALLREDUCE, FSDP_COLLECTIVES
 from decent_opt.collectives.sharded.collectives import Collectives
 from decent_opt.collectives.sharded.layout import LayoutCache
+from decent_opt.collectives.sharded.loaded import fill_cache
 from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, distinct_groups
 from decent_opt.integrations._internal.deferred_gradients import Collective, Defer, DeferredGradients, long_links
 from decent_opt.integrations._internal.duplicates import duplicates_of_fsdp2
@@ -168,6 +169,9 @@ class FSDP2Adapter(EngineAdapter):
         _patch_all_gather()
         follow_forward_passes(self._model, self._sharded, replacements)
         for group in self._sharded_groups:
+            info: Any = group.mesh_info
+            if (collectives := self._sharded.over(info.shard_process_group)) is not None:
+                fill_cache(collectives, {group.fsdp_params[0]: group.fsdp_params}, group.device)
             if hasattr(group, "_reset_iter_state"):
                 replacements.wrap(group, "_reset_iter_state", partial(self._reset, group))
         for state in fsdp_states(self._model):

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp.export_units import Place, Unit, is_wrapper, units_of, whole
+from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters
 
 _WRAPPED = ("_fsdp_wrapped_module", "_checkpoint_wrapped_module")  # State dicts omit these parts of a name.
 
@@ -78,6 +79,23 @@ def export_for_framework(
         for entry in entries:
             first.setdefault(entry.weight, entry)
         entries = [entry for entry in first.values() if not entry.is_buffer]
+    return _gather(entries, kept)
+
+
+def export_stored_weights(model: nn.Module) -> Iterator[tuple[str, Tensor]] | None:
+    """Return an export with exactly the values of an FSDP2 model's state dict, or None if all weights are cast."""
+    entries = _entries(model)
+    groups = fsdp_groups(model)
+    cast = {
+        id(p.sharded_param)
+        for p in fsdp_parameters(groups)
+        if p.mp_policy.param_dtype not in (None, p.sharded_param.dtype)
+    }
+    for group in groups:
+        group.reshard()
+    kept = {entry.weight for entry in entries if entry.unit is None or id(getattr(*entry.place)) in cast}
+    if has_state_dict_hooks(model) or all(entry.weight in kept for entry in entries):
+        return None
     return _gather(entries, kept)
 
 

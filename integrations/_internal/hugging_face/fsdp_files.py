@@ -33,13 +33,15 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
-from decent_opt._private_api import FSDP_FILES
+from decent_opt._private_api import FSDP_EXPORT, FSDP_FILES
 from decent_opt.checkpoint.unpickling import METADATA
+from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
+from decent_opt.integrations._internal.fsdp.export import export_stored_weights
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
-from decent_opt.integrations._internal.hugging_face.fsdp_by_host import shard_like
+from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
 from decent_opt.integrations._internal.hugging_face.fsdp_reader import CrossHostReader
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, keeps_sharding
 
@@ -76,6 +78,20 @@ def gathered(state: Any, keep: bool) -> Any:
     FSDP_FILES.check()
     whole = torch.utils._pytree.tree_map_only(Tensor, gather, state)
     return whole if keep else None
+
+
+def gathered_from_cache(model: nn.Module, keep: bool) -> dict[str, Tensor] | None:
+    """Gather a model's state dict through its weight cache, or return None if that saves nothing. Collective.
+
+    The result is empty on ranks on which `keep` is False.
+    """
+    attachment = attachment_of(model)
+    if attachment is None or not (attachment.is_active and attachment.sharded.active and FSDP_EXPORT.is_available()):
+        return None
+    if (weights := export_stored_weights(model)) is None:
+        return None
+    # torch's state dicts omit the wrapper of `torch.compile` too.
+    return {name.replace("_orig_mod.", ""): weight.to("cpu", copy=True) for name, weight in weights if keep}
 
 
 def _save_model(

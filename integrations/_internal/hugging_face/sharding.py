@@ -145,6 +145,11 @@ def _patch_accelerator(module: Any) -> None:
                 return prepare(accelerator, *objects)
             plugin = accelerator.state.deepspeed_plugin
             options = _options_with({} if plugin is None else plugin.deepspeed_config)
+            if options is None and accelerator.is_fsdp2:
+                from decent_opt.integrations._internal.hugging_face.fsdp_loading import loading_on_every_host
+
+                with loading_on_every_host(merge(), fills_cache=True):
+                    return prepare(accelerator, *objects)
             if options is None:
                 return prepare(accelerator, *objects)
             options = allreduce_config(accelerator, options, default=ALLREDUCE) or options

@@ -21,7 +21,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from decent_opt._patching import replaced
 from decent_opt.config import Source
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank
-from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered
+from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered, gathered_from_cache
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, is_sharded, keeps_sharding
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
@@ -160,20 +160,25 @@ class TrainerHooks:
 
     @contextmanager
     def weights_on_each_node(self) -> Iterator[None]:
-        """Honor `save_on_each_node` inside the context, by writing the model wherever `args.should_save` is set."""
+        """Write the model wherever `args.should_save` is set, and take it from the cache if that has the same bits."""
         accelerator = self.trainer.accelerator
         args = self.trainer.args
         engine: Any = self.trainer.deepspeed
+        get_state_dict = accelerator.get_state_dict
 
-        def gather(model: nn.Module) -> Any:
-            return gathered(get_model_state_dict(model), args.should_save)
+        def gather(model: nn.Module, **options: Any) -> Any:
+            if (state := gathered_from_cache(model, args.should_save)) is not None:
+                return state
+            if args.save_on_each_node:  # Accelerate gathers the model for global rank 0 only.
+                return gathered(get_model_state_dict(model), args.should_save)
+            return get_state_dict(model, **options)
 
         with ExitStack() as stack:
+            if accelerator.is_fsdp2:
+                stack.enter_context(replaced(accelerator, get_state_dict=gather))
             if args.save_on_each_node and not is_fsdp1(accelerator):  # With FSDP1, only global rank 0 has the weights.
                 stack.enter_context(written_where_asked(accelerator.unwrap_model(self.model, keep_torch_compile=False)))
-                if accelerator.is_fsdp2:  # Accelerate gathers the model for global rank 0 only.
-                    stack.enter_context(replaced(accelerator, get_state_dict=gather))
-                elif engine is not None and keeps_sharding(accelerator) and args.should_save:  # So does ZeRO-3.
+                if engine is not None and keeps_sharding(accelerator) and args.should_save:  # Likewise with ZeRO-3.
                     consolidate = answering_rank(0)(engine._zero3_consolidated_16bit_state_dict)
                     stack.enter_context(replaced(engine, _zero3_consolidated_16bit_state_dict=consolidate))
             yield

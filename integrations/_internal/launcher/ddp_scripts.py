@@ -14,18 +14,20 @@ from weakref import finalize
 
 import torch
 from torch import nn
+from torch.distributed import utils
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
 from decent_opt._patching import DDP, is_in_integration, patch
-from decent_opt._private_api import LAUNCHER_DDP
+from decent_opt._private_api import DDP_BROADCAST, LAUNCHER_DDP
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.attachment import Attachment, attachment_of
+from decent_opt.integrations._internal.broadcasts import differing_tensors
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import (
     DDPAdapter,
@@ -107,6 +109,19 @@ def patch_ddp(parallel: Any) -> None:
     # If either is missing, the constructor reports it, and scripts without DDP still work.
     if original_lazy_init is not None and original_register_builtin is not None:
         patch(DDP, _lazy_init=_lazy_init, _register_builtin_comm_hook=_register_builtin_comm_hook)
+    if DDP_BROADCAST.is_available():
+        _skip_equal_broadcasts()
+
+
+def _skip_equal_broadcasts() -> None:
+    """Patch the broadcast of the model in DDP's constructor and at the end of `join`."""
+    original = utils._sync_params_and_buffers
+
+    @functools.wraps(original)
+    def broadcast(process_group: Any, module_states: list[torch.Tensor], *args: Any, **kwargs: Any) -> None:
+        original(process_group, differing_tensors(module_states, process_group), *args, **kwargs)
+
+    patch(utils.__name__, _sync_params_and_buffers=broadcast)
 
 
 def has_allreduce(model: DistributedDataParallel) -> bool:

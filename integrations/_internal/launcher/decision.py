@@ -27,6 +27,7 @@ from torch import nn
 
 from decent_opt._patching import on_revert
 from decent_opt._private_api import PROCESS_GROUPS
+from decent_opt.collectives.sharded.loaded import drop_loaded_shards
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.votes import Polls
 from decent_opt.config import DecentConfig, Source
@@ -89,6 +90,7 @@ def train_plain(what: str, error: Unsupported, *models: object, source: Source =
     """Run `fall_back`, and give the models and their wrappers the framework's collectives for good."""
     fall_back(what, error, source)
     leave_plain(*models)
+    drop_loaded_shards()
     current_job().fall_back(str(error))
 
 

@@ -23,6 +23,7 @@ from decent_opt.errors import Unsupported
 from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, stage_of, with_block
+from decent_opt.integrations._internal.deepspeed.broadcasts import skip_equal_broadcasts
 from decent_opt.integrations._internal.deepspeed.by_host import (
     call_keeps_layout,
     init_distributed_for,
@@ -54,6 +55,7 @@ from decent_opt.monitoring.activity import record_active
 def patch_deepspeed(deepspeed: Any) -> None:
     """Patch `deepspeed.initialize` and `zero.Init`."""
     shard_by_host(lambda: options_for_shard_groups(launcher_options().for_shards()))
+    skip_equal_broadcasts()
     original = deepspeed.initialize
 
     @wraps(original)

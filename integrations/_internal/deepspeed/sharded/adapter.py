@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 from decent_opt.collectives.sharded.group import shard_group
+from decent_opt.collectives.sharded.loaded import drop_loaded_shards
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError
@@ -75,6 +76,7 @@ class ZeROAdapter(DeepSpeedAdapter):
         # DeepCompile puts its own collectives into the graph, which our module hooks would only break up.
         if engine.is_deepcompile_enabled():
             _warn_if_uncompressed("weights and gradients", ["DeepCompile"])
+            drop_loaded_shards()
             return
         if self._reduces_whole:
             average = partial(average_gradients, engine, attachment.allreduce)

@@ -21,6 +21,7 @@ from decent_opt.collectives.scratch import batched
 from decent_opt.collectives.sharded.cache import CHUNK_BYTES
 from decent_opt.collectives.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.collectives.sharded.fast_path import Sources
+from decent_opt.collectives.sharded.loaded import fill_cache
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
@@ -35,6 +36,10 @@ def cache_weights(engine: Any, attachment: Attachment) -> None:
     for parameter in engine.module.parameters():
         vars(parameter).pop(_COLLECTIVES, None)  # Pausing must not bring back those of an earlier engine.
         attachment.replacements.set(parameter, **{_COLLECTIVES: attachment.sharded})
+    for collectives in attachment.sharded.active:
+        fill_cache(
+            collectives, {p.ds_id: [p] for p in engine.module.parameters() if hasattr(p, "ds_id")}, engine.device
+        )
     follow_forward_passes(engine.module, attachment.sharded, attachment.replacements)
     attachment.replacements.wrap(engine, "backward", partial(_backward, attachment))
 
