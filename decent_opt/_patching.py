@@ -173,7 +173,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         (
             "torch.distributed.checkpoint",
             "FileSystemReader",
-            "Restrict unpickling, and fetch metadata from other hosts.",
+            "Restrict unpickling, and fetch files from other hosts.",
         ),
         ("deepspeed", "initialize", "Shard the engines of Accelerate and the Trainer within hosts."),
         ("deepspeed.comm", "broadcast", "Compare checksums first."),
@@ -191,6 +191,8 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("accelerate.accelerator", "fsdp2_prepare_model", "Take the weights from each host's first rank."),
         ("accelerate.utils.fsdp_utils", "fsdp2_load_full_state_dict", "Broadcast equal weights only within hosts."),
         ("accelerate.accelerator", _FSDP_FILES, "Save and load FSDP2 checkpoints without a shared file system."),
+        ("transformers.trainer", "rotate_checkpoints", "With recovery, wait until all hosts have the new checkpoint."),
+        ("transformers.trainer", "deepspeed_load_checkpoint", "With recovery, load the copy in place of lost shards."),
         ("transformers.trainer", _FSDP_FILES, "Save and load FSDP2 checkpoints without a shared file system."),
     ],
 }

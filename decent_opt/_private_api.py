@@ -414,6 +414,7 @@ TRANSFORMERS = PrivateApi(
         "transformers.trainer": (
             "Trainer._get_output_dir",
             "Trainer._load_best_model",
+            "Trainer._load_from_checkpoint",
             "Trainer._load_optimizer_and_scheduler",
             "Trainer._maybe_log_save_evaluate",
             "Trainer._save_checkpoint",
@@ -565,7 +566,7 @@ ZERO_CHECKPOINTS = PrivateApi(
         "deepspeed.runtime.engine": (
             "DeepSpeedEngine._copy_recovery_script",
             "DeepSpeedEngine._get_shared_params",
-            "DeepSpeedEngine._get_all_ckpt_names",
+            "DeepSpeedEngine._get_ckpt_name",
             "DeepSpeedEngine._get_all_zero_checkpoint_names",
             "DeepSpeedEngine._get_zero_ckpt_name",
             "DeepSpeedEngine._zero3_consolidated_16bit_state_dict",

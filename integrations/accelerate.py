@@ -38,7 +38,7 @@ from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mea
 from decent_opt.integrations._internal.hugging_face.layout import asks_for_sparse, choose_sharding
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
-from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
+from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading, fetch_before_loading
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics, report_rounds
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
@@ -84,6 +84,7 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
             prepared = accelerator.prepare(*objects)
         engine = next(result for item, result in zip(objects, prepared, strict=True) if item is module)
         attach_deepspeed(accelerator, source, engine)
+        fetch_before_loading(accelerator)
         return prepared
     with preparing_by_host(accelerator, config):
         options = agree_on_config(accelerator, config, own)

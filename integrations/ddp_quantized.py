@@ -195,7 +195,9 @@ def _checked_config(options: dict[str, Any], process_group: dist.ProcessGroup | 
                 f'algorithm must be "allreduce", "sparse" or "blocks" with QuantizedState, got {config.algorithm!r}. '
                 "Use GossipState and gossip_hook for the methods with local steps."
             )
-        for name in sorted(options.keys() & {"buffers", "exact_checkpoints", "shard_group_size", "sync_init"}):
+        for name in sorted(
+            options.keys() & {"buffers", "exact_checkpoints", "recovery", "shard_group_size", "sync_init"}
+        ):
             raise ConfigError(
                 f"{name} must be unset with QuantizedState, which sees only gradients, got {options[name]!r}."
             )

@@ -12,8 +12,9 @@ sharded inside each host, and the hosts are the workers.
 from __future__ import annotations
 
 import shlex
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -23,11 +24,13 @@ from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt._private_api import TRANSFORMERS
+from decent_opt.checkpoint.manifest import MANIFEST
 from decent_opt.config import Source
 from decent_opt.config.layers import Layer, Layers, Priority, spell_source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
 from decent_opt.integrations._internal.hugging_face.layout import asks_for_sparse, choose_sharding
+from decent_opt.integrations._internal.hugging_face.recovery import recovery_for
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
 from decent_opt.integrations._internal.hugging_face.saving import raising_if_not_saved
 from decent_opt.integrations._internal.hugging_face.sharding import engines_by_host, launcher_keeps_sharding
@@ -147,10 +150,11 @@ class DecentTrainerMixin(_Base):
         A checkpoint is resumed with the method that it was saved with.
         """
         asked = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
-        checkpoint = agree_on_resume(self, asked, self.decent.is_sharded)
+        recovery = recovery_for(self)
+        checkpoint = recovery.find(asked) if recovery else agree_on_resume(self, asked, self.decent.is_sharded)
         choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
         self.decent.restart()
-        with self.decent.sharding_by_host():
+        with self.decent.sharding_by_host(), recovery.training() if recovery else nullcontext():
             result = super().train(checkpoint, *args[1:], **kwargs)
         self.decent.end()
         return result
@@ -205,8 +209,19 @@ class DecentTrainerMixin(_Base):
 
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         folder = Path(self._get_output_dir(trial=trial), f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}")
-        with self.decent.saving_checkpoint(folder):
-            super()._save_checkpoint(model, trial, *args, **kwargs)
+        plain = partial(super()._save_checkpoint, model, trial, *args, **kwargs)
+
+        def save() -> None:
+            with self.decent.saving_checkpoint(folder):
+                plain()
+
+        if self.decent.recovery is None or not self.decent.recovery.save(folder, save):
+            (folder / MANIFEST).unlink(missing_ok=True)  # It would describe the checkpoint that is overwritten.
+            save()
+
+    def _load_from_checkpoint(self, resume_from_checkpoint: str, *args: Any, **kwargs: Any) -> None:
+        load = partial(super()._load_from_checkpoint, resume_from_checkpoint, *args, **kwargs)
+        self.decent.load_model(resume_from_checkpoint, load)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)

@@ -6,6 +6,7 @@ folder stores everything that its ranks need.
 
 from __future__ import annotations
 
+import secrets
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
@@ -16,7 +17,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.buckets.collectives import average_
-from decent_opt.communication import Transport
+from decent_opt.communication import Transport, agreement
 from decent_opt.state.checksums import checksums
 
 _BATCH = 64 * 2**20  # bytes that are averaged at once
@@ -165,15 +166,14 @@ def batches(sizes: dict[str, int]) -> Iterable[list[str]]:
 
 def who_sees(folder: Path, rank: int, transport: Transport) -> tuple[int, ...]:
     """Return the ranks whose files this rank can see in a folder that all of them have created. Collective."""
-    _mark(folder, rank).touch()
-    ranks = cast("list[int]", transport.gather(rank))
-    return tuple(other for other in ranks if _mark(folder, other).exists())
+    name = f".seen-by-rank-{rank}-{secrets.token_hex(8)}"  # A killed job may have left markers of other ranks.
+    with agreement(transport):
+        (folder / name).touch()
+    markers = cast("list[tuple[int, str]]", transport.gather((rank, name)))
+    return tuple(other for other, marker in markers if (folder / marker).exists())
 
 
 def stop_marking(folder: Path, rank: int) -> None:
     """Remove this rank's marker file. Call this after all ranks have returned from `who_sees`."""
-    _mark(folder, rank).unlink(missing_ok=True)
-
-
-def _mark(folder: Path, rank: int) -> Path:
-    return folder / f".seen-by-rank-{rank}"
+    for marker in folder.glob(f".seen-by-rank-{rank}-*"):
+        marker.unlink(missing_ok=True)

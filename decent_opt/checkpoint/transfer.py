@@ -6,25 +6,18 @@ different machine, its part is copied from a rank that has it.
 
 from __future__ import annotations
 
-import json
 import os
-import shutil
-import socket
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, cast
 
-import torch
-from torch import Tensor
-
+from decent_opt.checkpoint.disks import fetch_files, files_anywhere, local_files
 from decent_opt.checkpoint.files import Part, identity, part_of, parts_in, the_one_number
 from decent_opt.checkpoint.layout import PartMetadata
 from decent_opt.checkpoint.unpickling import METADATA
-from decent_opt.communication import Transport, agreement
+from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError, Disagreement
-
-_CHUNK_BYTES = 32 * 2**20  # maximum bytes per message, so that a file is never held in memory as a whole
 
 
 class Found(NamedTuple):
@@ -77,23 +70,17 @@ def lend(folder: Path, found: Found, needed: set[int], transport: Transport) -> 
         ConfigError: On every rank, if no machine has one of the needed parts.
     """
     while True:
-        with agreement(transport):
-            folder.mkdir(parents=True, exist_ok=True)
         have = set(parts_in(folder).get(found.ranks, ()))
         needed = needed | {other for rank in needed & have for other in _needs_of(folder, rank, found.ranks)}
-        gathered = transport.gather((_folder_id(folder), have, needed - have))
-        answers = cast("list[tuple[str, set[int], set[int]]]", gathered)
-        lacking = sorted({(part, place) for place, _, parts in answers for part in parts})
+        lacking = set[int]().union(*cast("list[set[int]]", transport.gather(needed - have)))
         if not lacking:
             return
-        if missing := {part for part, _ in lacking if not any(part in parts for _, parts, _ in answers)}:
+        if missing := lacking - found.parts:
             raise ConfigError(incomplete(folder, found.ranks, missing, found.about.machines))
-        transfers = list[tuple[Path, int, int]]()
-        for number, (part, place) in enumerate(lacking):
-            holders = [rank for rank, (_, parts, _) in enumerate(answers) if part in parts]
-            target = next(rank for rank, (at, _, parts) in enumerate(answers) if at == place and part in parts)
-            transfers.append((part_of(folder, part, found.ranks), holders[number % len(holders)], target))
-        _copy(transfers, transport)
+        patterns = {rank: f"{part_of(folder, rank, found.ranks).name}/*" for rank in lacking}
+        unfinished = local_files(folder, [patterns[rank] for rank in lacking - have])
+        names = files_anywhere(folder, [patterns[rank] for rank in needed - have], transport, unfinished)
+        fetch_files(folder, names, transport, unfinished, last=METADATA)
 
 
 def copy_files(folder: Path, last: str, own: str, transport: Transport, skip: Collection[str] = ()) -> None:
@@ -105,14 +92,14 @@ def copy_files(folder: Path, last: str, own: str, transport: Transport, skip: Co
             replace a file of the same name.
         skip: The names of files that are neither compared nor copied.
     """
-    with agreement(transport):
-        folder.mkdir(parents=True, exist_ok=True)
-    names = {path.name for path in folder.iterdir() if path.is_file() and not path.name.startswith(own)}
-    answers = cast("list[tuple[str, set[str]]]", transport.gather((_folder_id(folder), names.difference(skip))))
-    whole = max((found for _, found in answers if last in found), key=len, default=set())
-    source = next((rank for rank, (_, found) in enumerate(answers) if found == whole), 0)
-    targets = {place: rank for rank, (place, found) in reversed(list(enumerate(answers))) if not found >= whole}
-    _copy([(folder, source, target) for target in targets.values()], transport, skip, own)
+    files = {name for name in local_files(folder, ["*"]) if not name.startswith(".")}
+    answers = cast("list[set[str]]", transport.gather(files))
+    whole = max((found for found in answers if last in found), key=len, default=set()).difference(skip)
+    shared = {name for name in whole if not name.startswith(own)}
+    if shared <= files:
+        fetch_files(folder, shared, transport, last=last)
+    else:
+        fetch_files(folder, whole, transport, unusable=shared, last=last)
 
 
 class _Seen(NamedTuple):
@@ -121,21 +108,6 @@ class _Seen(NamedTuple):
     parts: dict[int, list[int]]
     identities: dict[int, str]
     about: PartMetadata | None
-
-
-def _copy(
-    transfers: list[tuple[Path, int, int]], transport: Transport, skip: Collection[str] = (), own: str | None = None
-) -> None:
-    """Copy the files of each (folder, source rank, target rank) entry. All ranks must pass the same list."""
-    failures = list[OSError]()
-    for path, source, target in transfers:
-        if transport.rank == source:
-            _send(path, target, transport, skip)
-        elif transport.rank == target:
-            _receive(path, source, transport, failures, own)
-    with agreement(transport):
-        if failures:
-            raise ConfigError(f"Checkpoint files that are missing on this machine cannot be written: {failures[0]}")
 
 
 def _scan_folder(folder: Path) -> _Seen:
@@ -168,67 +140,3 @@ def _needs_of(folder: Path, rank: int, ranks: int) -> set[int]:
         return Part(folder, rank, ranks).about.needs(rank)
     except ConfigError:  # reported later, by the rank that needs this part
         return set()
-
-
-def _folder_id(folder: Path) -> str:
-    """Return an identifier of the physical folder. Ranks with the same identifier see the same files."""
-    stat = folder.stat()
-    return f"{socket.gethostname()} {stat.st_dev} {stat.st_ino}"
-
-
-# -- point-to-point transfer of one part -------------------------------------------------------------------------------
-
-
-def _send(folder: Path, target: int, transport: Transport, skip: Collection[str]) -> None:
-    files = [file for file in folder.iterdir() if file.is_file() and file.name not in skip]
-    files.sort(key=lambda file: (file.name == METADATA, file.stat().st_mtime_ns))
-    names = json.dumps([(file.name, file.stat().st_size) for file in files]).encode()
-    _send_bytes(torch.tensor([len(names)]).view(torch.uint8), target, transport)
-    _send_bytes(torch.frombuffer(bytearray(names), dtype=torch.uint8), target, transport)
-    for file in files:
-        with file.open("rb") as stream:
-            while chunk := stream.read(_CHUNK_BYTES):
-                _send_bytes(torch.frombuffer(bytearray(chunk), dtype=torch.uint8), target, transport)
-
-
-def _receive(folder: Path, source: int, transport: Transport, failures: list[OSError], own: str | None) -> None:
-    """Receive a folder's files from `source`, so that the file that was written last also appears last.
-
-    A write error is appended to `failures`. The remaining data is still received, because the source sends all of it.
-    Existing files whose names start with `own` are kept.
-    """
-    length = int(_receive_bytes(8, source, transport).view(torch.int64))
-    files: list[tuple[str, int]] = json.loads(_receive_bytes(length, source, transport).numpy().tobytes())
-    chunks = [(name, min(_CHUNK_BYTES, size - first)) for name, size in files for first in range(0, size, _CHUNK_BYTES)]
-    temp_folder = folder.with_name(f"{folder.name}.tmp")
-    try:
-        shutil.rmtree(temp_folder, ignore_errors=True)
-        temp_folder.mkdir()
-        for name, _ in files:
-            (temp_folder / Path(name).name).touch()
-        while chunks:
-            name, size = chunks.pop(0)
-            data = _receive_bytes(size, source, transport)
-            with (temp_folder / Path(name).name).open("ab") as stream:
-                stream.write(data.numpy().data)
-        folder.mkdir(exist_ok=True)
-        for name, _ in files:
-            target = folder / Path(name).name
-            if own is None or not (name.startswith(own) and target.exists()):
-                (temp_folder / target.name).replace(target)
-        shutil.rmtree(temp_folder)
-    except OSError as error:
-        failures.append(error)
-        shutil.rmtree(temp_folder, ignore_errors=True)
-        for _, size in chunks:
-            _receive_bytes(size, source, transport)
-
-
-def _send_bytes(data: Tensor, target: int, transport: Transport) -> None:
-    transport.post({target: data}, {}, 0).wait()
-
-
-def _receive_bytes(length: int, source: int, transport: Transport) -> Tensor:
-    buffer = torch.empty(length, dtype=torch.uint8)
-    transport.post({}, {source: buffer}, 0).wait()
-    return buffer

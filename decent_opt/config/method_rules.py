@@ -40,7 +40,17 @@ EXCHANGE_OPTIONS = ADJUSTING | {
     "topology",
 }
 GENERAL_OPTIONS = frozenset(
-    {"bucket_mb", "buffers", "exact_checkpoints", "host_size", "report", "shard_group_size", "sync_init", "timeout"}
+    {
+        "bucket_mb",
+        "buffers",
+        "exact_checkpoints",
+        "host_size",
+        "recovery",
+        "report",
+        "shard_group_size",
+        "sync_init",
+        "timeout",
+    }
 )
 # The options of a model that is sharded across hosts.
 SHARDING_OPTIONS = frozenset({"cache_device", "cache_gb", "cached_export", "micro_batches", "strict_cache"})

@@ -66,6 +66,7 @@ ALLOWED = {
     "on_peer_loss": '"raise" or "continue"',
     "sync_init": "True or False",
     "exact_checkpoints": "True or False",
+    "recovery": "True or False",
     "host_size": f'None, "auto" or an integer {_COUNT.format(1)}',
     "shard_state": "True or False",
     "shard_group_size": f'None, "host" or an integer {_COUNT.format(1)}',
@@ -296,6 +297,9 @@ class OptionSchema(BaseModel):
 
     If False, they save only the workers' average, which takes as much space as a plain checkpoint.
     """
+
+    recovery: bool = False
+    """Whether each host of a Trainer keeps enough at every save to continue if the other hosts' disks are lost."""
 
     host_size: Annotated[int, Field(ge=1, le=MAX_INTEGER)] | Literal["auto"] | None = None
     """The number of consecutive ranks that average their gradients and act as one worker.

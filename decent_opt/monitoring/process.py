@@ -61,6 +61,7 @@ class Process:
     first_steps: WeakKeyDictionary[Optimizer, Counter[int]] = field(default_factory=WeakKeyDictionary)
 
     # report.py and measurement.py
+    has_recovery: bool = False  # whether a Trainer serves that option
     leader: Any = None  # the report that prints
     unrecorded: Costs = field(default_factory=Costs)  # of forward passes, which the next step of any model includes
     training_thread: threading.Thread | None = None  # which has taken a step since `summarize_between_calls` printed

@@ -55,6 +55,8 @@ def with_accelerate(rank: int, base: str) -> tuple[list[Any], str]:
     own, loaded = Path(base, f"machine-{rank}"), []
     (own / "decent_opt").mkdir(parents=True)
     accelerator: Any = SimpleNamespace(load_state=lambda *args, **kwargs: loaded.append((*args, kwargs)))
+    accelerator._load_model_state_pre_hook = {}
+    accelerator.register_load_state_pre_hook = lambda hook: None
     agree_before_loading(accelerator)
     accelerator.load_state(f"{own}/", strict=False)
     if rank == 1:
@@ -99,7 +101,7 @@ def without_weights(rank: int, base: str) -> dict[str, str]:
     trainer: Any = SimpleNamespace(args=SimpleNamespace(world_size=2, output_dir=str(own.parent), ddp_timeout=20))
     assert agree_on_resume(trainer, str(own)) == str(own)
     assert (own / "decent_opt" / f"rank-{rank}-of-2").is_dir()
-    return {file.name: file.read_text() for file in own.iterdir() if file.is_file()}
+    return {file.name: file.read_text() for file in own.glob("[!.]*") if file.is_file()}
 
 
 def test_missing_weights_come_from_another_host(tmp_path: Path) -> None:

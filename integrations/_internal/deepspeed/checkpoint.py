@@ -10,6 +10,7 @@ With `exact_checkpoints=False`, the checkpoint holds a single replica, the worke
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import secrets
@@ -19,15 +20,15 @@ from pathlib import Path
 from typing import Any, cast
 
 import torch
-import torch.distributed as dist
 
 from decent_opt.checkpoint.disk_full import say_not_saved
+from decent_opt.checkpoint.disks import fetch_matching
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, options_to_save
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
-from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import all_gather_object, connected, raise_on_all_ranks
 from decent_opt.state.param_groups import STEP
 from decent_opt.state.saved_options import add_missing_options, saved_method
 
@@ -114,6 +115,9 @@ class Checkpoints:
         saved: dict[str, Any] | None = None
         with raise_on_all_ranks() as fingerprint:
             fingerprint["tag of the checkpoint"] = described(tag)
+        if tag is not None and load_optimizer_states:
+            self._fetch_own_replica(Path(load_dir), tag)
+        with raise_on_all_ranks() as fingerprint:
             if tag is not None and load_optimizer_states:
                 saved = self._read(load_dir, tag)
             fingerprint["part of a checkpoint"] = "one" if saved else "none"
@@ -152,6 +156,12 @@ class Checkpoints:
         """Call DeepSpeed's `save_16bit_model` on the workers' average."""
         with self.decent.averaged():
             return self._save_model(*args, **kwargs)
+
+    def _fetch_own_replica(self, folder: Path, tag: str) -> None:
+        """Fetch this replica's files, if its host has changed places with another. Collective."""
+        replica = _folder("", self.decent.rounds.transport.rank) / glob.escape(tag)
+        with connected(cpu_only=True) as transport:
+            fetch_matching(folder, [str(replica / "*.pt")], transport)
 
     def _read(self, folder: Any, tag: str) -> dict[str, Any] | None:
         """Read the decent-opt state that this rank should load, or return None if there is none."""
@@ -214,9 +224,9 @@ def parts_in(folder: Path, tag: str) -> list[Path]:
     return sorted((folder / tag).glob("decent_rank_*.pt"))
 
 
-def load_part(part: Path) -> dict[str, Any]:
+def load_part(part: Path, mmap: bool = False) -> dict[str, Any]:
     """Read one rank's file with decent-opt's state."""
-    saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True)
+    saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True, mmap=mmap)
     add_missing_options(saved["carrier"]["groups"], json.loads(saved.get("options", "{}")))
     return saved
 
@@ -233,16 +243,16 @@ def save_options(folder: Path, config: DecentConfig) -> None:
 def saved_method_in(folder: Any, tag: Any) -> SavedMethod | None:
     """Return the method of a checkpoint, or None for a plain one. Collective.
 
-    The result is rank 0's, because other hosts may lack the first replica.
+    The result is that of the first rank that finds one, because some hosts lack the first replica.
     """
     found = None
     with raise_on_all_ranks():
-        if dist.get_rank() == 0 and (tag := tag_of(folder, tag)) is not None:
+        if (tag := tag_of(folder, tag)) is not None:
             if parts := parts_in(Path(folder), tag):
-                found = saved_method(load_part(parts[0])["carrier"]["groups"][0])
+                found = saved_method(load_part(parts[0], mmap=True)["carrier"]["groups"][0])
             elif (file := Path(folder, tag, OPTIONS_FILE)).is_file():
                 found = SavedMethod(json.loads(file.read_text("utf-8")))
-    return cast("SavedMethod | None", all_gather_object(found)[0])
+    return cast("SavedMethod | None", next(filter(None, all_gather_object(found)), None))
 
 
 def described(tag: str | None) -> str:

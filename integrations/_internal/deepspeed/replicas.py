@@ -18,9 +18,9 @@ from torch import Tensor
 
 from decent_opt._patching import replaced
 from decent_opt.checkpoint.disk_full import is_full
-from decent_opt.checkpoint.sharing import stop_marking, who_sees
+from decent_opt.checkpoint.disks import ranks_on_disk
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
-from decent_opt.integrations._internal.distributed import connected, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import connected
 from decent_opt.worker.averaging import averaged
 
 
@@ -76,13 +76,8 @@ def is_first_here(decent: DecentEngine, folder: Path) -> bool:
 
 def ranks_sharing(folder: Path) -> tuple[int, ...]:
     """Create `folder` and return the ranks whose files this rank sees in it. Collective."""
-    with raise_on_all_ranks():
-        folder.mkdir(parents=True, exist_ok=True)
     with connected(cpu_only=True) as transport:
-        sharing_ranks = who_sees(folder, transport.rank, transport)
-        transport.gather("has looked")
-    stop_marking(folder, transport.rank)
-    return sharing_ranks
+        return ranks_on_disk(folder, transport)
 
 
 @contextmanager

@@ -7,8 +7,9 @@ replica, and is otherwise spread over the folders (`fsdp_reader.py`). The files 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+import errno
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -34,15 +35,17 @@ from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP_EXPORT, FSDP_FILES
+from decent_opt.checkpoint.disk_full import is_full
+from decent_opt.checkpoint.disks import begin_shards
 from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
-from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import all_gather_object, connected
 from decent_opt.integrations._internal.fsdp.export import export_stored_weights
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
-from decent_opt.integrations._internal.hugging_face.fsdp_reader import CrossHostReader
+from decent_opt.integrations._internal.hugging_face.fsdp_reader import reading_across_hosts
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, keeps_sharding
 
 
@@ -103,7 +106,8 @@ def _save_model(
         _save_full(state, _file(folder, FSDP_MODEL_NAME, index))
     else:
         save = partial(fsdp_utils.save_fsdp_model, plugin, accelerator, model, folder, index, adapter_only)
-        _save_shards(save, accelerator, Path(folder, f"{FSDP_MODEL_NAME}_{index}"))
+        with _failing_together(Path(folder)):
+            _save_shards(save, accelerator, Path(folder, f"{FSDP_MODEL_NAME}_{index}"))
 
 
 def _save_optimizer(
@@ -113,7 +117,8 @@ def _save_optimizer(
         _save_full(get_optimizer_state_dict(model, unwrap_optimizer(optimizer)), _file(folder, OPTIMIZER_NAME, index))
     else:
         save = partial(fsdp_utils.save_fsdp_optimizer, plugin, accelerator, optimizer, model, folder, index)
-        _save_shards(save, accelerator, Path(folder, f"{OPTIMIZER_NAME}_{index}"))
+        with _failing_together(Path(folder)):
+            _save_shards(save, accelerator, Path(folder, f"{OPTIMIZER_NAME}_{index}"))
 
 
 def _load_model(
@@ -122,7 +127,7 @@ def _load_model(
     free_gathered(model)
     full = _read(accelerator, _file(folder, FSDP_MODEL_NAME, index))
     if full is None or not _is_full(plugin):
-        with replaced(dcp, FileSystemReader=CrossHostReader):
+        with reading_across_hosts():
             return fsdp_utils.load_fsdp_model(plugin, accelerator, model, folder, index, adapter_only)
     options = _model_options(model, adapter_only)
     return set_model_state_dict(model, _sharded(full, get_model_state_dict(model, options=options)), options=options)
@@ -141,7 +146,7 @@ def _load_optimizer(
     if full == {}:  # See `write_empty_optimizer`.
         return
     if full is None or not _is_full(plugin):
-        with replaced(dcp, FileSystemReader=CrossHostReader):
+        with reading_across_hosts():
             fsdp_utils.load_fsdp_optimizer(plugin, accelerator, optimizer, model, folder, index, adapter_only)
         return
     base = unwrap_optimizer(optimizer)
@@ -151,18 +156,16 @@ def _load_optimizer(
 def _save_full(state: Any, file: Path) -> None:
     writes = dist.get_rank() == min(ranks_sharing(file.parent))
     whole = gathered(state, writes)
-    if writes:
-        torch.save(whole, file)
+    with _failing_together(file.parent):
+        if writes:
+            torch.save(whole, file)
 
 
 def _save_shards(save: Callable[[], None], accelerator: Accelerator, folder: Path) -> None:
     """Save with torch.distributed.checkpoint on the first replica that sees each folder, or else on all ranks."""
     sharing = set(ranks_sharing(folder))
-    with raise_on_all_ranks():
-        # Files of an earlier save that another disk now receives would not be overwritten here, and would be loaded.
-        if len(sharing) < dist.get_world_size() and dist.get_rank() == min(sharing):
-            for stale in [folder / METADATA, *folder.glob("*.distcp")]:
-                stale.unlink(missing_ok=True)
+    with connected(cpu_only=True) as transport:
+        begin_shards(folder, [METADATA, "*.distcp"], sharing, transport)
     if keeps_sharding(accelerator):
         save()
         return
@@ -174,6 +177,22 @@ def _save_shards(save: Callable[[], None], accelerator: Accelerator, folder: Pat
     elif dist.get_rank() == min(sharing & set(dist.get_process_group_ranks(mesh.get_group(REPLICATE)))):
         with replaced(dcp, save=partial(dcp.save, process_group=group)):
             save()
+
+
+@contextmanager
+def _failing_together(folder: Path) -> Iterator[None]:
+    """Raise on all ranks if a write fills any disk, because the others would otherwise begin the next collective."""
+    failure = None
+    try:
+        yield
+    except (OSError, RuntimeError, dcp.CheckpointException) as error:
+        if not (isinstance(error, dcp.CheckpointException) or is_full(error, folder)):
+            raise
+        failure = error
+    if any(all_gather_object(failure is not None and is_full(failure, folder))):
+        raise OSError(errno.ENOSPC, "No space left on a host's disk", str(folder)) from failure
+    if failure is not None:
+        raise failure
 
 
 def _read(accelerator: Accelerator, file: Path) -> Any:

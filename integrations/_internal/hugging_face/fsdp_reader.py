@@ -1,27 +1,29 @@
 """Read a checkpoint of torch.distributed.checkpoint whose files are spread over the disks of the hosts that saved it.
 
-Each rank finds its own shards on its disk. But only rank 0 writes `.metadata`, and any one rank writes an entry that is
-not sharded, such as a step count or a buffer. Ranks that lack these receive them from a rank that has them.
+A rank fetches `.metadata` and the files of its own shards. An entry that is not sharded, such as a step count or a
+buffer, is inside the large file of any one rank, so only that entry is sent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar, cast
+from typing import cast
 
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import LoadPlan, LoadPlanner, Metadata, TensorStorageMetadata
 from torch.distributed.checkpoint.metadata import MetadataIndex
 from torch.futures import Future
 
+from decent_opt._patching import replaced
+from decent_opt.checkpoint.disks import fetch_files, lost_files
 from decent_opt.checkpoint.unpickling import METADATA, RestrictedReader, parse_metadata
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
-
-_Key = TypeVar("_Key")
+from decent_opt.integrations._internal.distributed import all_gather_object, connected, raise_on_all_ranks
 
 
 class CrossHostReader(RestrictedReader):
@@ -29,22 +31,20 @@ class CrossHostReader(RestrictedReader):
 
     def __init__(self, path: str | Path) -> None:
         super().__init__(path)
-        file = Path(path, METADATA)
-        missing = set() if file.is_file() else {METADATA}
-        fetched = _fetch(missing, lambda _: file.is_file(), lambda _: file.read_bytes())
-        if missing and not fetched:
-            raise ConfigError(f"{str(file)!r} must exist on at least one host, got none.")
+        with connected(cpu_only=True) as transport:
+            fetch_files(Path(path), [METADATA], transport)
         with raise_on_all_ranks():
-            self.metadata = parse_metadata(fetched[METADATA] if missing else file.read_bytes())
+            self.metadata = parse_metadata(Path(path, METADATA).read_bytes())
 
     def read_metadata(self) -> Metadata:
         return self.metadata
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
-        # Shards are too large to send to all ranks. If their file is missing, torch names it on every rank.
-        unsharded = {item.storage_index for item in plan.items if not self._is_sharded(item.storage_index)}
-        missing = {index for index in unsharded if not self._has_entry(index)}
-        fetched = _fetch(missing, self._has_entry, self._read_entry)
+        indices = {item.storage_index for item in plan.items} & self.storage_data.keys()
+        shards = {self.storage_data[index].relative_path for index in indices if self._is_sharded(index)}
+        with connected(cpu_only=True) as transport:
+            fetch_files(Path(self.path), shards, transport)
+        fetched = self._fetch_entries({index for index in indices if not self._has_entry(index)})
         with TemporaryDirectory() as folder:
             for number, (index, data) in enumerate(fetched.items()):
                 file = Path(folder, str(number))  # An absolute path overrides the checkpoint's folder.
@@ -58,7 +58,7 @@ class CrossHostReader(RestrictedReader):
         return isinstance(entry, TensorStorageMetadata) and len(entry.chunks) > 1
 
     def _has_entry(self, index: MetadataIndex) -> bool:
-        return index in self.storage_data and Path(self.path, self.storage_data[index].relative_path).is_file()
+        return Path(self.path, self.storage_data[index].relative_path).is_file()
 
     def _read_entry(self, index: MetadataIndex) -> bytes:
         stored = self.storage_data[index]
@@ -66,15 +66,31 @@ class CrossHostReader(RestrictedReader):
             stream.seek(stored.offset)
             return stream.read(stored.length)
 
+    def _fetch_entries(self, missing: set[MetadataIndex]) -> dict[MetadataIndex, bytes]:
+        """Return the `missing` entries, each of which the first rank that has it reads. Collective."""
+        wanted = {
+            index for indices in cast("list[set[MetadataIndex]]", all_gather_object(missing)) for index in indices
+        }
+        if not wanted:
+            return {}
+        rank = dist.get_rank()
+        held = cast("list[set[MetadataIndex]]", all_gather_object(set(filter(self._has_entry, wanted))))
+        if lost := wanted.difference(*held):
+            raise lost_files(Path(self.path), {self.storage_data[index].relative_path for index in lost})
+        with raise_on_all_ranks():
+            own = {index: self._read_entry(index) for index in held[rank].difference(*held[:rank])}
+        received = cast("list[dict[MetadataIndex, bytes]]", all_gather_object(own))
+        return {index: data for entries in received for index, data in entries.items() if index in missing}
 
-def _fetch(missing: set[_Key], has: Callable[[_Key], bool], read: Callable[[_Key], bytes]) -> dict[_Key, bytes]:
-    """Return those of the `missing` items that another rank has. The first such rank reads each one. Collective."""
-    wanted = {key for keys in cast("list[set[_Key]]", all_gather_object(missing)) for key in keys}
-    if not wanted:
-        return {}
-    rank = dist.get_rank()
-    held = cast("list[set[_Key]]", all_gather_object(set(filter(has, wanted))))
-    with raise_on_all_ranks():
-        own = {key: read(key) for key in held[rank].difference(*held[:rank])}
-    received = cast("list[dict[_Key, bytes]]", all_gather_object(own))
-    return {key: data for items in received for key, data in items.items() if key in missing}
+
+@contextmanager
+def reading_across_hosts() -> Iterator[None]:
+    """Make `dcp.load` use `CrossHostReader` inside the context, and raise its errors without torch's wrapper."""
+    try:
+        with replaced(dcp, FileSystemReader=CrossHostReader):
+            yield
+    except dcp.CheckpointException as error:
+        for failure, _ in error.failures.values():
+            if isinstance(failure, ConfigError):
+                raise failure from None
+        raise

@@ -7,15 +7,21 @@ may differ between workers, because machines without a shared file system hold c
 
 from __future__ import annotations
 
+import fnmatch
 import json
 import logging
 import os
+import re
 from collections.abc import Callable
+from contextlib import closing, suppress
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from decent_opt.checkpoint.transfer import copy_files
+from decent_opt.checkpoint.copying import path_inside
+from decent_opt.checkpoint.disks import fetch_files, fetch_matching, files_anywhere, local_files, lost_files
+from decent_opt.checkpoint.files import Part, parts_in
+from decent_opt.checkpoint.manifest import MANIFEST
 from decent_opt.communication import Transport, agreement, connect
 from decent_opt.errors import ConfigError
 
@@ -28,10 +34,24 @@ logger = logging.getLogger(__name__)
 PARTS = "decent_opt"
 """The subfolder of a checkpoint that holds the per-rank parts."""
 
-_PREFIX = "checkpoint-"
-_STATE_FILE = "trainer_state.json"  # The Trainer writes this file last, so it marks a complete checkpoint.
-_SHARD_FOLDERS = ("global_step*", "pytorch_model_fsdp_*")
-_INCOMPLETE = f"a folder without {_STATE_FILE}"
+PREFIX = "checkpoint-"
+STATE_FILE = "trainer_state.json"  # The Trainer writes this file last, so it marks a complete checkpoint.
+RANDOM_STATES = "rng_state*.pth"  # Each rank writes one, after all ranks have written their shards.
+_SHARD_FOLDERS = ("global_step*", "pytorch_model_fsdp_*", "optimizer_*")
+_RANK_IN_SHARD = re.compile(r"(?<=zero_pp_rank_)\d+|(?<=/__)\d+")
+_WEIGHTS = "model*.safetensors*"
+_ACCELERATE_FILES = (
+    "model*.safetensors",
+    "pytorch_model*.bin",
+    "optimizer*.bin",
+    "scheduler*.bin",
+    "sampler*.bin",
+    "dl_state_dict*.bin",
+    "scaler.pt",
+    "custom_checkpoint_*.pkl",
+    "decent_opt.json",
+)
+_INCOMPLETE = f"a folder without {STATE_FILE}"
 
 
 def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> Any:
@@ -42,7 +62,7 @@ def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> A
     has them, because transformers writes the weights on one machine only.
 
     Raises:
-        ConfigError: On every rank, if the model `is_sharded` and a machine lacks the folders of its shards.
+        ConfigError: On every rank, if some of the checkpoint's files are on no machine.
         Disagreement: On every rank, if the checkpoints are from different steps or only some have per-rank parts.
     """
     asked = True if asked in ("true", "True") else asked
@@ -55,11 +75,16 @@ def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> A
     try:
         found = Path(asked) if isinstance(asked, (str, os.PathLike)) and asked else None
         all_resume = all(transport.gather(run_dir is not None))
-        if run_dir and all_resume and not any(transport.gather(found is not None and _is_complete(found))):
+        complete = [name for name in transport.gather(found is not None and is_complete(found) and found.name) if name]
+        if found is not None and complete and step_of(found) is not None and not is_complete(found):
+            found = found.with_name(Path(str(complete[0])).name)  # Only this machine has begun a later save.
+        if not all_resume or not complete:
+            _check_no_lost_host(run_dir, found, is_sharded and not all_resume, transport)
+        if run_dir and all_resume and not complete:
             steps = [step for steps in transport.gather(_complete_steps(run_dir)) for step in cast("list[int]", steps)]
             if not steps:
-                return _nothing_complete(run_dir, asked)
-            found = run_dir / f"{_PREFIX}{max(steps)}"
+                return _nothing_complete(run_dir, asked, transport)
+            found = run_dir / f"{PREFIX}{max(steps)}"
             if asked is not True and transport.rank == 0:
                 logger.warning("%s is incomplete, because saving it was interrupted. Resuming from %s.", asked, found)
         descriptions = cast("list[str]", transport.gather(_describe_checkpoint(found)))
@@ -68,8 +93,7 @@ def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> A
             own = descriptions[transport.rank]
             fingerprint["resume_from_checkpoint"] = known[0] if known and own == _INCOMPLETE else own
         if found is not None:
-            not_needed = _check_shards(found, transport) if is_sharded else set()
-            copy_files(found, _STATE_FILE, "rng_state", transport, not_needed)
+            _fetch_trainer_files(found, is_sharded, transport)
         return asked if found is None else str(found)
     finally:
         transport.close()
@@ -89,33 +113,82 @@ def agree_before_loading(accelerator: Accelerator) -> None:
         return load(input_dir, *args, **kwargs)
 
     accelerator.load_state = load_state
+    fetch_before_loading(accelerator)
 
 
-def _check_shards(checkpoint: Path, transport: Transport) -> set[str]:
-    """Verify that all machines have a sharded model's subfolders, and return the files that need not be copied.
-
-    Those are the files that each machine has written itself, and the weights for `from_pretrained`.
-    """
-    subfolders = sorted(path.name for pattern in _SHARD_FOLDERS for path in checkpoint.glob(pattern) if path.is_dir())
-    files = {path.name for path in checkpoint.glob("*") if path.is_file()}
-    found = cast("list[tuple[list[str], set[str]]]", transport.gather((subfolders, files)))
-    expected = max((theirs for theirs, _ in found), key=len)
-    if lacking := [rank for rank, (theirs, _) in enumerate(found) if theirs != expected]:
-        raise ConfigError(
-            f"resume_from_checkpoint must contain {', '.join(expected)} on every host, but ranks {lacking} do not find "
-            f"that in {checkpoint.name}. Copy the checkpoint to their hosts."
-        )
-    everywhere = set.intersection(*(names for _, names in found)) - {_STATE_FILE}
-    return everywhere | {name for _, names in found for name in names if name.endswith(".safetensors")}
+def fetch_before_loading(accelerator: Accelerator) -> None:
+    """Make `accelerator.load_state` fetch the files that Accelerate writes on one machine, and this rank's own."""
+    if _fetch_accelerate_files not in accelerator._load_model_state_pre_hook.values():
+        accelerator.register_load_state_pre_hook(_fetch_accelerate_files)
 
 
-def _nothing_complete(run_dir: Path, asked: Any) -> Any:
+def step_of(checkpoint: Path) -> int | None:
+    """Return the step in the name of a Trainer's checkpoint, or None if it has another name."""
+    match = re.fullmatch(rf"{PREFIX}(0|[1-9][0-9]*)", checkpoint.name)
+    return int(match[1]) if match else None
+
+
+def part_with_model(checkpoint: Path) -> Part | None:
+    """Return a part on this disk that contains the whole trained weights, if the Trainer's own file is absent."""
+    if any(checkpoint.glob("*.safetensors")):
+        return None
+    for ranks, present in parts_in(checkpoint / PARTS).items():
+        with suppress(ConfigError, IndexError):  # The rank that needs a damaged part reports it later.
+            part = Part(checkpoint / PARTS, present[0], ranks)
+            if part.rest["model"] and not part.about.cuts and part.about.needs(part.rank) <= set(present):
+                return part
+    return None
+
+
+def _fetch_trainer_files(checkpoint: Path, is_sharded: bool, transport: Transport) -> None:
+    """Fetch the files that the Trainer itself reads. The engines fetch their shards when they load them."""
+    patterns = ["[!.]*", "*/adapter_*"]
+    random_states = local_files(checkpoint, [RANDOM_STATES])
+    unfinished = set() if is_complete(checkpoint) else local_files(checkpoint, patterns) - random_states
+    if is_sharded:  # All hosts had finished before rank 0 wrote its last file.
+        unfinished &= {STATE_FILE}
+    names = files_anywhere(checkpoint, patterns, transport, unfinished) - {MANIFEST}
+    names -= set(fnmatch.filter(names, RANDOM_STATES)) - {f"rng_state_{transport.rank}.pth"}
+    if is_sharded:
+        names -= set(fnmatch.filter(names, "*.safetensors*"))
+    elif transport.rank > 0 and part_with_model(checkpoint) is not None:  # See `LocalStepsHooks.load_model`.
+        names -= set(fnmatch.filter(names, _WEIGHTS))
+    fetch_files(checkpoint, names, transport, unfinished, last=STATE_FILE)
+    shards = files_anywhere(checkpoint, [f"{folder}/*" for folder in _SHARD_FOLDERS], transport)
+    with agreement(transport):
+        for name in shards:  # The Trainer looks for their folders first.
+            path_inside(checkpoint, name).parent.mkdir(exist_ok=True)
+
+
+def _fetch_accelerate_files(models: object, folder: str) -> None:
+    with closing(connect(cpu_only=True)) as transport:
+        fetch_matching(Path(folder), [*_ACCELERATE_FILES, f"random_states_{transport.rank}.pkl"], transport)
+
+
+def _check_no_lost_host(run_dir: Path | None, found: Path | None, needs_shards: bool, transport: Transport) -> None:
+    """Raise `ConfigError` if some hosts have no checkpoint at all, and the others lack the files that those wrote."""
+    folders = [] if run_dir is None else sorted(run_dir.glob(f"{PREFIX}*"), key=lambda path: step_of(path) or 0)
+    written = [folder for folder in (*folders, found) if folder is not None and any(folder.glob(RANDOM_STATES))]
+    own = (written[-1], local_files(written[-1], ["*", "*/*"])) if written else None
+    survivors = [one for one in cast("list[tuple[Path, set[str]] | None]", transport.gather(own)) if one]
+    if all(transport.gather(bool(folders or written))) or not survivors:
+        return
+    has_state = any(transport.gather(any(map(is_complete, written))))
+    names = {name for _, files in survivors for name in files}
+    ranks = [rank for rank in range(transport.size) if f"rng_state_{rank}.pth" not in names]
+    lost = {STATE_FILE, *(_RANK_IN_SHARD.sub(str(rank), name) for rank in ranks for name in names)} - names
+    if lost and (needs_shards or not has_state):
+        raise lost_files(survivors[0][0], lost)
+
+
+def _nothing_complete(run_dir: Path, asked: Any, transport: Transport) -> Any:
     """Return the value of `resume_from_checkpoint` for a folder without a complete checkpoint.
 
     If the run's first save was interrupted, return None to restart training. If there is no checkpoint at all, return
     `asked` unchanged and let the Trainer report it.
     """
-    interrupted = [path for path in run_dir.glob(f"{_PREFIX}*") if path.is_dir()] if run_dir.is_dir() else []
+    own = next((str(path) for path in run_dir.glob(f"{PREFIX}*") if path.is_dir()), None)
+    interrupted = list(filter(None, transport.gather(own)))
     if not interrupted:
         return asked
     logger.warning(
@@ -128,20 +201,13 @@ def _nothing_complete(run_dir: Path, asked: Any) -> Any:
 
 def _complete_steps(folder: Path) -> list[int]:
     """Return the step numbers of the complete checkpoints in an output folder."""
-    if not folder.is_dir():
-        return []
-    steps = []
-    for path in folder.glob(f"{_PREFIX}*"):
-        step = path.name[len(_PREFIX) :]
-        if step.isdigit() and _is_complete(path):
-            steps.append(int(step))
-    return steps
+    return [step for path in folder.glob(f"{PREFIX}*") if (step := step_of(path)) is not None and is_complete(path)]
 
 
-def _is_complete(checkpoint: Path) -> bool:
+def is_complete(checkpoint: Path) -> bool:
     """Return whether a checkpoint contains the whole of the file that the Trainer writes last."""
     try:
-        json.loads((checkpoint / _STATE_FILE).read_bytes())
+        json.loads((checkpoint / STATE_FILE).read_bytes())
     except (OSError, ValueError):
         return False
     return True
@@ -159,9 +225,9 @@ def _check_same_on_all_ranks(name: str, found: Callable[[], str], timeout: float
 def _describe_checkpoint(folder: Path | None) -> str:
     if folder is None:
         return "no checkpoint"
-    if not _is_complete(folder):
+    if not is_complete(folder):
         return _INCOMPLETE
-    step = json.loads((folder / _STATE_FILE).read_text("utf-8"))["global_step"]
+    step = json.loads((folder / STATE_FILE).read_text("utf-8"))["global_step"]
     return f"a checkpoint of step {step}{_describe_parts(folder)}"
 
 

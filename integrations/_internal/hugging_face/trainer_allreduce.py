@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from decent_opt.checkpoint.disk_full import is_full
 from decent_opt.communication import connect
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.buckets import bytes_of_buckets
@@ -109,9 +110,13 @@ class AllReduceHooks(TrainerHooks):
         best = trainer.state.best_model_checkpoint
         earlier = self.make_folder(folder)
         if args.should_save:
-            write_run_file(folder, [self.options], self.metrics)
+            try:
+                write_run_file(folder, [self.options], self.metrics)
+            except OSError as error:  # The Trainer's own files then fail too, at a point where all ranks notice it.
+                if not is_full(error, folder):
+                    raise
         has_blocks = self.options.has_random_blocks and not getattr(args, "enable_jit_checkpoint", False)
-        if not (self.is_sharded or trainer.is_deepspeed_enabled or has_blocks):
+        if not (self.is_sharded or trainer.is_deepspeed_enabled or has_blocks or self.recovery):
             yield  # Nothing here may be collective, because single ranks save just-in-time checkpoints.
             return
         with closing(connect(None, args.ddp_timeout, cpu_only=True)) as transport:

@@ -6,7 +6,7 @@ The mixin calls these hooks without knowing the method. Their defaults leave the
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -23,6 +23,7 @@ from decent_opt.config import Source
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered, gathered_from_cache
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, is_sharded, keeps_sharding
+from decent_opt.integrations._internal.hugging_face.recovery import Recovery
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
@@ -43,6 +44,7 @@ class TrainerHooks:
         metrics: The communication metrics that are logged.
         resumed_from: The checkpoint that the Trainer has just loaded, until `begin` has handled it.
         connected: Whether the method has taken over the optimizer or the model. It cannot be replaced after that.
+        recovery: Set during `train()` if that option is on.
     """
 
     metrics_class: ClassVar[type[RoundMetrics]] = RoundMetrics
@@ -53,6 +55,7 @@ class TrainerHooks:
         self.metrics = self.metrics_class()
         self.resumed_from: str | None = None
         self.connected = False
+        self.recovery: Recovery | None = None
 
     @property
     def model(self) -> nn.Module:
@@ -118,6 +121,14 @@ class TrainerHooks:
 
     def attach(self) -> None:
         """Attach to the DeepSpeed engine, which exists but has not loaded a checkpoint yet."""
+
+    def load_model(self, checkpoint: str, load: Callable[[], None]) -> None:
+        """Load a checkpoint's weights, given the Trainer's own way to do so."""
+        load()
+
+    def resume_without_state(self, checkpoint: str) -> None:
+        """Continue from a checkpoint of which `recovery` has loaded only the weights and the schedule."""
+        self.resumed_from = checkpoint
 
     def begin(self) -> None:
         """Finish the setup after everything is constructed and loaded, before the first step."""

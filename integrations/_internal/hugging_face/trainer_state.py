@@ -18,6 +18,7 @@ from transformers import TrainerCallback
 
 from decent_opt._patching import replaced
 from decent_opt.checkpoint.collect import averaged_state
+from decent_opt.checkpoint.files import filled, names_in
 from decent_opt.communication import Transport, connect
 from decent_opt.config import Source
 from decent_opt.config.switches import check_not_elastic
@@ -30,6 +31,7 @@ from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mea
 from decent_opt.integrations._internal.hugging_face.final_sync import take_last_changes
 from decent_opt.integrations._internal.hugging_face.fsdp_files import write_empty_optimizer
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
+from decent_opt.integrations._internal.hugging_face.resume_check import part_with_model
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, shown_as, without_tensors
 from decent_opt.integrations._internal.hugging_face.token_average import (
@@ -139,6 +141,19 @@ class LocalStepsHooks(TrainerHooks):
             self._all_ranks = connect(None, self.trainer.args.ddp_timeout, cpu_only=True)
 
     # -- Training lifecycle --------------------------------------------------------------------------------------
+
+    def load_model(self, checkpoint: str, load: Callable[[], None]) -> None:
+        """Take the weights from this host's own part if it lacks the Trainer's file, which holds the same average."""
+        if self.is_sharded or (part := part_with_model(Path(checkpoint))) is None:
+            load()
+            return
+        saved = part.rest["model"]  # DDP's broadcast supplies the frozen weights if they differ from rank 0's.
+        self.model.load_state_dict(filled(saved, part.read(names_in(saved))), strict=False)
+
+    def resume_without_state(self, checkpoint: str) -> None:
+        self.resumed_from = None
+        if self.trainer.is_deepspeed_enabled:
+            self.mixing.decent.enter_loaded(None)
 
     def begin(self) -> None:
         """Finish the setup after everything is constructed and loaded, before the first step."""

@@ -9,6 +9,7 @@ import functools
 from typing import Any
 
 from decent_opt._patching import after_import, patch
+from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.hugging_face.layout import with_plugin
@@ -76,6 +77,8 @@ def _with_mixin(trainer: type) -> type:
         """Turn an instance into one of the script's own class, if `fall_back` allows that."""
         config = instance.decent.config
         source = with_plugin(config, instance.accelerator.state.deepspeed_plugin)
+        if merge(source).recovery:  # A plain Trainer would save without it.
+            raise error
         train_plain(trainer.__name__, error, instance.model, instance.model_wrapped, source=source)
         instance.__class__ = trainer
         instance.decent = TrainerHooks(instance, config)  # A running `train` still calls these, which do nothing.

@@ -1,12 +1,13 @@
 """DeepSpeed's own checkpoints for an engine that is sharded across hosts, with or without a shared file system.
 
 Each rank writes its own shards. The files that all ranks read, `latest` and below stage 3 the model file, are written
-once per disk instead of only by rank 0. A rank then resumes from its own disk, and all disks together hold an ordinary
-checkpoint.
+once per disk instead of only by rank 0. All disks together hold an ordinary checkpoint, and a rank fetches its files
+from whichever has them.
 """
 
 from __future__ import annotations
 
+import fnmatch
 import os
 from collections.abc import Callable
 from functools import partial
@@ -18,14 +19,14 @@ import torch.distributed as dist
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO_CHECKPOINTS
+from decent_opt.checkpoint.disks import fetch_files, files_anywhere
 from decent_opt.config.method import resolve_method
-from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in, tag_of
+from decent_opt.integrations._internal.deepspeed.checkpoint import OPTIONS_FILE, saved_method_in, tag_of
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import save_on_all_or_none
 from decent_opt.integrations._internal.deepspeed.repartition import load_host_checkpoints
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.deepspeed.saved_files import saved_shards
-from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import all_gather_object, connected, raise_on_all_ranks
 from decent_opt.integrations._internal.replacements import Replacements
 
 
@@ -63,7 +64,7 @@ def _load_checkpoint(
     if reads_shards and not engine.load_universal_checkpoint():
         tag = _agree_on_tag(load_dir, tag)
         if tag is not None:
-            _check_own_files(engine, load_dir, tag)
+            _fetch_own_files(engine, load_dir, tag)
     result = load(load_dir, tag, *args, **kwargs)
     if call.arguments["load_optimizer_states"] and not module_only:
         with raise_on_all_ranks() as fingerprint:  # Accelerate gives all checkpoints the same tag.
@@ -88,21 +89,25 @@ def _agree_on_tag(load_dir: Any, tag: Any) -> str | None:
     return first
 
 
-def _check_own_files(engine: Any, load_dir: Any, tag: str) -> None:
-    """Raise `ConfigError` on every rank if only some find their files. If none does, DeepSpeed treats all alike."""
+def _fetch_own_files(engine: Any, load_dir: Any, tag: str) -> None:
+    """Fetch the files that this rank will read, or raise `ConfigError` on every rank if some shards are lost."""
     folder = Path(load_dir, tag)
-    found = {"model_states.pt": bool(engine._get_all_ckpt_names(load_dir, tag))}
-    if hasattr(engine.optimizer, "dp_process_group"):  # DeepSpeed 0.18 shards nothing with some settings of stage 1.
-        found["optim_states.pt"] = any(_optimizer_file(engine, load_dir, tag, bf16).exists() for bf16 in (False, True))
-    for kind, exists in found.items():
-        lacking = [rank for rank, has_file in enumerate(all_gather_object(exists)) if not has_file]
-        if 0 < len(lacking) < dist.get_world_size():
-            if set(all_gather_object(saved_shards(engine, folder))) - {None, engine.seq_dp_world_size}:
-                return  # Saved with another number of shards, so it is repartitioned or rejected later.
-            raise ConfigError(
-                f"The checkpoint in {os.fspath(folder)!r} must have a file *_{kind} for every rank, got none for ranks "
-                f"{lacking}. Start the hosts in the order in which they saved it, or copy all its files to every host."
-            )
+    with connected(cpu_only=True) as transport:
+        saved = files_anywhere(folder, ["*_states.pt", OPTIONS_FILE], transport)
+        models = set(fnmatch.filter(saved, Path(engine._get_ckpt_name(load_dir, tag, mp_placeholder="*")).name))
+        fetch_files(folder, models | saved & {OPTIONS_FILE}, transport)
+        needed = set()
+        if fnmatch.filter(saved, Path(engine._get_ckpt_name(load_dir, tag, "*", "*")).name):
+            needed = models or {Path(engine._get_ckpt_name(load_dir, tag)).name}
+        # DeepSpeed 0.18 shards nothing with some settings of stage 1.
+        shards = fnmatch.filter(saved, "*zero_pp_rank_*_optim_states.pt")
+        if shards and hasattr(engine.optimizer, "dp_process_group"):
+            names = {_optimizer_file(engine, load_dir, tag, shard.startswith("bf16_")).name for shard in shards}
+            needed |= names & saved or names
+        is_lacking = not all(transport.gather(needed <= saved))
+        if is_lacking and set(transport.gather(saved_shards(engine, folder))) - {None, engine.seq_dp_world_size}:
+            needed = saved  # There are fewer shards, which are repartitioned or rejected later.
+        fetch_files(folder, needed, transport)
 
 
 def _optimizer_files_to_read(engine: Any, find: Callable[..., Any], load_dir: Any, tag: Any, bf16_mode: bool) -> Any:

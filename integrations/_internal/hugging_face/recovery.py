@@ -1,0 +1,377 @@
+"""The option `recovery`: a Trainer continues from any one host's disk.
+
+A save takes these steps, none of which sends weights:
+
+    1. every disk gets the files that the Trainer writes only on rank 0
+    2. if a disk still lacks some shards, every disk gets a copy of the model (`recovery_copy.py`)
+    3. once all have finished, every disk gets the manifest, and only then are older checkpoints deleted
+
+A launch verifies the newest checkpoint against its manifest. It resumes exactly if the disks together have all files,
+or else from the copy. If neither is intact, it tries the checkpoint before.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import secrets
+import shutil
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+import transformers.trainer
+
+from decent_opt._patching import replaced
+from decent_opt.checkpoint.disks import fetch_files, fetch_matching, listed, ranks_on_disk
+from decent_opt.checkpoint.manifest import MANIFEST, Manifest, file_checksums, read_manifest
+from decent_opt.communication import Transport, agreement, connect
+from decent_opt.config.method import SavedMethod, resolve_method
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.layout import has_own_parallelism, is_fsdp1, load_options
+from decent_opt.integrations._internal.hugging_face.recovery_copy import COPY, load_schedule, load_weights, save_copy
+from decent_opt.integrations._internal.hugging_face.resume_check import (
+    PARTS,
+    PREFIX,
+    RANDOM_STATES,
+    STATE_FILE,
+    agree_on_resume,
+    is_complete,
+    step_of,
+)
+from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
+from decent_opt.integrations._internal.hugging_face.saving import Saving
+from decent_opt.monitoring.process import process
+from decent_opt.state.saved_options import saved_method
+
+logger = logging.getLogger(__name__)
+
+_SHARDS = ("global_step*/*", "replica-*/*", "pytorch_model_fsdp*", "optimizer.bin", "optimizer_*/*")
+_EXPORT = ("*model*.safetensors*",)  # A sharded model does not resume from these files.
+_OPTIONAL = ("*decent_blocks/*", RANDOM_STATES, "README.md", "training_args.bin", "zero_to_fp32.py")
+_BESIDE_COPY = (STATE_FILE, RUN_FILE, "scaler.pt")
+
+
+class _Usable(NamedTuple):
+    """A checkpoint whose files are now where they are needed.
+
+    Attributes:
+        loss: Why it cannot be resumed exactly, if so.
+        uses_copy: Whether the weights come from the copy instead of the framework's files.
+    """
+
+    folder: Path
+    manifest: Manifest
+    loss: str | None
+    uses_copy: bool
+
+
+class _Unusable(ConfigError):
+    """Raised on every rank for a checkpoint that is damaged beyond repair."""
+
+
+def recovery_for(trainer: Any) -> Recovery | None:
+    """Return the `Recovery` for one call of `train`, or None without the option. Collective."""
+    with closing(connect(None, trainer.args.ddp_timeout, cpu_only=True)) as transport:
+        with agreement(transport) as fingerprint:
+            is_on = load_options(trainer.decent.config, trainer.accelerator.state.deepspeed_plugin).recovery
+            fingerprint["recovery"] = str(is_on)
+            if is_on:
+                _check_supported(trainer)
+        process.has_recovery |= is_on
+        return Recovery(trainer, run=str(transport.gather(secrets.token_hex(8))[0])) if is_on else None
+
+
+class Recovery:
+    """The saves and the resume of one call of `train`. All public methods are collective."""
+
+    def __init__(self, trainer: Any, run: str) -> None:
+        self._trainer = trainer
+        self._run = run
+        self._resumed: _Usable | None = None
+        self._complete: Path | None = None  # the checkpoint that this run has last saved or resumed from
+
+    # -- Resuming ------------------------------------------------------------------------------------------------
+
+    def find(self, asked: Any) -> Any:
+        """Like `agree_on_resume`, but a rank that has found no checkpoint follows the others."""
+        trainer = self._trainer
+        problems = []
+        with self._connect() as transport:
+            if not (candidates := _candidates(Path(trainer.args.output_dir), asked, transport)):
+                return agree_on_resume(trainer, asked, trainer.decent.is_sharded)
+            for folder in candidates:
+                if not any(transport.gather((folder / MANIFEST).exists())):  # saved without the option, or on one disk
+                    if any(transport.gather(is_complete(folder) or any(folder.glob(RANDOM_STATES)))):
+                        return agree_on_resume(trainer, str(folder), trainer.decent.is_sharded)
+                    continue
+                try:
+                    self._resumed = self._assemble(folder, transport)
+                except _Unusable as error:
+                    problems.append(error)
+                    self._warn(str(error))
+                    continue
+                if self._resumed is not None:
+                    return self._continue_run(self._resumed)
+                self._warn(f"{folder} is skipped, because saving it was interrupted.")
+        if problems:
+            raise ConfigError(f"{problems[0]} No earlier checkpoint is usable.")
+        self._warn("There is no complete checkpoint, so training starts from the beginning.")
+        return None
+
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        """Make the Trainer save and load with recovery inside the context."""
+        trainer = self._trainer
+        resumed = self._resumed
+        with ExitStack() as stack:
+            methods: dict[str, Any] = {"_load_best_model": partial(self._load_best_model, trainer._load_best_model)}
+            if resumed is not None and resumed.loss is not None:
+                load_optimizer = trainer._load_optimizer_and_scheduler
+                methods["_load_optimizer_and_scheduler"] = partial(self._load_inexactly, resumed, load_optimizer, stack)
+            with replaced(trainer, **methods), replaced(trainer.decent, recovery=self):
+                if resumed is not None and resumed.uses_copy:
+                    stack.enter_context(replaced(trainer, _load_from_checkpoint=lambda *_: None))
+                    stack.enter_context(replaced(transformers.trainer, deepspeed_load_checkpoint=lambda *_, **__: None))
+                yield
+
+    def _assemble(self, folder: Path, transport: Transport) -> _Usable | None:
+        """Verify a checkpoint and fetch this rank's files, or return None if no disk has a finished manifest."""
+        own = read_manifest(folder)
+        manifests = [one for one in cast("list[Manifest | None]", transport.gather(own)) if one is not None]
+        if not manifests:
+            if any(transport.gather((folder / MANIFEST).is_file() and (folder / MANIFEST).stat().st_size > 0)):
+                raise _Unusable(f"{folder / MANIFEST} must be intact on some host, but is damaged on all.")
+            return None
+        manifest = max(manifests, key=lambda one: one.time)
+        sharing = ranks_on_disk(folder.parent, transport)
+        checksums = file_checksums(folder, manifest.names, sharing, transport)
+        intact = {name for name, checksum in checksums.items() if manifest.matches(name, checksum)}
+        with agreement(transport):
+            _check_same_run(folder, manifest, own, intact)
+        if transport.rank == sharing[0] and (damaged := checksums.keys() - intact):
+            logger.warning("Rank %d ignores damaged files in %s: %s.", transport.rank, folder, listed(damaged))
+
+        lost = manifest.names.difference(*cast("list[set[str]]", transport.gather(intact)))
+        copy = _matching(manifest.names, f"{COPY}/*")
+        unused = copy | _matching(manifest.names, *_EXPORT) if _matching(manifest.names, *_SHARDS) else set()
+        optional = _matching(manifest.names, *_OPTIONAL)
+        loss = f"no host has {listed(names)}" if (names := lost - unused - optional) else None
+        if loss is None and copy and manifest.ranks != transport.size and not self._trainer.is_fsdp_enabled:
+            loss = f"its shards are for {manifest.ranks} ranks"
+        if loss is None:
+            needed = manifest.names_of(transport.rank) - unused
+        elif copy:
+            needed = copy | _matching(manifest.names, RANDOM_STATES, *_BESIDE_COPY)
+        else:  # With local steps under DDP, the Trainer's own files hold the average.
+            needed = manifest.names - _matching(manifest.names, f"{PARTS}/*")
+        if names := (needed & lost) - optional:
+            raise _Unusable(f"{folder} must be intact on some host, but none has an undamaged {listed(names)}.")
+
+        with agreement(transport):  # First, so that a half-filled folder is never taken for a complete one.
+            if transport.rank == sharing[0]:
+                folder.mkdir(exist_ok=True)
+                if own != manifest:
+                    manifest.write(folder)
+                for name in optional & lost & checksums.keys():  # Their loaders cope with a missing file.
+                    (folder / name).rename(folder / f"{name}.damaged")
+        fetch_files(folder, needed - lost, transport, unusable=manifest.names - intact)
+        return _Usable(folder, manifest, loss, uses_copy=bool(loss and copy))
+
+    def _continue_run(self, resumed: _Usable) -> str:
+        hooks = self._trainer.decent
+        self._run = resumed.manifest.run
+        self._complete = resumed.folder
+        if resumed.loss is not None:
+            origin = "the copy of its weights, with a new optimizer state"
+            if not resumed.uses_copy:
+                origin = "the workers' average, without each worker's own optimizer state"
+            self._warn(
+                f"{resumed.folder} cannot be resumed exactly, because {resumed.loss}. Training continues from "
+                f"{origin}. The step, the schedule and the position in the data are restored."
+            )
+        if resumed.uses_copy and resumed.manifest.options:  # Local steps otherwise find them in the optimizer's state.
+            requested = load_options(hooks.config, self._trainer.accelerator.state.deepspeed_plugin)
+            hooks.config = resolve_method(requested, saved=SavedMethod(resumed.manifest.options)).config
+        return str(resumed.folder)
+
+    def _load_inexactly(
+        self, resumed: _Usable, load_optimizer: Callable[[str], None], disabled_loaders: ExitStack, checkpoint: str
+    ) -> None:
+        trainer = self._trainer
+        disabled_loaders.close()
+        if resumed.uses_copy:
+            step = json.loads((resumed.folder / STATE_FILE).read_bytes())["global_step"]
+            load_weights(trainer, resumed.folder, seed=step)
+            load_schedule(trainer, resumed.folder)
+            if trainer.is_deepspeed_enabled:
+                trainer.deepspeed.global_steps = step
+        else:
+            load_optimizer(checkpoint)
+        trainer.decent.resume_without_state(checkpoint)
+
+    def _load_best_model(self, load: Callable[[], None]) -> None:
+        """Run the Trainer's method. The best checkpoint may be older than the loss of a host."""
+        state = self._trainer.state
+        folder = Path(state.best_model_checkpoint)
+        with self._connect() as transport:
+            # The stored path may be that of another host.
+            if any(transport.gather((own := Path(self._trainer.args.output_dir, folder.name)).is_dir())):
+                folder = own
+            best = self._assemble(folder, transport)
+        state.best_model_checkpoint = str(folder)
+        if best is None or not best.uses_copy:
+            load()
+            return
+        with self._trainer.decent.loading_best_model():
+            load_weights(self._trainer, best.folder, seed=None)
+
+    # -- Saving --------------------------------------------------------------------------------------------------
+
+    def save(self, folder: Path, save_as_usual: Callable[[], None]) -> bool:
+        """Save a checkpoint, or return False if all ranks share one disk, which leaves nothing to add."""
+        state = self._trainer.state
+        best = state.best_model_checkpoint
+        with self._connect() as transport:
+            sharing = ranks_on_disk(folder.parent, transport)
+            if len(sharing) == transport.size:
+                return False
+            if any(transport.gather(folder == self._complete)):  # Overwriting it would leave no checkpoint for a while.
+                return True
+            saving = Saving(lambda: [transport], wait=lambda: None)
+            with saving.checkpoint(folder, _remove):
+                self._save_on_each_disk(folder, save_as_usual, sharing, transport, saving)
+        if self._complete != folder:
+            state.best_model_checkpoint = best
+        return True
+
+    def _save_on_each_disk(
+        self, folder: Path, save: Callable[[], None], sharing: tuple[int, ...], transport: Transport, saving: Saving
+    ) -> None:
+        trainer = self._trainer
+        writes = transport.rank == sharing[0]
+        with saving.step():
+            if writes:
+                _remove(folder)  # what an interrupted attempt has left
+                folder.mkdir(exist_ok=True)
+                (folder / MANIFEST).touch()
+
+        # 1.
+        with saving.step(), _writing_on_each_disk(trainer, writes) as rotations:
+            save()
+        if not any(transport.gather(folder.exists())):  # A disk was full, and that has been reported.
+            return
+        with saving.step():
+            fetch_matching(folder, [RANDOM_STATES], transport)
+
+        # 2.
+        shards = _matching(_files_in(folder), *_SHARDS, *[f"{PARTS}/*"] * trainer.is_fsdp_enabled)
+        shards -= _matching(shards, *_OPTIONAL)
+        with saving.step():
+            if any(other != shards for other in transport.gather(shards)):
+                save_copy(trainer, folder, writes)
+
+        # 3.
+        manifest = self._describe(folder, sharing, transport)
+        with saving.step():
+            if writes:
+                manifest.write(folder)
+        self._complete = folder
+        for rotate in rotations:
+            rotate()
+
+    def _describe(self, folder: Path, sharing: tuple[int, ...], transport: Transport) -> Manifest:
+        hooks = self._trainer.decent
+        names = _files_in(folder)
+        checksums = file_checksums(folder, names, sharing, transport)
+        with agreement(transport):
+            if unreadable := names - checksums.keys():
+                raise ConfigError(f"The files in {str(folder)!r} must be readable, but {listed(unreadable)} is not.")
+        disks: Any = transport.gather((list(sharing), checksums) if transport.rank == sharing[0] else None)
+        method = saved_method(hooks.rounds.group) if hooks.apart else None
+        options = {} if method is None else dict(method.options)
+        now = cast(float, transport.gather(time.time())[0])
+        return Manifest(run=self._run, time=now, options=options, disks=[disk for disk in disks if disk])
+
+    def _connect(self) -> closing[Transport]:
+        return closing(connect(None, self._trainer.args.ddp_timeout, cpu_only=True))
+
+    def _warn(self, message: str) -> None:
+        if self._trainer.args.process_index == 0:
+            logger.warning("%s", message)
+
+
+def _check_supported(trainer: Any) -> None:
+    obstacles = {
+        "save_only_model": trainer.args.save_only_model,
+        "enable_jit_checkpoint": getattr(trainer.args, "enable_jit_checkpoint", False),
+        "FSDP1": is_fsdp1(trainer.accelerator),
+        "tensor, context or sequence parallelism": has_own_parallelism(trainer.accelerator, trainer.model)
+        or "tensor_parallel" in getattr(trainer.accelerator.state.deepspeed_plugin, "deepspeed_config", {}),
+    }
+    for name in filter(obstacles.get, obstacles):
+        raise ConfigError(f"recovery must be False with {name}, got True.")
+
+
+def _candidates(output_dir: Path, asked: Any, transport: Transport) -> list[Path]:
+    """Return the checkpoints of any disk up to the newest that a rank asks for, newest first, or none. Collective."""
+    path = Path(asked) if asked and asked not in (True, "true", "True") else None
+    run_dir = output_dir if path is None else path.parent
+    own = {step for folder in run_dir.glob(f"{PREFIX}*") if (step := step_of(folder)) is not None}
+    steps = set[int]().union(*cast("list[set[int]]", transport.gather(own)))
+    limit = max(steps, default=None) if path is None else step_of(path)
+    limits = [one for is_asking, one in cast("list[Any]", transport.gather((bool(asked), limit))) if is_asking]
+    if None in limits:  # Such a folder was renamed, and has no order.
+        return [path] if all(transport.gather(path is not None and path.parent.is_dir())) and path else []
+    return [run_dir / f"{PREFIX}{step}" for step in sorted(steps, reverse=True) if step <= max(limits, default=-1)]
+
+
+def _check_same_run(folder: Path, manifest: Manifest, own: Manifest | None, intact: set[str]) -> None:
+    """Raise `ConfigError` if resuming would overwrite, or later rotate away, another run's checkpoints on this disk."""
+    others = [own] if own is not None else [read_manifest(other) for other in folder.parent.glob(f"{PREFIX}*")]
+    runs = {other.run for other in others if other is not None}
+    is_foreign = not (folder / MANIFEST).exists() and is_complete(folder) and STATE_FILE not in intact
+    if is_foreign or (runs and manifest.run not in runs):
+        raise ConfigError(
+            f"{str(folder.parent)!r} must hold checkpoints of the same run on all hosts, got those of another run "
+            f"than {folder.name} on other hosts. Move the folder away on the hosts whose run should not continue."
+        )
+
+
+@contextmanager
+def _writing_on_each_disk(trainer: Any, writes: bool) -> Iterator[list[Callable[[], None]]]:
+    """Make each disk's first rank write what rank 0 writes, and yield the deletions that the Trainer asks for."""
+    args = trainer.args
+    rotations: list[Callable[[], None]] = []
+    with ExitStack() as stack:
+        if trainer.decent.is_sharded:  # The export stays as the script asks, because it takes a whole model's memory.
+            each_node = replaced(args, save_on_each_node=args.save_on_each_node)
+            stack.enter_context(replaced(trainer, save_model=each_node(trainer.save_model)))
+        elif trainer.is_deepspeed_enabled and writes:
+            stack.enter_context(replaced(trainer.deepspeed, save_non_zero_checkpoint=True))
+        stack.enter_context(replaced(args, save_on_each_node=writes))
+        is_method = hasattr(trainer, "_rotate_checkpoints")  # as in transformers 4
+        owner, name = (trainer, "_rotate_checkpoints") if is_method else (transformers.trainer, "rotate_checkpoints")
+        rotate = getattr(owner, name)
+        stack.enter_context(replaced(owner, **{name: lambda *a, **k: rotations.append(partial(rotate, *a, **k))}))
+        yield rotations
+
+
+def _files_in(folder: Path) -> set[str]:
+    files = (path for path in folder.rglob("*") if path.is_file() and not path.name.startswith((".decent_", ".seen-")))
+    return {str(path.relative_to(folder)) for path in files} - {MANIFEST}
+
+
+def _matching(names: Iterable[str], *patterns: str) -> set[str]:
+    return {name for name in names if any(fnmatchcase(name, pattern) for pattern in patterns)}
+
+
+def _remove(folder: Path) -> None:
+    """Remove a checkpoint, beginning with the files that would make a remainder look complete."""
+    for file in (folder / STATE_FILE, *folder.glob(RANDOM_STATES)):
+        file.unlink(missing_ok=True)
+    shutil.rmtree(folder, ignore_errors=True)
