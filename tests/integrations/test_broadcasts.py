@@ -39,7 +39,7 @@ def compare(rank):
 
 
 def test_the_content_decides(ranks):
-    assert ranks(3).run(compare) == [["one bit", "sign of zero", "order", "subclass"]] * 3
+    assert ranks.run(compare, 3) == [["one bit", "sign of zero", "order", "subclass"]] * 3
 
 
 def average_three_times(rank):
@@ -55,4 +55,4 @@ def average_three_times(rank):
 
 
 def test_equal_replicas_are_not_averaged_again(ranks):
-    assert ranks(2).run(average_three_times) == [(1, [-0.5] * 10)] * 2
+    assert ranks.run(average_three_times, 2) == [(1, [-0.5] * 10)] * 2
