@@ -11,6 +11,7 @@ from torch import Tensor
 from decent_opt.buckets.bucket import MIXABLE, Bucket, bytes_of, indices, make_buckets, not_finite
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
+from decent_opt.monitoring.progress import Progress
 
 
 class Averaged(NamedTuple):
@@ -32,6 +33,7 @@ def average_(
     bucket_bytes: int,
     remainders: Sequence[Tensor | None] | None = None,
     report: Callable[[list[int]], object] | None = None,
+    shows_progress: bool = False,
 ) -> Averaged:
     """Average tensors across workers in place: x_k <- (1/n) sum_j x_j.
 
@@ -41,6 +43,7 @@ def average_(
 
     Args:
         report: called at the end with the indices of this rank's non-finite tensors. This requires a host sync.
+        shows_progress: whether a long transfer prints its progress. That may sync too, so regular steps do not.
     """
     buckets = make_buckets(tensors, bucket_bytes, remainders)
     if not buckets:
@@ -51,6 +54,7 @@ def average_(
     used = torch.stack([flag.to(bad[0].device) for flag in left_out]).logical_not().float()
     sent = transport.average_([used])
     memory = _scratch(buckets, [bucket.compute_dtype for bucket in buckets])
+    progress = _progress("averaging the replicas", memory, shows_progress and transport.size > 1)
     for bucket, flat, flag, share in zip(buckets, memory, left_out, used, strict=True):
         bucket.read(flat)
         flat.masked_fill_(flag, 0)
@@ -58,14 +62,18 @@ def average_(
         if share.device.type != "cpu" or share < 1:
             flat.div_(share)
         bucket.write(flat)
+        progress.advance(flat.nbytes, flat.device)
     if report is not None and host_flags is not None:
         used = HostCopy(used).read()  # once this copy has finished, so has the earlier copy of the flags
         report(indices(buckets, host_flags.read()))
     return Averaged(sent, used)
 
 
-def broadcast_(transport: Transport, tensors: Sequence[Tensor], bucket_bytes: int, source: int = 0) -> None:
+def broadcast_(
+    transport: Transport, tensors: Sequence[Tensor], bucket_bytes: int, source: int = 0, shows_progress: bool = False
+) -> None:
     """Broadcast tensors of any dtype from `source` in place: x_k <- x_source."""
+    progress = _progress("broadcasting weights", tensors, shows_progress and transport.size > 1)
     floating = [t for t in tensors if t.dtype in MIXABLE]
     buckets = make_buckets(floating, bucket_bytes)
     for bucket, flat in zip(buckets, _scratch(buckets, [bucket.dtype for bucket in buckets]), strict=True):
@@ -74,12 +82,18 @@ def broadcast_(transport: Transport, tensors: Sequence[Tensor], bucket_bytes: in
         transport.broadcast_([flat], source)
         if transport.rank != source:
             bucket.write(flat)
+        progress.advance(flat.nbytes, flat.device)
     for tensor in tensors:
         if tensor.dtype not in MIXABLE and tensor.numel():
             # Send raw bytes, because the backends do not support every dtype.
             value = tensor.detach().clone(memory_format=torch.contiguous_format)
             transport.broadcast_([bytes_of(value)], source)
             tensor.detach().copy_(value)
+            progress.advance(value.nbytes, value.device)
+
+
+def _progress(what: str, tensors: Sequence[Tensor], is_shown: bool) -> Progress:
+    return Progress(what, sum(tensor.nbytes for tensor in tensors)) if is_shown else Progress(what, 0, prints=False)
 
 
 def _scratch(buckets: Sequence[Bucket], dtypes: Sequence[torch.dtype]) -> list[Tensor]:

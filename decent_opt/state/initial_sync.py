@@ -50,7 +50,7 @@ def broadcast_differing_(transport: Transport, tensors: dict[str, Tensor], bucke
             pieces[label] = piece
             owners[label] = name
     labels = differing(transport, pieces)
-    broadcast_(transport, [pieces[label] for label in labels], bucket_bytes)
+    broadcast_(transport, [pieces[label] for label in labels], bucket_bytes, shows_progress=True)
     return list(dict.fromkeys(owners[label] for label in labels))
 
 

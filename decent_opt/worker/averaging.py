@@ -56,7 +56,13 @@ class Consensus:
             ]
             all_remainders = [*remainders, *[None] * len(outer_state)]
             algorithm.apply_pending(algorithm.group[ROUND] - 1)
-            average_(algorithm.transport, [*tensors, *outer_state], algorithm.bucket_bytes, all_remainders)
+            average_(
+                algorithm.transport,
+                [*tensors, *outer_state],
+                algorithm.bucket_bytes,
+                all_remainders,
+                shows_progress=True,
+            )
             algorithm.on_synchronized()
             if self._sharded is not None:
                 self._sharded.broadcast_()
@@ -83,7 +89,7 @@ class Consensus:
                     attempt.enter_context(restored([*tensors, *(r for r in remainders if r is not None)]))
                     with torch.no_grad():
                         algorithm.apply_pending(algorithm.group[ROUND] - 1)
-                        average_(transport, tensors, bucket_bytes, remainders)
+                        average_(transport, tensors, bucket_bytes, remainders, shows_progress=True)
                     if self._sharded is not None:
                         attempt.enter_context(restored(self._sharded.others()))
                         self._sharded.broadcast_()
@@ -136,7 +142,7 @@ def averaged(
     """
     with restored([*tensors, *broadcast, *(r for r in remainders if r is not None)]):
         with torch.no_grad():
-            average_(transport, tensors, bucket_bytes, remainders)
+            average_(transport, tensors, bucket_bytes, remainders, shows_progress=True)
             broadcast_(transport, broadcast, bucket_bytes)
         yield
 

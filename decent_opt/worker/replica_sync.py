@@ -124,6 +124,7 @@ class ReplicaSync:
             list(shared_parameters(parameters_of(self.optimizer), self._model).values()),
             self.bucket_bytes,
             source,
+            shows_progress=True,
         )
         for base in bases:
             _broadcast_state_(base, transport, source, self.bucket_bytes)
@@ -136,7 +137,7 @@ class ReplicaSync:
 
     def _average_(self, tensors: list[Tensor]) -> None:
         for transport in reversed(self.replicas):
-            average_(transport, tensors, self.bucket_bytes)
+            average_(transport, tensors, self.bucket_bytes, shows_progress=True)
 
     def _differing_parameters(self) -> list[Tensor]:
         """Return the parameters of a plain module whose checksums differ between workers."""

@@ -444,7 +444,7 @@ class Worker:
             if self.algorithm.compressor is not None and not self.config.sync_init:
                 fingerprint.update(digests(new))
         if self.config.sync_init:
-            broadcast_(self.transport, list(new.values()), self.bucket_bytes)
+            broadcast_(self.transport, list(new.values()), self.bucket_bytes, shows_progress=True)
 
     def continue_with(self, transport: Transport) -> None:
         """Continue with a new set of islands, from their exact average and with a new gamma. Collective among them."""

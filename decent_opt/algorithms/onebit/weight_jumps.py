@@ -199,7 +199,13 @@ def _copy_from_first_(
         names = [name for name in remaining if name in report]
         parameters = [remaining.pop(name) for name in names]
         remainders = [replica.optimizer.state.get(p, {}).get(REMAINDER) for p in parameters]
-        broadcast_(transport, [*parameters, *(r for r in remainders if r is not None)], bucket_bytes, source)
+        broadcast_(
+            transport,
+            [*parameters, *(r for r in remainders if r is not None)],
+            bucket_bytes,
+            source,
+            shows_progress=True,
+        )
         copied += names
     return copied
 

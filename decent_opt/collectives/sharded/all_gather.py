@@ -35,6 +35,7 @@ from decent_opt.communication.side_stream import SideWork
 from decent_opt.communication.transport import global_rank
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement, PeerLost
+from decent_opt.monitoring.progress import Progress
 
 _COPIES = "copies of cached weights"
 
@@ -52,6 +53,7 @@ class CachedAllGather:
         self._pieces_of = lru_cache(maxsize=4096)(pieces_of)
         self._chunks_of = lru_cache(maxsize=4096)(chunks_of)
         self.fast_path = FastPath(group, self._cache, self._planned)
+        self.progress: Progress | None = None  # during the pass that fills the cache
 
     @property
     def sent_bytes(self) -> int:
@@ -246,6 +248,8 @@ class CachedAllGather:
             self._meter.send_and_receive(group.weights, messages, received)
         for owner, message in received.items():
             self._decode_(message, shards[owner], owner)
+        if self.progress is not None:  # Decoding has waited for the device. The host's other ranks receive as much.
+            self.progress.advance(sum(sizes.values()) * len(group.local_ranks))
         return [*senders, group.rank] if stale else senders
 
     def _encode(self, own: Tensor, pieces: Pieces, stale: dict[int, int]) -> dict[int, Tensor]:

@@ -27,6 +27,7 @@ from decent_opt.communication import Traffic, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.monitoring import sharding_advice
 from decent_opt.monitoring.estimate import Costs
+from decent_opt.monitoring.progress import Progress
 from decent_opt.monitoring.report import EARLY_STEPS
 
 
@@ -53,6 +54,7 @@ class ShardedCollectives:
         self._by_ranks: dict[ShardGroup, Collectives] = {}
         self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
         self._records = 0
+        self._is_first_pass = True
         self._has_noted_edits = False
         self._has_noted_muon = False
         self._has_gradients = False
@@ -94,6 +96,9 @@ class ShardedCollectives:
 
     def begin_forward(self, is_training: bool) -> None:
         """Begin a forward pass of the whole model. All-gathers outside its passes are strict."""
+        if self._is_first_pass and self.config.report:
+            self._show_progress(Progress("filling this host's weight cache", None))
+        self._is_first_pass = False
         for fast_path in self._fast_paths():
             fast_path.optimizer_steps = self.state.steps.completed
             fast_path.begin_forward(is_training)
@@ -105,6 +110,7 @@ class ShardedCollectives:
 
     def leave_pass(self) -> None:
         """End a pass that may have failed, without communicating."""
+        self._show_progress(None)
         for fast_path in self._fast_paths():
             fast_path.leave_pass()
 
@@ -185,6 +191,10 @@ class ShardedCollectives:
         self.memory.clear()
         if self.state.sparse is not None:
             self.state.sparse.clear()
+
+    def _show_progress(self, progress: Progress | None) -> None:
+        for collectives in self.active:
+            collectives.weights.progress = progress
 
     def _fast_paths(self) -> list[FastPath]:
         return [] if self.config.strict_cache else [collectives.weights.fast_path for collectives in self.active]
