@@ -203,6 +203,8 @@ class Summary:
         bits_per_second: The rate of this rank's messages while they were in transit.
         host_bits_per_second: That rate for all ranks of this host, if several send to other hosts at once.
         is_bandwidth_resolved: If not, latency or a slower peer may be part of both rates, which are then lower bounds.
+        start_seconds: From the start of the process to the end of its first step.
+        saves, save_seconds: The checkpoints that the process has saved, and their total time.
     """
 
     steps: int
@@ -216,6 +218,9 @@ class Summary:
     wait_share: float | None = None
     host_share: float | None = None
     estimated_speedup: float | None = None
+    start_seconds: float | None = None
+    saves: int = 0
+    save_seconds: float = 0.0
 
 
 def summarize(measurement: Measurement, has_times: bool, knows_peers: bool) -> Summary:
@@ -231,6 +236,9 @@ def summarize(measurement: Measurement, has_times: bool, knows_peers: bool) -> S
     step_seconds = timed.seconds / timed.steps if timed.steps else None
     plain_bytes = total.plain_bytes + measurement.pending_plain_bytes
     summary = Summary(measurement.steps, total.sent_bytes, plain_bytes, timed.steps, step_seconds)
+    summary = replace(
+        summary, start_seconds=process.start_seconds, saves=process.saves, save_seconds=process.save_seconds
+    )
     if not has_times:
         return summary
     resolved = measurement.bandwidth.seconds_per_byte() if knows_peers else None

@@ -67,6 +67,15 @@ class Process:
     call_summary_time: float = -math.inf
     host_bytes: int = 0  # that have left this host through decent-opt
 
+    # job_times.py
+    first_step_time: float | None = None
+    start_seconds: float | None = None
+    saves: int = 0
+    save_seconds: float = 0.0
+    is_saving: bool = False
+    saves_full_state: bool = False
+    has_save_advice: bool = False
+
     # job_sinks.py
     files: dict[str, Any] = field(default_factory=dict)  # by the switch's text, because scripts change directories
     models: WeakKeyDictionary[object, int] = field(default_factory=WeakKeyDictionary)

@@ -21,7 +21,7 @@ from typing import Any
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES, options_to_save
 from decent_opt.config.method_rules import SHARDING_OPTIONS, SPARSE
-from decent_opt.monitoring import announcements, job_sinks
+from decent_opt.monitoring import announcements, job_sinks, job_times
 from decent_opt.monitoring.advice import VERY_SLOW, advice_for_run, foreign_traffic_notice, remedies_for_waiting
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.bandwidth import Network
@@ -33,6 +33,7 @@ from decent_opt.monitoring.steps import count_compiled_step
 from decent_opt.monitoring.wording import (
     describe_bytes,
     describe_host_bytes,
+    describe_job_times,
     describe_run,
     describe_times,
     format_count,
@@ -310,6 +311,7 @@ class RunReport:
         return found
 
     def _count_step(self, is_steady: bool) -> None:
+        job_times.note_step()
         process.training_thread = threading.current_thread()
         self._measurement.count_step(self._take_step(), is_steady)
         if self._steps >= _TRAFFIC_STEPS:
@@ -458,7 +460,7 @@ class RunReport:
         times = describe_times(self._measurement, summary, baseline(self.engine), is_lower_bound=self.plain_sends_more)
         if self._emulates_hosts:
             times = [*times[:1], "the hosts are emulated on one machine, so no speedup is expected or estimated"]
-        self.note(with_details(traffic, *times))
+        self.note(with_details(traffic, *times, *describe_job_times(summary)))
         self._note_foreign_traffic()
 
     def _summary(self) -> Summary:

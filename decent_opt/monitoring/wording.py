@@ -91,6 +91,21 @@ def describe_times(measurement: Measurement, summary: Summary, baseline: str, *,
     return lines
 
 
+def describe_job_times(summary: Summary) -> list[str]:
+    """Return the lines on the start and the saves, as far as they are known."""
+    lines = []
+    if summary.start_seconds is not None:
+        lines.append(f"the first step ended {format_duration(summary.start_seconds)} after the process started")
+    if summary.saves:
+        lines.append(describe_saves(summary.saves, summary.save_seconds))
+    return lines
+
+
+def describe_saves(count: int, seconds: float) -> str:
+    """Return the number of checkpoints and their total time."""
+    return f"saving {format_count(count, 'checkpoint')} took {format_duration(seconds)}"
+
+
 def format_count(count: int, noun: str) -> str:
     """Return the count and the noun, in the plural unless the count is 1."""
     return f"{count} {noun}{'' if count == 1 else 's'}"

@@ -90,7 +90,7 @@ def test_the_blocking_steps_of_onebit_give_no_advice(capsys: pytest.CaptureFixtu
     run.train(64, compute=0.1, wait=0.1, is_steady=False)
     run.train(100, compute=0.1, wait=0.0, overlapped=0.1)
     _, early = lines(capsys)
-    assert early.endswith("these first steps block; later ones overlap communication with compute")
+    assert "these first steps block; later ones overlap communication with compute" in early
 
 
 def test_advice_follows_the_blocking_steps_if_overlap_is_not_enough(capsys: pytest.CaptureFixture[str]) -> None:
