@@ -34,6 +34,7 @@ from decent_opt.integrations._internal.hugging_face.sharding import engines_by_h
 from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
 from decent_opt.integrations.accelerate import shard_within_hosts
+from decent_opt.monitoring.job_times import timed_save
 
 __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrainingArguments"]
 
@@ -203,6 +204,7 @@ class DecentTrainerMixin(_Base):
         with self.decent.writing():
             super()._save_rng_state(output_dir)
 
+    @timed_save()
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         folder = Path(self._get_output_dir(trial=trial), f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}")
         with self.decent.saving_checkpoint(folder):

@@ -22,6 +22,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checkpoint import described, tag_of
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.job_times import timed_save
 from decent_opt.sparsification import BlockMean
 
 OPTIONS = ("warmup_steps", *(n for n in inspect.signature(BlockMean).parameters if n not in ("numel", "transport")))
@@ -86,6 +87,7 @@ class BlockGradients:
         dtype: torch.dtype = self.engine.communication_data_type
         return ring_all_reduce_bytes(sum(p.numel() for p in self._parameters) * dtype.itemsize, self.transport.size)
 
+    @timed_save()
     def save_checkpoint(self, save_dir: Any, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Save a DeepSpeed checkpoint together with each rank's estimator state."""
         tag = f"global_step{self.engine.global_steps}" if tag is None else str(tag)

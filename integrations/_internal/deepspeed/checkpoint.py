@@ -28,6 +28,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
+from decent_opt.monitoring.job_times import timed_save
 from decent_opt.state.param_groups import STEP
 from decent_opt.state.saved_options import add_missing_options, saved_method
 
@@ -50,6 +51,7 @@ class Checkpoints:
         engine.load_checkpoint = self.load_checkpoint
         engine.save_16bit_model = self.save_16bit_model
 
+    @timed_save()
     def save_checkpoint(
         self, save_dir: Any, tag: Any = None, client_state: Any = None, save_latest: bool = True, **kwargs: Any
     ) -> bool:

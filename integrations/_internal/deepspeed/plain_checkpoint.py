@@ -31,6 +31,7 @@ from decent_opt.integrations._internal.deepspeed.checkpoint import (
 )
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, written_by
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
+from decent_opt.monitoring.job_times import timed_save
 from decent_opt.state.initial_sync import differing
 
 
@@ -43,6 +44,7 @@ class PlainCheckpoints:
         decent.replacements.wrap(engine, "save_checkpoint", self._save_checkpoint)
         decent.replacements.wrap(engine, "load_checkpoint", self._load_checkpoint)
 
+    @timed_save()
     def _save_checkpoint(
         self,
         save: Callable[..., Any],

@@ -29,6 +29,7 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
     saved_method,
     write_run_file,
 )
+from decent_opt.monitoring.job_times import timed_save
 from decent_opt.monitoring.optimizer_steps import trains
 
 
@@ -87,6 +88,7 @@ class _RunState:
             if accelerator.is_fsdp2:
                 accelerator.save_state = _with_files_on_every_host(accelerator.save_state)
                 accelerator.load_state = _with_files_on_every_host(accelerator.load_state)
+            accelerator.save_state = timed_save()(accelerator.save_state)
             agree_before_loading(accelerator)
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._load)

@@ -42,6 +42,7 @@ from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_opti
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import shard_like
 from decent_opt.integrations._internal.hugging_face.fsdp_reader import CrossHostReader
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, keeps_sharding
+from decent_opt.monitoring.job_times import note_full_state_dict
 
 
 def files_on_every_host(module: ModuleType) -> AbstractContextManager[None]:
@@ -83,6 +84,7 @@ def _save_model(
 ) -> None:
     free_gathered(model)
     if _is_full(plugin):
+        note_full_state_dict()
         state = get_model_state_dict(model, options=_model_options(model, adapter_only))
         _save_full(state, _file(folder, FSDP_MODEL_NAME, index))
     else:

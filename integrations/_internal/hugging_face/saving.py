@@ -16,6 +16,7 @@ from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.communication import Transport
 from decent_opt.integrations._internal.hugging_face.workers import on_any_rank
+from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
     save = accelerator.save_state
 
     @wraps(save)
+    @timed_save()
     def save_state(*args: Any, **kwargs: Any) -> Any:
         # If Accelerate chooses the folder itself, it passes it to a save hook, which updates `saving.folder`.
         requested_dir = args[0] if args else kwargs.get("output_dir")

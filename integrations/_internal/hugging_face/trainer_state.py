@@ -40,6 +40,7 @@ from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerH
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.integrations.ddp import decentralize
+from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
 from decent_opt.state.param_groups import STEP
 
@@ -95,6 +96,7 @@ class LocalStepsHooks(TrainerHooks):
 
     def _with_sync_before(self, save: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(save)
+        @timed_save()
         def call(*args: Any, **kwargs: Any) -> Any:
             self.average_replicas()
             return save(*args, **kwargs)
@@ -202,6 +204,7 @@ class LocalStepsHooks(TrainerHooks):
         """Return a context that holds the averaged model during training and restores the local model on exit."""
         return nullcontext() if self._view is None else self._view.average()
 
+    @timed_save(count=0)
     def average_replicas(self) -> None:
         """Replace the replicas with their average before an exact checkpoint, so that it stores the model once."""
         if self._view is not None and self.saves_parts and self.exact:

@@ -49,6 +49,7 @@ from decent_opt.integrations._internal.launcher.messages import (
 from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
 from decent_opt.integrations._internal.launcher.options import launcher_options, options_for_shard_groups
 from decent_opt.monitoring.activity import record_active
+from decent_opt.monitoring.job_times import timed_save
 
 
 def patch_deepspeed(deepspeed: Any) -> None:
@@ -144,6 +145,7 @@ def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
     save = engine.save_checkpoint
     load = engine.load_checkpoint
 
+    @timed_save()
     def save_checkpoint(*args: Any, **kwargs: Any) -> Any:
         average_replicas()  # Otherwise DeepSpeed's barriers would average the replicas halfway through saving.
         return save(*args, **kwargs)

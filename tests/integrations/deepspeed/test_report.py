@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 from torch import nn
 
+from decent_opt.monitoring.process import process
 from decent_opt.testing import RankPool
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.small_deepspeed import Cell
@@ -42,3 +44,17 @@ def train(rank: int, cell: Cell, more: dict[str, Any]) -> tuple[list[tuple[str, 
 def test_baseline_and_lora_warning(deepspeed_ranks: RankPool, cell: Cell, more: dict[str, Any], itemsize: int) -> None:
     baselines = [("gradient", itemsize * NUMEL), ("gossip", itemsize * NUMEL)]
     assert deepspeed_ranks.run(train, 2, (cell, more)) == [(baselines, 1), (baselines, 0)]
+
+
+def count_saves(rank: int, algorithm: str, folder: Path) -> int:
+    cell = Cell(0, "fp32")
+    engine = small.engine_of(cell, small.settings(cell, {"algorithm": algorithm}), nn.Linear(6, 2))
+    before = process.saves
+    engine.save_checkpoint(str(folder))
+    engine.decent.close()
+    return process.saves - before
+
+
+@pytest.mark.parametrize("algorithm", ["pd", "allreduce"])
+def test_a_checkpoint_counts_once(deepspeed_ranks: RankPool, algorithm: str, tmp_path: Path) -> None:
+    assert deepspeed_ranks.run(count_saves, 2, (algorithm, tmp_path)) == [1, 1]

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from decent_opt import ConfigError, Decentralized
+from decent_opt.monitoring.process import process
 from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.combinations import each_once
 from tests.integrations.hugging_face.environment import Points, diff_of, flat, launched, net, side, table, wait_for
@@ -228,7 +229,9 @@ def saved_and_resumed(rank: int, folder: str, config: dict[str, Any], cut: int) 
             schedule.step()
             optimizer.zero_grad()
             if step + 1 == cut and len(steps) == total:
+                saves = process.saves
                 accelerator.save_state(folder)
+                assert process.saves == saves + 1
                 with averaged(optimizer):
                     consensus = {k: v.clone() for k, v in accelerator.unwrap_model(model).state_dict().items()}
                 if rank == 0:

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from decent_opt import ConfigError, QuantizedState, quantized_hook
 from decent_opt.integrations.accelerate import averaged, decentralized, prepare
+from decent_opt.monitoring.process import process
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.torch_features import muon_or_sgd
 from tests.integrations.hugging_face.environment import flat, launched
@@ -53,7 +54,9 @@ def train(rank: int, folder: str, by_hand: bool, resume: str | None) -> dict[str
             accelerator.load_state(resume)
         for index in range(0 if resume is None else 4, 2 * STEPS):
             if index == 4 and resume is None:
+                saves = process.saves
                 accelerator.save_state(folder)
+                assert process.saves == saves + (not by_hand)
             with accelerator.accumulate(model):
                 accelerator.backward(model(batch_of(rank, index)).square().mean())
                 if accelerator.sync_gradients:

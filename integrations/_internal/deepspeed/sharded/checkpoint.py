@@ -27,6 +27,7 @@ from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.deepspeed.saved_files import saved_shards
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.integrations._internal.replacements import Replacements
+from decent_opt.monitoring.job_times import timed_save
 
 
 def wrap_checkpoints(engine: Any, replacements: Replacements) -> None:
@@ -42,6 +43,7 @@ def wrap_checkpoints(engine: Any, replacements: Replacements) -> None:
     replacements.wrap(engine, "_get_all_zero_checkpoint_names", partial(_optimizer_files_to_read, engine))
 
 
+@timed_save()
 def _save_checkpoint(engine: Any, save: Callable[..., Any], save_dir: Any, *args: Any, **kwargs: Any) -> bool:
     sharing = ranks_sharing(Path(save_dir))
     writes_model = engine.save_non_zero_checkpoint
