@@ -30,6 +30,7 @@ from decent_opt.theory.methods import (
 from decent_opt.theory.overhead import COUNTED_WORKERS, gpu_cost
 from decent_opt.theory.recommendation import WORTH_IT, Row, best_baseline, better, default_row, recommended
 from decent_opt.theory.time import BFLOAT16, CPU_COPIES, FORWARD, Exchange, Job, Link, Processor, seconds_per_step
+from decent_opt.theory.whole_job import outside_steps
 
 MOST_GPUS = 2**14  # that `what_would_fit` considers
 
@@ -167,6 +168,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         micro_batch_wait=repeated - job.step if sends_per_micro_batch else 0.0,
         steps_aside=measured >= FAST_BITS_PER_GPU,
         compares=UNCERTAIN_BITS_PER_GPU <= measured < FAST_BITS_PER_GPU,
+        outside_steps=outside_steps(run, link, method, job.hosts),
     )
 
 

@@ -6,12 +6,13 @@ Methods that change the training are never recommended, because their loss was m
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import reduce
 
 from decent_opt.theory.evidence import Estimate
 from decent_opt.theory.methods import Method
+from decent_opt.theory.whole_job import OutsideSteps
 
 ERROR = 0.3
 """The relative error of a step time: the largest that was found against emulated hosts and published DDP benchmarks."""
@@ -41,6 +42,7 @@ class Row:
         steps_aside: Whether it is the default on a network so fast that the launcher leaves the training plain. The
             estimates are those with compression.
         compares: Whether it is the default on a network on which the launcher times both ways by itself.
+        outside_steps: The network time of a start and of a save.
     """
 
     method: Method
@@ -58,6 +60,7 @@ class Row:
     micro_batch_wait: float = 0.0
     steps_aside: bool = False
     compares: bool = False
+    outside_steps: OutsideSteps = field(default_factory=OutsideSteps)
 
     @property
     def plain(self) -> bool:

@@ -51,7 +51,10 @@ def asked(line: str) -> tuple[str, dict[str, Any]]:
     found = json.loads(data)
     headline = wrapped(found["recommendation"])
     assert text.startswith(f"{headline}\n")
-    assert text.count("4 bits (default)") == sum(row["default"] for row in found["rows"])
+    steps, _, outside_steps = text.partition("Minutes on the network")
+    assert bool(outside_steps) != found["job"]["single_host"]
+    assert not outside_steps or f"{found['rows'][0]['seconds_outside_steps']['save_shared'] / 60:.1f}" in outside_steps
+    assert steps.count("4 bits (default)") == sum(row["default"] for row in found["rows"])
     assert short.partition("\n\n")[0] == text.partition("\n\n")[0]
     assert len(short.splitlines()) <= 24  # one screen
     assert short.count("s/step") == 1 and "can be off by 30%" in short

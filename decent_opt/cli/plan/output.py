@@ -102,6 +102,7 @@ def show(
     for sentence in filter(None, [*_assumptions(rows, job, memory), *notes]):
         typer.echo(textwrap.fill(f"* {sentence}", WIDTH, subsequent_indent="  ", break_on_hyphens=False))
     _show_changes(rows, job, show_all)
+    _show_outside_steps(rows, rows if show_all else [*_shortlist(rows), *changing_rows(rows, job, False)], job)
     if show_all:
         _show_details(rows)
 
@@ -193,6 +194,17 @@ def _show_changes(rows: Sequence[Row], job: Job, show_all: bool) -> None:
     _say(_caveat_of_local_steps(job) if show_all else "")
 
 
+def _show_outside_steps(rows: Sequence[Row], wanted: Sequence[Row], job: Job) -> None:
+    if job.single_host:
+        return
+    typer.echo("\nMinutes on the network for a start and for each save, with local disks and with shared storage:")
+    shown = _table(["method", "layout"], ["start, local", "shared", "save, local", "shared"])
+    for row in wanted:
+        minutes = (f"{seconds / 60:.1f}" for seconds in vars(row.outside_steps).values())
+        shown.add_row(_name(row, rows), layout(row.method, rows), *minutes)
+    _print(shown)
+
+
 def _other_period(row: Row, rows: Sequence[Row]) -> str:
     """Return a note if a row's loss gap comes from tests with another period than its own, and otherwise ""."""
     period = row.method.period
@@ -275,6 +287,7 @@ def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
                 "default": row is default_row(rows),
                 "changes_training": row.method.changes_training,
                 "seconds_per_step": row.seconds,
+                "seconds_outside_steps": vars(row.outside_steps),
                 "training_share": row.trains,
                 "time_to_loss_over_ddp": row.to_loss if row.estimate else None,
                 "time_to_loss_between": row.between,

@@ -1,0 +1,59 @@
+"""Estimate the network time of starting a job and of saving a checkpoint. Disks and downloads are not counted.
+
+Shared storage is a file server behind one link like a host's. `benchmarks/whole_job.py` measures the local case.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from decent_opt.theory import memory
+from decent_opt.theory.methods import Method
+from decent_opt.theory.time import Job, Link
+
+
+@dataclass(frozen=True)
+class OutsideSteps:
+    """The seconds of a start and of one save, with a disk in each host and with shared storage."""
+
+    start_local: float = 0.0
+    start_shared: float = 0.0
+    save_local: float = 0.0
+    save_shared: float = 0.0
+
+
+def outside_steps(job: Job, link: Link, method: Method, hosts: int) -> OutsideSteps:
+    """Return the estimates for a job in the method's layout, on this many machines."""
+    if job.single_host:
+        return OutsideSteps()
+    remote = 1 - 1 / hosts
+    is_ours = bool(method.options)
+    is_zero3 = method.sharded and job.engine == "zero3"
+    has_loader = job.pretrained and method.sharded and not job.replicates_weights and (is_zero3 or job.trainer)
+
+    start = 0.0 if is_ours and job.pretrained else _plain_start_bytes(job, method, remote, has_loader)
+    if method.cached and not (job.replicates_weights or has_loader):  # The first forward pass fills the cache.
+        start += remote * job.gathered_bytes
+    readers = 1 if has_loader and not is_ours else hosts  # The frameworks' loaders read on rank 0 only.
+    read = readers * job.gathered_bytes if job.pretrained else 0.0
+
+    save = 0.0
+    written = job.gradient_bytes + memory.moments(job) + (job.scattered_bytes if job.uses_zero else 0.0)
+    if method.local_steps:  # The replicas are averaged in float32, and each has its own moments.
+        workers = method.workers(job)
+        save = 2 * (1 - 1 / workers) * job.nbytes
+        written += (workers - 1) * memory.moments(job)
+    elif is_zero3 and not is_ours:  # It gathers the 16-bit model, and then broadcasts it.
+        save = (remote + 1) * job.gathered_bytes
+
+    rate = link.all_reduce_rate or link.rate
+    return OutsideSteps(start / rate, start / rate + read / link.rate, save / rate, save / rate + written / link.rate)
+
+
+def _plain_start_bytes(job: Job, method: Method, remote: float, has_loader: bool) -> float:
+    """Return what the first host sends before the first step, if `remote` is the other hosts' share of the shards."""
+    if not method.sharded:
+        return job.weight_bytes
+    if job.uses_zero:  # Loading under ZeRO-3 was measured to cost as much as two broadcasts and three all-gathers.
+        return (2 + 3 * remote if has_loader else 1) * job.gathered_bytes
+    return (1 + remote) * job.weight_bytes if has_loader else 0.0  # Accelerate broadcasts, and then scatters.
