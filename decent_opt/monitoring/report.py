@@ -21,7 +21,7 @@ from typing import Any
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES, options_to_save
 from decent_opt.config.method_rules import SHARDING_OPTIONS, SPARSE
-from decent_opt.monitoring import announcements, job_sinks
+from decent_opt.monitoring import announcements, job_sinks, job_times
 from decent_opt.monitoring.advice import VERY_SLOW, advice_for_run, foreign_traffic_notice, remedies_for_waiting
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.bandwidth import Network
@@ -33,6 +33,7 @@ from decent_opt.monitoring.steps import count_compiled_step
 from decent_opt.monitoring.wording import (
     describe_bytes,
     describe_host_bytes,
+    describe_job_times,
     describe_run,
     describe_times,
     format_count,
@@ -90,6 +91,7 @@ class RunReport:
         self._method: Method | None = None
         self._keeps_layout = True
         self._has_host_size = False
+        self._asks_for_recovery = False
         self._sparse_options: dict[str, object] = {}
         self._slices = 1
         self._weight_share = 1.0
@@ -129,6 +131,7 @@ class RunReport:
         self.sharding_options = sorted(config.active_options() & names)
         self._keeps_layout = config.shard_group_size is None
         self._has_host_size = isinstance(config.host_size, int)
+        self._asks_for_recovery = config.recovery
         self.configure_slices(config)
 
     def configure_slices(self, config: DecentConfig) -> None:
@@ -310,6 +313,7 @@ class RunReport:
         return found
 
     def _count_step(self, is_steady: bool) -> None:
+        job_times.note_step()
         process.training_thread = threading.current_thread()
         self._measurement.count_step(self._take_step(), is_steady)
         if self._steps >= _TRAFFIC_STEPS:
@@ -419,6 +423,8 @@ class RunReport:
             )
         if self.sharding_options and not self.is_sharded:
             self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")
+        if self._asks_for_recovery and not process.has_recovery and self._network.prints:  # even without the report
+            announcements.say_once("ignoring recovery, which needs the Trainer; a lost host may cost the checkpoint")
         return self._method
 
     def _announce(self, method: Method) -> None:
@@ -458,7 +464,7 @@ class RunReport:
         times = describe_times(self._measurement, summary, baseline(self.engine), is_lower_bound=self.plain_sends_more)
         if self._emulates_hosts:
             times = [*times[:1], "the hosts are emulated on one machine, so no speedup is expected or estimated"]
-        self.note(with_details(traffic, *times))
+        self.note(with_details(traffic, *times, *describe_job_times(summary)))
         self._note_foreign_traffic()
 
     def _summary(self) -> Summary:

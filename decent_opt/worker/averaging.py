@@ -106,7 +106,7 @@ class Consensus:
         values = [tensor.detach() for tensor in (*tensors, *remainders) if tensor is not None and tensor.numel()]
         own = checksums({str(index): tensor for index, tensor in enumerate(values)})
         if any(other != own for other in transport.gather(own)):
-            average_(transport, tensors, self.algorithm.bucket_bytes, remainders)
+            average_(transport, tensors, self.algorithm.bucket_bytes, remainders, shows_progress=True)
 
     def _shared_tensors(self) -> tuple[list[Tensor], list[Tensor | None]]:
         """Return the tensors to average, and the remainder of each."""
@@ -145,7 +145,7 @@ def averaged(
     """
     with restored([*tensors, *broadcast, *(r for r in remainders if r is not None)]):
         with torch.no_grad():
-            average_(transport, tensors, bucket_bytes, remainders)
+            average_(transport, tensors, bucket_bytes, remainders, shows_progress=True)
             broadcast_(transport, broadcast, bucket_bytes)
         yield
 
