@@ -91,7 +91,7 @@ class RunReport:
         self._method: Method | None = None
         self._keeps_layout = True
         self._has_host_size = False
-        self._asks_for_recovery = False
+        self.asks_for_recovery = False
         self._sparse_options: dict[str, object] = {}
         self._slices = 1
         self._weight_share = 1.0
@@ -131,7 +131,7 @@ class RunReport:
         self.sharding_options = sorted(config.active_options() & names)
         self._keeps_layout = config.shard_group_size is None
         self._has_host_size = isinstance(config.host_size, int)
-        self._asks_for_recovery = config.recovery
+        self.asks_for_recovery = config.recovery
         self.configure_slices(config)
 
     def configure_slices(self, config: DecentConfig) -> None:
@@ -423,7 +423,7 @@ class RunReport:
             )
         if self.sharding_options and not self.is_sharded:
             self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")
-        if self._asks_for_recovery and not process.has_recovery and self._network.prints:  # even without the report
+        if self.asks_for_recovery and not process.has_recovery and self._network.prints:  # even without the report
             announcements.say_once("ignoring recovery, which needs the Trainer; a lost host may cost the checkpoint")
         return self._method
 

@@ -140,6 +140,7 @@ class Worker:
         self.algorithm = self._make_algorithm(setup)
         self.replica.wait_with(self.wait_until_read)
         monitor.report.enabled = config.report
+        monitor.report.asks_for_recovery = config.recovery
         monitor.report.connect(adapted(network, self.algorithm))
 
         # Start from equal values.

@@ -204,7 +204,8 @@ def _attach_to_fsdp2(
     free_gathered(model)
     with raise_on_all_ranks():
         check_for_allreduce(model, optimizers, config.algorithm)
-    mesh = None if keeps_sharding(accelerator) else accelerator.torch_device_mesh[(REPLICATE, SHARD)]
+    is_one_replica = keeps_sharding(accelerator) or accelerator.num_processes == 1
+    mesh = None if is_one_replica else accelerator.torch_device_mesh[(REPLICATE, SHARD)]
     return attach_to_all_ranks(model, mesh, config, {})
 
 

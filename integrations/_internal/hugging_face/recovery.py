@@ -50,10 +50,18 @@ from decent_opt.state.saved_options import saved_method
 
 logger = logging.getLogger(__name__)
 
-_SHARDS = ("global_step*/*", "replica-*/*", "pytorch_model_fsdp*", "optimizer.bin", "optimizer_*/*")
-_EXPORT = ("*model*.safetensors*",)  # A sharded model does not resume from these files.
-_OPTIONAL = ("*decent_blocks/*", RANDOM_STATES, "README.md", "training_args.bin", "zero_to_fp32.py")
+# The files that a resume reads. It can do without all others, such as a tokenizer or a lost rank's random state.
+_SHARDS = (
+    "*global_step*/*_states.pt",
+    "*/decent_rank_*.pt",
+    "*/offloaded_tensors/*",
+    "pytorch_model_fsdp*",
+    "optimizer.bin",
+    "optimizer_*/*",
+)
+_WEIGHTS = ("*model*.safetensors*", "pytorch_model.bin*", "pytorch_model-*.bin")  # only without shards
 _BESIDE_COPY = (STATE_FILE, RUN_FILE, "scaler.pt")
+_STATE = (*_BESIDE_COPY, "optimizer.pt", "scheduler.pt", "latest", f"{PARTS}/*")
 
 
 class _Usable(NamedTuple):
@@ -158,8 +166,8 @@ class Recovery:
 
         lost = manifest.names.difference(*cast("list[set[str]]", transport.gather(intact)))
         copy = _matching(manifest.names, f"{COPY}/*")
-        unused = copy | _matching(manifest.names, *_EXPORT) if _matching(manifest.names, *_SHARDS) else set()
-        optional = _matching(manifest.names, *_OPTIONAL)
+        unused = copy | _matching(manifest.names, *_WEIGHTS) if _matching(manifest.names, *_SHARDS) else set()
+        optional = manifest.names - copy - _matching(manifest.names, *_SHARDS, *_WEIGHTS, *_STATE)
         loss = f"no host has {listed(names)}" if (names := lost - unused - optional) else None
         if loss is None and copy and manifest.ranks != transport.size and not self._trainer.is_fsdp_enabled:
             loss = f"its shards are for {manifest.ranks} ranks"
@@ -269,8 +277,8 @@ class Recovery:
             fetch_matching(folder, [RANDOM_STATES], transport)
 
         # 2.
-        shards = _matching(_files_in(folder), *_SHARDS, *[f"{PARTS}/*"] * trainer.is_fsdp_enabled)
-        shards -= _matching(shards, *_OPTIONAL)
+        if shards := _matching(_files_in(folder), *_SHARDS):
+            shards |= _matching(_files_in(folder), f"{PARTS}/*")  # With local steps, these have FSDP2's optimizer.
         with saving.step():
             if any(other != shards for other in transport.gather(shards)):
                 save_copy(trainer, folder, writes)

@@ -61,7 +61,7 @@ def train_with_accelerate(trainer, disk, resumes):
 
     state = trainer.accelerator.state
     plugins = {"deepspeed_plugin": state.deepspeed_plugin, "fsdp_plugin": getattr(state, "fsdp_plugin", None)}
-    pretrained.AcceleratorState._reset_state()
+    pretrained.AcceleratorState._reset_state(reset_partial_state=True)
     accelerator = Accelerator(mixed_precision="bf16", **plugins)
     optimizer = torch.optim.AdamW(trainer.model.parameters(), 1e-3)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
