@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from decent_opt.recipes.support.preferences import to_preference
     from decent_opt.recipes.support.progress import progress_bar
     from decent_opt.recipes.support.report import Run, report
+    from decent_opt.recipes.support.resuming import train_resumably
     from decent_opt.recipes.support.tables import read_columns
     from decent_opt.recipes.support.text import Corpus, load_corpus, read_text, split
     from decent_opt.recipes.support.text import batch as text_batch
@@ -68,6 +69,7 @@ _NAMES = {
     "recipes.support.preferences": "to_preference",
     "recipes.support.progress": "progress_bar",
     "recipes.support.report": "Run report",
+    "recipes.support.resuming": "train_resumably",
     "recipes.support.tables": "read_columns",
     "recipes.support.text": "Corpus load_corpus read_text split text_batch",
     "recipes.support.trainer_report": "Start parse_flags run_of_trainer",

@@ -29,6 +29,7 @@ from decent_opt.recipes.api import (
     load_model,
     parse_job,
     to_preference,
+    train_resumably,
 )
 
 
@@ -65,7 +66,7 @@ def train(settings: Settings, arguments: Arguments) -> None:
         raise ConfigError(f"--max_length must leave room for an answer, got {arguments.max_length}. Increase it.")
     trainer.accelerator.print(f"Training on {len(trainer.train_dataset)} pairs.")
 
-    trainer.train(resume_from_checkpoint=arguments.resume_from_checkpoint)
+    train_resumably(trainer)  # calls `trainer.train`; on SIGTERM, it saves a checkpoint and exits
     if test_set is not None:
         trainer.log_metrics("eval", trainer.evaluate())
     export_model(trainer, settings)

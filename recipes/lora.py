@@ -30,6 +30,7 @@ from decent_opt.recipes.api import (
     pretrained,
     report,
     run_of_trainer,
+    train_resumably,
     with_adapters,
     with_padding,
 )
@@ -93,7 +94,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
         compute_metrics=lambda p: {"accuracy": float(np.mean(p.predictions.argmax(1) == p.label_ids))},
         callbacks=[Start()],
     )
-    trainer.train(resume_from_checkpoint=arguments.resume_from_checkpoint)
+    train_resumably(trainer)  # calls `trainer.train`; on SIGTERM, it saves a checkpoint and exits
     trainer.evaluate()
     trainer.save_model()
     run = run_of_trainer(trainer, f"LoRA of rank {settings.rank}, {len(train_set.names)} classes")
@@ -111,7 +112,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with leave_together():
             settings, training = parse_flags("lora", Settings, Arguments, arguments)
             run = train(settings, training)
-            if training.process_index == 0:
+            is_reported = run.steps == run.counted_after and Path(training.output_dir, "report.json").exists()
+            if training.process_index == 0 and not is_reported:
                 report([run], training.output_dir)
     except ConfigError as error:
         raise SystemExit(f"lora: {error}") from error

@@ -9,6 +9,7 @@ script are marked with (*).
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -36,6 +37,7 @@ from decent_opt.recipes.api import (
     report,
     run_of_trainer,
     split,
+    train_resumably,
 )
 
 
@@ -108,7 +110,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
         data_collator=DataCollatorForSeq2Seq(tokenizer, model),
         callbacks=[Start()],
     )
-    trainer.train(resume_from_checkpoint=arguments.resume_from_checkpoint)
+    train_resumably(trainer)  # calls `trainer.train`; on SIGTERM, it saves a checkpoint and exits
     trainer.evaluate()
     trainer.save_model()
     if trainer.is_world_process_zero():
@@ -155,7 +157,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with leave_together():
             settings, training = parse_flags("seq2seq", Settings, Arguments, arguments)
             run = train(settings, training)
-            if training.process_index == 0:
+            is_reported = run.steps == run.counted_after and Path(training.output_dir, "report.json").exists()
+            if training.process_index == 0 and not is_reported:
                 report([run], training.output_dir)
     except ConfigError as error:
         raise SystemExit(f"seq2seq: {error}") from error

@@ -29,6 +29,7 @@ from decent_opt.recipes.api import (
     load_inputs,
     load_model,
     parse_job,
+    train_resumably,
 )
 
 
@@ -66,7 +67,7 @@ def train(settings: Settings, arguments: Arguments) -> None:
     kind = "texts" if is_raw(train_set) else "chats"
     trainer.accelerator.print(f"Training on {len(train_set)} {kind}. The loss covers {loss_covers(trainer, kind)}.")
 
-    trainer.train(resume_from_checkpoint=arguments.resume_from_checkpoint)
+    train_resumably(trainer)  # calls `trainer.train`; on SIGTERM, it saves a checkpoint and exits
     if test_set is not None:
         trainer.log_metrics("eval", trainer.evaluate())
     export_model(trainer, settings)

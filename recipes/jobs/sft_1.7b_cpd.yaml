@@ -11,6 +11,7 @@
 #         --hosts 4 --gpus-per-host 1 --gpu a100 --host-memory 64gb --bandwidth 100mbit --all
 #
 # The start, each checkpoint and the end send the whole model uncompressed, so save rarely.
+# Keep output_dir on local disks. A save takes longer than the launch scripts allow after a preemption notice.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
 # The planner's row "cpd, period 8": each step sends an eighth of the model. This changes how the model trains.
@@ -42,6 +43,7 @@ lr_scheduler_type: cosine
 warmup_steps: 30
 
 output_dir: runs/sft_1.7b_cpd
+resume_from_checkpoint: auto  # The same command starts and resumes the job.
 logging_steps: 5
 save_steps: 400
 save_total_limit: 2

@@ -27,6 +27,7 @@ learning_rate: 2.0e-4
 warmup_steps: 2
 
 output_dir: runs/sft_135m_laptop
+resume_from_checkpoint: auto  # The same command starts and resumes the job.
 logging_steps: 3
 save_steps: 12
 save_total_limit: 1

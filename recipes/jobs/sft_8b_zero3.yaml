@@ -40,6 +40,7 @@ lr_scheduler_type: cosine
 warmup_steps: 30
 
 output_dir: runs/sft_8b_zero3
+resume_from_checkpoint: auto  # The same command starts and resumes the job.
 logging_steps: 5
 save_steps: 200
 save_total_limit: 2

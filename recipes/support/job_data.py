@@ -32,6 +32,7 @@ from decent_opt.recipes.support.reasoning import (
     with_empty_block_in_prompts,
     with_masked_labels,
 )
+from decent_opt.recipes.support.resuming import choose_checkpoint
 from decent_opt.recipes.support.rows import Row
 from decent_opt.recipes.support.workers import one_first, world
 
@@ -47,7 +48,7 @@ def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) ->
     Raises:
         ConfigError: On every rank, if an input is missing or invalid on any host.
     """
-    _check_checkpoint(arguments)
+    choose_checkpoint(arguments)
     with one_first():
         if arguments.decent_opt != "off":
             DecentConfig.load(arguments.decent_opt)
@@ -196,17 +197,3 @@ def _load_datasets(entries: list[Any]) -> tuple[str, Any]:
     except Exception as error:  # many types: no network, an unknown name, subset or split, a malformed file
         reason = shorten(str(error.__cause__ or error), 250)
         raise ConfigError(f"datasets must be readable, got {names} ({reason})") from None
-
-
-def _check_checkpoint(arguments: Any) -> None:
-    """Raise `ConfigError` if the job is to resume, and no host has anything to resume from."""
-    asked = arguments.resume_from_checkpoint
-    has_checkpoint = True
-    if asked is True:
-        has_checkpoint = any(Path(arguments.output_dir).glob("checkpoint-*"))
-    elif asked:
-        has_checkpoint = any(Path(asked).glob("*"))
-    if not any(gather_object([has_checkpoint])):
-        raise ConfigError(
-            f"--resume_from_checkpoint must be a checkpoint, or true if {arguments.output_dir} has one, got {asked}."
-        )

@@ -154,3 +154,18 @@ def test_save_steps_saves_and_a_resumed_run_counts_its_own_steps(
     # Every 4th step sends what an all-reduce does, and a header of 3 % of that.
     assert saved(tmp_path)["all_reduce_ratio"] == pytest.approx(4 if then else 1, rel=0.05)
     assert not (tmp_path / "checkpoint-24").exists()
+
+
+@pytest.mark.parametrize("method", [None, pytest.param({"algorithm": "onebit"}, marks=pytest.mark.long)])
+def test_repeating_a_finished_run_keeps_its_adapters_and_its_report(
+    method: dict[str, Any] | None, ranks: RankPool, toy: dict[str, str], tmp_path: Path
+) -> None:
+    given = flags(toy, tmp_path, method, max_steps=3, save_steps=3, resume_from_checkpoint="auto")
+    ranks.run(start, 2, ("lora", given))
+    files = {name: (tmp_path / name).read_bytes() for name in ("adapter_model.safetensors", "report.json")}
+    (tmp_path / "checkpoint-9").mkdir()  # an interrupted save
+    assert "Resuming after step 3 of 3" in ranks.run(start, 2, ("lora", given))[0]
+    assert files == {name: (tmp_path / name).read_bytes() for name in files}
+    (tmp_path / "report.json").unlink()
+    ranks.run(start, 2, ("lora", given))
+    assert saved(tmp_path)["steps"] == 3

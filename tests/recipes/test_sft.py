@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import shutil
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -79,6 +80,54 @@ def test_lora_uses_the_default_method(ranks: RankPool, model: str, tmp_path: Pat
     assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
     assert last_log(tmp_path / "out", "eval_loss") < 0.3  # The random questions would add log(6) / 5 = 0.36.
     assert 4 < last_log(tmp_path / "out", "decent/compression_ratio") < 8  # 4 bits, and the scales of short rows
+
+
+def test_auto_starts_resumes_and_leaves_a_finished_job_alone(ranks: RankPool, model: str, tmp_path: Path) -> None:
+    output = tmp_path / "host0"
+    given = flags(model, tmp_path, output_dir=tmp_path / "hostRANK", resume_from_checkpoint="auto", max_steps=2)
+    assert "Resuming" not in ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
+    given.append("--max_steps=3")
+    assert "Resuming after step 2 of 3" in ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
+    weights = (output / "model.safetensors").read_bytes()
+    shutil.rmtree(tmp_path / "host1")
+    assert "Saved the model" in ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
+    assert (output / "model.safetensors").read_bytes() == weights
+    assert {path.name for path in output.glob("checkpoint-*")} == {"checkpoint-2", "checkpoint-3"}
+
+
+@pytest.mark.parametrize(("name", "step"), [("hostRANK", 0), ("shared", 1)])
+def test_going_back_keeps_later_checkpoints(name: str, step: int, ranks: RankPool, model: str, tmp_path: Path) -> None:
+    given = flags(model, tmp_path, output_dir=tmp_path / name, save_steps=1, max_steps=3)
+    ranks.run(on_a_host, 2, ("ab", tmp_path, given))
+    later = {path: path.read_bytes() for path in tmp_path.glob("*/checkpoint-[23]/*.*")}
+    given += ["--max_steps=2", "--save_total_limit=1", "--learning_rate=0.1"]
+    given += [f"--resume_from_checkpoint={tmp_path / name}/checkpoint-{step}"] if step else []
+    assert "Saved the model" in ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
+    (kept,) = {path.name for path in tmp_path.glob("*/_before_*")}
+    for path, content in later.items():
+        assert (path.parents[1] / kept / path.parent.name / path.name).read_bytes() == content
+    assert not list(tmp_path.glob("*/checkpoint-3"))
+
+
+def with_notice(rank: int, step: int, *args: Any) -> str:
+    def give_notice(callback: Any, arguments: Any, state: Any, *_: Any, **others: Any) -> None:
+        if rank == len(args[0]) - 1 and state.global_step + 1 == step:
+            signal.raise_signal(signal.SIGTERM)
+
+    handler = signal.getsignal(signal.SIGTERM)
+    with mock.patch("transformers.DefaultFlowCallback.on_step_begin", give_notice):
+        answer = on_a_host(rank, *args)
+    assert signal.getsignal(signal.SIGTERM) == handler
+    return answer
+
+
+@pytest.mark.parametrize(("hosts", "step", "saved"), [("ab", 1, 2), ("ab", 3, 3), ("a", 1, 2)])
+def test_a_notice_to_one_rank_stops_all(
+    hosts: str, step: int, saved: int, ranks: RankPool, model: str, tmp_path: Path
+) -> None:
+    given = flags(model, tmp_path, max_steps=3)
+    assert set(ranks.run(with_notice, len(hosts), (step, hosts, tmp_path, given))) == {"143"}
+    assert [path.parent.name for path in tmp_path.glob("out/**/model.safetensors")] == [f"checkpoint-{saved}"]
 
 
 def dpo_on_a_host(rank: int, folder: Path, flags: list[str]) -> str:
