@@ -1,5 +1,6 @@
 # Run one job on several pods, each with the GPUs of one host: kubectl apply -f launch/kubernetes.yaml
-# The image must contain decent-opt and the script, and all pods must be able to write to the volume.
+# The image must contain decent-opt, and the volume the copied recipe. If a pod is evicted, all pods save a checkpoint,
+# restart and resume. For an unmodified script, replace the last three arguments with -m, decent_opt.run and train.py.
 # Edit the lines marked with <-.
 apiVersion: v1
 kind: Service
@@ -15,11 +16,13 @@ spec:
   completions: 2                 # <- number of pods
   parallelism: 2                 # <- the same number
   completionMode: Indexed
-  backoffLimit: 10               # restart the run if a pod fails
+  backoffLimit: 40               # <- each restart of the run counts once per pod
+  podReplacementPolicy: Failed   # a new pod starts only after the old one has saved and exited
   template:
     spec:
       subdomain: decent
       restartPolicy: OnFailure
+      terminationGracePeriodSeconds: 300             # <- a minute more than the time to save, below
       containers:
         - name: worker
           image: registry.example.org/train:latest   # <- your image
@@ -31,21 +34,20 @@ spec:
             - --nproc-per-node=4                     # <- workers per pod: one per GPU
             - --master-addr=decent-0.decent
             - --master-port=29500
-            - --max-restarts=3
-            - -m
-            - decent_opt.run
-            - train.py                               # <- the script and its flags
-            - --output_dir=/data/out
+            - sft.py                                 # <- the script and its flags
+            - --config=jobs/sft_8b_zero3.yaml
+            - --resume_from_checkpoint=auto
           env:
             - {name: JOB_COMPLETION_INDEX, valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}}
             - {name: GLOO_SOCKET_IFNAME, value: eth0}
             - {name: NCCL_SOCKET_IFNAME, value: eth0}
+            - {name: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, value: "240"}   # <- seconds to save after SIGTERM
           resources: {limits: {nvidia.com/gpu: 4}}   # <- GPUs per pod
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: memory, mountPath: /dev/shm}    # NCCL and data loaders need more than the default 64 MB
       volumes:
         - name: data
-          persistentVolumeClaim: {claimName: data}   # <- your volume claim
+          persistentVolumeClaim: {claimName: data}   # <- a shared claim, or a hostPath if the pods keep their nodes
         - name: memory
           emptyDir: {medium: Memory}

@@ -14,6 +14,7 @@ PORT=${MASTER_PORT:-29500}       # <- a free port on node 0
 INTERFACE=${INTERFACE:-eth0}     # <- the network interface that reaches the other nodes
 export GLOO_SOCKET_IFNAME=$INTERFACE NCCL_SOCKET_IFNAME=$INTERFACE
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
+export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-240}    # <- seconds to save after SIGTERM
 
 exec torchrun --nnodes "$NODES" --node-rank "${NODE:?set NODE to the rank of this node, starting at 0}" \
     --nproc-per-node "$WORKERS" --master-addr "$FIRST" --master-port "$PORT" "$@"

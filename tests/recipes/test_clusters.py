@@ -6,7 +6,7 @@ import yaml
 from torch.distributed.run import get_args_parser
 
 from decent_opt.recipes.support.catalogue import HERE
-from decent_opt.run import read_arguments
+from tests.recipes.launching import read_flags
 
 
 def test_kubernetes_starts_torchrun_in_each_pod() -> None:
@@ -19,4 +19,6 @@ def test_kubernetes_starts_torchrun_in_each_pod() -> None:
     given = get_args_parser().parse_args([arg.replace("$(JOB_COMPLETION_INDEX)", "1") for arg in worker["args"]])
     assert (given.node_rank, given.master_addr) == (1, f"{name}-0.{pod['subdomain']}")
     assert int(given.nnodes) == job["spec"]["completions"] == job["spec"]["parallelism"]
-    assert read_arguments(given.training_script_args).script == "train.py"
+    assert read_flags(given.training_script.removesuffix(".py"), given.training_script_args) is None
+    variables = {variable["name"]: variable.get("value") for variable in worker["env"]}
+    assert 30 < int(variables["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]) < pod["terminationGracePeriodSeconds"]
