@@ -31,6 +31,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as torch_groups
 
 from decent_opt.communication.hosts import host_name
+from decent_opt.communication.keepalive import keep_connections_alive
 from decent_opt.communication.network_interface import note_peers, rendezvous_address, told_to_gloo
 from decent_opt.communication.stalls import note_hosts
 from decent_opt.communication.transport import Transport
@@ -98,6 +99,7 @@ def new_group(
     with _unbound(), told_to_gloo():
         group, _ = make(len(members), place, members, backends, store, name, **arguments)
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
+    keep_connections_alive(store)
     return group
 
 

@@ -22,6 +22,7 @@ from torch.distributed import device_mesh, distributed_c10d
 from decent_opt._patching import patch
 from decent_opt._private_api import PROCESS_GROUPS, TESTED
 from decent_opt.communication.distributed import time_limit
+from decent_opt.communication.keepalive import keep_connections_alive
 from decent_opt.config.switches import Switch
 from decent_opt.errors import Disagreement, Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
@@ -69,6 +70,7 @@ def join_ranks(is_new_group: bool) -> None:
             return
         # Rank 0 may host the store, and a short program ends before the others have read it.
         with suppress(dist.DistNetworkError):
+            keep_connections_alive(distributed_c10d._get_default_store())
             check_all_ranks(distributed_c10d._get_default_store(), is_new_group)
 
 

@@ -1,0 +1,110 @@
+"""Enable TCP keepalive on a job's connections between hosts, so that firewalls do not forget the idle ones.
+
+Compression leaves the framework's own connections idle between checkpoints. gloo, NCCL and torch's store do not expose
+their sockets, so these are found among the process's descriptors. A connection belongs to the job if it leads to the
+store's port, or if it joins two of the job's hosts at ports that their kernels chose, unlike that of a database.
+NCCL connects on first use, so a thread repeats the search. The kernel sends the probes. This needs Linux's /proc.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import IPv6Address
+from pathlib import Path
+
+import torch.distributed as dist
+
+from decent_opt.communication.watchdog import set_alarm
+
+INTERVAL = 15  # seconds between searches, and between the probes of an idle connection
+PROBES = 127  # Linux's maximum. An idle connection outlasts an outage of half an hour, twice as long as a busy one.
+_KEY = "decent_opt/addresses"
+
+
+def keep_connections_alive(store: dist.Store) -> None:
+    """Protect the present and future connections to the store, and to the hosts that have called this so far.
+
+    Nobody waits: of any two ranks, the later one learns of the other, and probes from one end are enough.
+    """
+    try:
+        own = _own_ports()
+    except OSError:
+        return
+    line = json.dumps(own, sort_keys=True)
+    lines = store.compare_set(_KEY, "", line).decode().splitlines()
+    if line not in lines:
+        store.append(_KEY, f"\n{line}")  # type: ignore[attr-defined]
+        lines = store.get(_KEY).decode().splitlines()
+    peers = {address: port for text in lines for address, port in json.loads(text).items() if address not in own}
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    _Job(own, peers, getattr(store, "port", None)).search()
+
+
+@dataclass(frozen=True)
+class _Job:
+    """The endpoints of a job. `own` and `peers` map each address to the lowest port that its kernel chooses."""
+
+    own: dict[str, int]
+    peers: dict[str, int]
+    store_port: int | None
+
+    def search(self) -> None:
+        """Enable keepalive on the new connections, and schedule the next search."""
+        if self.peers and dist.is_initialized():
+            set_alarm(_KEY, INTERVAL, self.search)
+        with suppress(OSError):
+            for descriptor in map(int, os.listdir("/proc/self/fd")):
+                with suppress(OSError):  # It is not a connected socket, or was just closed.
+                    self._protect(descriptor)
+
+    def _protect(self, descriptor: int) -> None:
+        if not self._needs_keepalive(_BorrowedSocket(descriptor)):
+            return  # Closing a duplicate of a file would release the script's locks on it.
+        duplicate = os.dup(descriptor)  # The owner may close the original at any time, and its number may be reused.
+        try:
+            connection = _BorrowedSocket(duplicate)
+            if self._needs_keepalive(connection):
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, INTERVAL)
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                # Set last, so that the time for which the connection has already been idle counts.
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, INTERVAL)
+        finally:
+            os.close(duplicate)
+
+    def _needs_keepalive(self, connection: socket.socket) -> bool:
+        if connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
+            return False
+        match connection.getsockname(), connection.getpeername():
+            case (str(), int(own_port), *_), (str(address), int(port), *_):
+                address = address.removeprefix("::ffff:")
+                if port == self.store_port:
+                    return address not in self.own
+                return address in self.peers and port >= self.peers[address] and own_port >= min(self.own.values())
+        return False
+
+
+class _BorrowedSocket(socket.socket):
+    """A view of a descriptor that never closes it or changes its blocking mode."""
+
+    def __init__(self, descriptor: int) -> None:
+        # With this flag, Python does not apply `socket.setdefaulttimeout` to the descriptor.
+        super().__init__(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+
+    def __del__(self) -> None:
+        pass
+
+
+def _own_ports() -> dict[str, int]:
+    """Map each address of this host, since NCCL may use any, to the lowest port that the kernel chooses."""
+    addresses = ["127.0.0.1", *re.findall(r"(\S+)\s+/32 host LOCAL", Path("/proc/net/fib_trie").read_text("ascii"))]
+    with suppress(FileNotFoundError):  # IPv6 is disabled.
+        rows = Path("/proc/net/if_inet6").read_bytes().splitlines()
+        addresses += [str(IPv6Address(int(row[:32], 16))) for row in rows]
+    return dict.fromkeys(addresses, int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_bytes().split()[0]))
