@@ -51,6 +51,7 @@ def run_command(config: str | None, command: Sequence[str], flags: Flags = NO_FL
     if is_on:
         export_interface()
         export_srun(command)
+        os.environ.setdefault("PET_RDZV_CONF", "read_timeout=300")  # torchrun's 60 s would end the job in an outage.
         if MARKER not in os.environ:  # Otherwise an enclosing launcher reports at the end.
             command = [sys.executable, "-S", supervisor.__file__, create_marker(), *command]
     else:  # The supervisor has nothing to report, but it keeps the switch from staying in DeepSpeed's file.
