@@ -71,6 +71,7 @@ nav:
       - docs/benchmarks.md
   - Running a job:
       - docs/multi-node.md
+      - docs/rented-hosts.md
       - docs/configuration.md
       - docs/support.md
       - docs/troubleshooting.md
