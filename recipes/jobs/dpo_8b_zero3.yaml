@@ -14,7 +14,7 @@
 # 1 GB per GPU and 16 GB per host.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
-decent_opt: allreduce  # 4-bit gradients and cached weights
+decent_opt: {algorithm: allreduce, recovery: true}  # 4-bit gradients and cached weights
 
 model_name_or_path: Qwen/Qwen3-8B  # Apache 2.0 license
 attn_implementation: flash_attention_2  # needs the package kernels or flash-attn; sdpa needs neither

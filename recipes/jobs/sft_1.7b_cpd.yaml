@@ -10,12 +10,20 @@
 #     decent-opt plan --parameters 1.72B --pretrained --trainer --tokens 262144 --micro-batch 8192 \
 #         --hosts 4 --gpus-per-host 1 --gpu a100 --host-memory 64gb --bandwidth 100mbit --all
 #
-# The start, each checkpoint and the end send the whole model uncompressed, so save rarely.
+# Each checkpoint averages the whole model uncompressed, which takes a calculated 14 minutes, so save rarely.
 # Keep output_dir on local disks. A save takes longer than the launch scripts allow after a preemption notice.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
 # The planner's row "cpd, period 8": each step sends an eighth of the model. This changes how the model trains.
-decent_opt: {algorithm: cpd, compressor: sign, period: 8, parts: 8, topology: auto, gamma: 0.8, averaged_moment: true}
+decent_opt:
+  algorithm: cpd
+  compressor: sign
+  period: 8
+  parts: 8
+  topology: auto
+  gamma: 0.8
+  averaged_moment: true
+  recovery: true
 
 model_name_or_path: Qwen/Qwen3-1.7B  # Apache 2.0 license
 attn_implementation: flash_attention_2  # needs the package kernels or flash-attn; sdpa needs neither

@@ -10,10 +10,10 @@
 #     decent-opt plan --parameters 72.7B --pretrained --trainer --engine zero3 --tokens 1048576 --micro-batch 4096 \
 #         --hosts 4 --gpus-per-host 8 --gpu h100 --host-memory 1000gb --bandwidth 25gbit
 #
-# A checkpoint takes about 1 TB, and three exist while the newest is written.
+# A checkpoint takes about 1 TB in all, plus 145 GB per host for recovery, and three exist while the newest is written.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
-decent_opt: allreduce  # 4-bit gradients and cached weights
+decent_opt: {algorithm: allreduce, recovery: true}  # 4-bit gradients and cached weights
 
 model_name_or_path: Qwen/Qwen2.5-72B-Instruct  # Qwen license, which has conditions; read it first
 attn_implementation: flash_attention_2  # needs the package kernels or flash-attn; sdpa needs neither

@@ -11,10 +11,9 @@
 #         --hosts 2 --gpus-per-host 1 --gpu rtx4090 --host-memory 32gb --bandwidth 100mbit --all
 #
 # The estimate assumes chats of the maximum length.
-# At every start, DDP broadcasts the frozen model, which takes a calculated 22 minutes on this network.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
-decent_opt: allreduce  # 4-bit gradients of the adapters
+decent_opt: {algorithm: allreduce, recovery: true}  # 4-bit gradients of the adapters
 
 model_name_or_path: Qwen/Qwen3-8B  # Apache 2.0 license
 attn_implementation: sdpa  # With one chat per micro-batch, there is no padding for FlashAttention to remove.

@@ -12,7 +12,7 @@
 #
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
-decent_opt: sparse  # changes how the model trains; compare a short run with allreduce
+decent_opt: {algorithm: sparse, recovery: true}  # changes how the model trains; compare a short run with allreduce
 
 model_name_or_path: Qwen/Qwen3-8B  # Apache 2.0 license
 attn_implementation: flash_attention_2  # needs the package kernels or flash-attn; sdpa needs neither

@@ -5,6 +5,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 from typing import Any
 
 from transformers import TrainerCallback
@@ -52,7 +53,9 @@ class _SaveOnNotice(TrainerCallback):
         self._vote()
         if start_vote(self._transports, self._has_notice)():
             if args.local_process_index == 0:
-                print(f"Saved step {state.global_step} and stopped, because a rank received SIGTERM.", flush=True)
+                is_saved = Path(args.output_dir, f"checkpoint-{state.global_step}").exists()  # A disk may be full.
+                outcome = "Saved" if is_saved else "Failed to save"
+                print(f"{outcome} step {state.global_step} and stopped, because a rank received SIGTERM.", flush=True)
             raise SystemExit(128 + signal.SIGTERM)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
