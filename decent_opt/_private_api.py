@@ -425,6 +425,11 @@ TRANSFORMERS = PrivateApi(
     },
 )
 
+RECOVERY = PrivateApi(
+    "recovery",
+    {"transformers.trainer": ("deepspeed_load_checkpoint", "rotate_checkpoints or Trainer._rotate_checkpoints")},
+)
+
 # -- reinforcement learning ----------------------------------------------------------------------------------------
 
 RAY_ACTORS = PrivateApi(

@@ -39,7 +39,7 @@ def test_files_cross_in_all_directions_and_once_per_disk(tmp_path, monkeypatch, 
     assert not any(fetch(tmp_path, ("a", ["0"]), ("b", ["sub/1"]), ("b", ["sub/1"]), ("c", ["2"])))
     assert [(tmp_path / name).read_text() for name in ("a/0", "b/sub/1", "c/2")] == ["abcd", "0123456789", ""]
     said = capsys.readouterr().err
-    assert "copying 14 B" in said
+    assert "copying 0.014 kB" in said
     assert said.index("now node 2") < said.index("now node 0") < said.index("now node 1")
 
 

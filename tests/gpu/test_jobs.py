@@ -89,7 +89,7 @@ def test_a_job_trains_saves_resumes_and_loads(name, tmp_path):
     assert losses_in(output)[SAVED_STEP] == losses[SAVED_STEP]
     check_learned(output)
     # Checkpoints lack sparse's carry and residual, so its later steps differ.
-    assert torch.equal(weights_in(output), expected) == (job["decent_opt"] != "sparse")
+    assert torch.equal(weights_in(output), expected) == (job["decent_opt"]["algorithm"] != "sparse")
 
     method = DecentConfig.load(job["decent_opt"]).model_dump(exclude_unset=True)
     for rank in trained + resumed:
@@ -134,7 +134,7 @@ def test_lora_on_a_job_with_sharded_checkpoints_exports_adapters_that_load(tmp_p
 def test_the_readmes_deepspeed_file_trains_and_exports(tmp_path):
     copy_small_job("sft_8b_zero3", tmp_path)
     job = tmp_path / JOBS["sft_8b_zero3"].file
-    job.write_text(job.read_text("utf-8").replace("decent_opt: allreduce\n", ""), "utf-8")
+    job.write_text(job.read_text("utf-8").replace("  algorithm: allreduce\n", ""), "utf-8")
     (tmp_path / "readme.json").write_text(readme_block("json"), "utf-8")
     ranks = run_job("sft_8b_zero3", tmp_path, "--deepspeed=readme.json")
     assert all(rank["options"]["estimator"] == "cyclic" for rank in ranks)

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, cast
 import transformers.trainer
 
 from decent_opt._patching import replaced
+from decent_opt._private_api import RECOVERY
 from decent_opt.checkpoint.disks import fetch_files, fetch_matching, listed, ranks_on_disk
 from decent_opt.checkpoint.manifest import MANIFEST, Manifest, file_checksums, read_manifest
 from decent_opt.communication import Transport, agreement, connect
@@ -314,6 +315,7 @@ class Recovery:
 
 
 def _check_supported(trainer: Any) -> None:
+    RECOVERY.check()
     obstacles = {
         "save_only_model": trainer.args.save_only_model,
         "enable_jit_checkpoint": getattr(trainer.args, "enable_jit_checkpoint", False),

@@ -136,8 +136,8 @@ def _gathered(tensors: list[Tensor], modifier_rank: int | None = None) -> Abstra
 
 def _write_model(model: Any, weights: Iterator[tuple[str, Tensor]], folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
-    files = {}
-    adapters = {}
+    files: dict[str, str] = {}
+    adapters: dict[str, Tensor] = {}
     on_host = ((name, weight.detach().to("cpu", copy=True).contiguous()) for name, weight in weights)
     for index, piece in enumerate(batched(on_host, lambda item: item[1].nbytes, _PIECE_BYTES)):
         file = f"weights-{index:05}.safetensors"
