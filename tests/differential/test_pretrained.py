@@ -24,3 +24,9 @@ def test_each_engine_starts_from_its_own_files(tmp_path):
 @pytest.mark.parametrize("engine", ENGINES)
 def test_whatever_differs_comes_from_rank_0(tmp_path, engine, hosts):
     check_pretrained(tmp_path, [f"{engine}-{variant}" for variant in VARIANTS], hosts)
+
+
+@pytest.mark.long
+def test_quantized_weights(tmp_path):
+    pytest.importorskip("bitsandbytes")
+    check_pretrained(tmp_path, [f"{engine}-quantized" for engine in ENGINES], (1, 1))

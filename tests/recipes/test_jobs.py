@@ -68,7 +68,8 @@ def test_the_header_plans_this_job_and_it_fits(name: str) -> None:
     planned = json.loads(result.stdout)
 
     is_sharded = "fsdp" in job or "deepspeed" in job
-    method = DecentConfig.load(job["decent_opt"]).model_copy(update={"host_size": DecentConfig().host_size})
+    assert job["decent_opt"].get("recovery") or job["use_cpu"]
+    method = DecentConfig.load(job["decent_opt"]).model_copy(update={"host_size": None, "recovery": False})
     rows = [row for row in planned["rows"] if row["layout"] == ("fully sharded" if is_sharded else "replicated")]
     row = next(
         row for row in rows if row["config"] and DecentConfig.load(row["config"]).model_dump() == method.model_dump()
