@@ -11,6 +11,7 @@
 #         --hosts 4 --gpus-per-host 8 --gpu h100 --host-memory 1000gb --bandwidth 25gbit
 #
 # A checkpoint takes about 1 TB in all, plus 145 GB per host for recovery, and three exist while the newest is written.
+# Saving it may take longer than the 240 s that the launch scripts allow after a preemption notice.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
 decent_opt: {algorithm: allreduce, recovery: true}  # 4-bit gradients and cached weights

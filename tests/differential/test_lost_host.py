@@ -61,7 +61,9 @@ def test_every_rank_names_the_lost_shards(tmp_path):
     ("config", "exact", "inexact", "hosts"),
     [
         pytest.param({}, ["ddp"], ["zero3", "fsdp2"], (1, 1), id="default"),
-        pytest.param({}, ["ddp+", "zero0", "fsdp2full"], ["zero2", "zero3+", "fsdp2+"], (2, 2), id="more", marks=long),
+        pytest.param(
+            {}, ["ddp+", "zero0", "fsdp2full"], ["zero2++", "zero3+", "fsdp2+"], (2, 2), id="more", marks=long
+        ),
         pytest.param({"shard_group_size": "host"}, ["zero3", "fsdp2"], [], (2, 2), id="replicas", marks=long),
         pytest.param({"algorithm": "sparse", "warmup_steps": 1}, [], ENGINES, (1, 1, 1), id="sparse", marks=long),
         pytest.param({"algorithm": "blocks"}, [], ["ddp", "zero0"], (1, 1), id="blocks", marks=long),
@@ -106,11 +108,18 @@ def test_the_checkpoints_serve_other_jobs(tmp_path):
 
 
 @long
-def test_the_best_model_may_be_older_than_the_loss(tmp_path, monkeypatch):
+@pytest.mark.parametrize("config", [RECOVERY, {}], ids=["recovery", "default"])
+def test_the_best_model_may_be_older_than_the_change_of_hosts(tmp_path, monkeypatch, config):
     options = {"load_best_model_at_end": True, "greater_is_better": True, "eval_strategy": "steps", "eval_steps": 2}
     monkeypatch.setenv("OPTIONS", json.dumps(options))
-    jobs = Jobs(tmp_path, ENGINES, RECOVERY)
-    for scenario, ranks in jobs.resume({"lose1": lose(1)}).results.items():
+    jobs = Jobs(tmp_path, ENGINES, config)
+    results = jobs.resume({"changed": lose(1) if config else swap}).results
+    if config:  # The new host has received the best checkpoint too, and now is the only survivor.
+        for scenario in results:
+            lose(0)(tmp_path / scenario)
+            shutil.rmtree(tmp_path / scenario / "disk1/checkpoint-6")
+        results |= {f"{name}-again": ranks for name, ranks in jobs.run("resume", sorted(results)).results.items()}
+    for scenario, ranks in results.items():
         best = jobs.whole[scenario.split("-")[0]][0]["saved"][2]
         assert all(torch.equal(own["weights"].bfloat16(), best.bfloat16()) for own in ranks), scenario
 
@@ -154,6 +163,18 @@ def test_damage_and_other_runs_are_detected(tmp_path):
         {"mixed": after_loss(lambda job: shutil.copytree(other / "checkpoint-4", job / "disk1/checkpoint-4"))}
     )
     assert all("one save" in own["error"] for own in run.results["zero3-mixed"])
+
+
+@long
+def test_replicas_never_load_different_saves_of_one_step(tmp_path):
+    other = Jobs(tmp_path / "other", ["ddp", "ddp!"], {}).folder
+
+    def leave_earlier_save(job):  # as on a host that was rank 0 in an earlier launch
+        source = other / job.name.split("-")[0] / "disk0/checkpoint-4"
+        shutil.copytree(source, job / "disk1/checkpoint-4", dirs_exist_ok=True)
+
+    for ranks in Jobs(tmp_path, ["ddp", "ddp!"], {}).resume({"mixed": leave_earlier_save}).results.values():
+        assert all("one save" in own["error"] for own in ranks)
 
 
 @contextmanager

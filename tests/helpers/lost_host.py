@@ -57,6 +57,7 @@ class Jobs:
             assert own.get("first_step") == step, (scenario, own)
             assert torch.equal(own["initial"].bfloat16(), saved.bfloat16()), scenario
             assert torch.equal(own["weights"], run.results[scenario][0]["weights"]), scenario
+            assert torch.equal(own["frozen"], whole["frozen"]), scenario
             assert own["rates"].items() <= whole["rates"].items(), scenario
             if len(run.results[scenario]) == len(self.whole[scenario.split("-")[0]]):
                 assert own["losses"][step + 1] == pytest.approx(whole["losses"][step + 1], rel=tolerance), scenario

@@ -31,8 +31,9 @@ from decent_opt._private_api import RECOVERY
 from decent_opt.checkpoint.disks import fetch_files, fetch_matching, listed, ranks_on_disk
 from decent_opt.checkpoint.manifest import MANIFEST, Manifest, file_checksums, read_manifest
 from decent_opt.communication import Transport, agreement, connect
+from decent_opt.communication.hosts import find_hosts
 from decent_opt.config.method import SavedMethod, resolve_method
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.hugging_face.layout import has_own_parallelism, is_fsdp1, load_options
 from decent_opt.integrations._internal.hugging_face.recovery_copy import COPY, load_schedule, load_weights, save_copy
 from decent_opt.integrations._internal.hugging_face.resume_check import (
@@ -102,6 +103,7 @@ class Recovery:
         self._trainer = trainer
         self._run = run
         self._resumed: _Usable | None = None
+        self._best: _Usable | None = None  # at the time of the resume
         self._complete: Path | None = None  # the checkpoint that this run has last saved or resumed from
 
     # -- Resuming ------------------------------------------------------------------------------------------------
@@ -157,7 +159,10 @@ class Recovery:
                 raise _Unusable(f"{folder / MANIFEST} must be intact on some host, but is damaged on all.")
             return None
         manifest = max(manifests, key=lambda one: one.time)
-        sharing = ranks_on_disk(folder.parent, transport)
+        try:
+            sharing = ranks_on_disk(folder.parent, transport)
+        except (OSError, Disagreement):  # on all ranks, if a folder is read-only
+            sharing = next(tuple(ranks) for ranks in find_hosts(transport) if transport.rank in ranks)
         checksums = file_checksums(folder, manifest.names, sharing, transport)
         intact = {name for name, checksum in checksums.items() if manifest.matches(name, checksum)}
         with agreement(transport):
@@ -170,10 +175,10 @@ class Recovery:
         unused = copy | _matching(manifest.names, *_WEIGHTS) if _matching(manifest.names, *_SHARDS) else set()
         optional = manifest.names - copy - _matching(manifest.names, *_SHARDS, *_WEIGHTS, *_STATE)
         loss = f"no host has {listed(names)}" if (names := lost - unused - optional) else None
-        if loss is None and copy and manifest.ranks != transport.size and not self._trainer.is_fsdp_enabled:
+        if loss is None and copy and manifest.ranks != transport.size and not _can_reshard(self._trainer):
             loss = f"its shards are for {manifest.ranks} ranks"
         if loss is None:
-            needed = manifest.names_of(transport.rank) - unused
+            needed = (manifest.names_of(transport.rank) - unused) | (copy - lost)  # The next loss may need the copy.
         elif copy:
             needed = copy | _matching(manifest.names, RANDOM_STATES, *_BESIDE_COPY)
         else:  # With local steps under DDP, the Trainer's own files hold the average.
@@ -221,19 +226,29 @@ class Recovery:
                 trainer.deepspeed.global_steps = step
         else:
             load_optimizer(checkpoint)
-        trainer.decent.resume_without_state(checkpoint)
+        trainer.decent.resumed_from = checkpoint
+        trainer.decent.resume_without_state()
+
+    def fetch_best(self, folder: Path, transport: Transport) -> bool:
+        """Bring the best checkpoint to new hosts too, and return whether it is usable."""
+        if self._resumed is not None and folder == self._resumed.folder:
+            self._best = self._resumed
+            return True
+        try:
+            self._best = self._assemble(folder, transport)
+        except _Unusable as error:
+            self._warn(f"{error} It no longer counts as the best checkpoint.")
+            return False
+        return True
 
     def _load_best_model(self, load: Callable[[], None]) -> None:
-        """Run the Trainer's method. The best checkpoint may be older than the loss of a host."""
-        state = self._trainer.state
-        folder = Path(state.best_model_checkpoint)
-        with self._connect() as transport:
-            # The stored path may be that of another host.
-            if any(transport.gather((own := Path(self._trainer.args.output_dir, folder.name)).is_dir())):
-                folder = own
-            best = self._assemble(folder, transport)
-        state.best_model_checkpoint = str(folder)
-        if best is None or not best.uses_copy:
+        """Run the Trainer's method, unless the best checkpoint has lost shards."""
+        best = self._best
+        if (
+            best is None
+            or not best.uses_copy
+            or best.folder.name != Path(self._trainer.state.best_model_checkpoint).name
+        ):
             load()
             return
         with self._trainer.decent.loading_best_model():
@@ -321,10 +336,18 @@ def _check_supported(trainer: Any) -> None:
         "enable_jit_checkpoint": getattr(trainer.args, "enable_jit_checkpoint", False),
         "FSDP1": is_fsdp1(trainer.accelerator),
         "tensor, context or sequence parallelism": has_own_parallelism(trainer.accelerator, trainer.model)
-        or "tensor_parallel" in getattr(trainer.accelerator.state.deepspeed_plugin, "deepspeed_config", {}),
+        or "tensor_parallel" in _deepspeed_settings(trainer),
     }
     for name in filter(obstacles.get, obstacles):
         raise ConfigError(f"recovery must be False with {name}, got True.")
+
+
+def _can_reshard(trainer: Any) -> bool:
+    return bool(trainer.is_fsdp_enabled or _deepspeed_settings(trainer).get("checkpoint", {}).get("load_universal"))
+
+
+def _deepspeed_settings(trainer: Any) -> dict[str, Any]:
+    return getattr(trainer.accelerator.state.deepspeed_plugin, "deepspeed_config", {})
 
 
 def _candidates(output_dir: Path, asked: Any, transport: Transport) -> list[Path]:
@@ -337,6 +360,8 @@ def _candidates(output_dir: Path, asked: Any, transport: Transport) -> list[Path
     limits = [one for is_asking, one in cast("list[Any]", transport.gather((bool(asked), limit))) if is_asking]
     if None in limits:  # Such a folder was renamed, and has no order.
         return [path] if all(transport.gather(path is not None and path.parent.is_dir())) and path else []
+    if limits and steps and max(limits) not in steps:
+        raise ConfigError(f"resume_from_checkpoint must exist on some host, got {PREFIX}{max(limits)}, which none has.")
     return [run_dir / f"{PREFIX}{step}" for step in sorted(steps, reverse=True) if step <= max(limits, default=-1)]
 
 

@@ -72,9 +72,15 @@ def load_weights(trainer: Any, folder: Path, seed: int | None) -> None:
     for name, target in targets.items():
         weight = sources[name].get_tensor(name)
         with _gathered([target], modifier_rank=0):
-            target.copy_(shard_like(weight, target) if isinstance(target, DTensor) else weight)
+            values = (shard_like(weight, target).to_local() if isinstance(target, DTensor) else weight).to(
+                target.device
+            )
+            local = target.to_local() if isinstance(target, DTensor) else target
+            if not target.requires_grad:  # The script has loaded a frozen weight with all its bits.
+                values = torch.where(local.to(weight.dtype) == values, local, values.to(local.dtype))
+            local.copy_(values)
         if engine is None and generator is not None and target.requires_grad:
-            dither_(target.to_local() if isinstance(target, DTensor) else target, weight.dtype, generator)
+            dither_(local, weight.dtype, generator)
     if engine is not None and hasattr(engine.optimizer, "refresh_fp32_params"):
         engine.optimizer.refresh_fp32_params()
         stepped = [master for group in engine.basic_optimizer.param_groups for master in group["params"]]
@@ -145,7 +151,10 @@ def _write_model(model: Any, weights: Iterator[tuple[str, Tensor]], folder: Path
         files |= {name: file for name, _ in piece}
         if is_peft_model(model):
             adapters |= dict(piece)
-    if adapters:  # PEFT's own file has other names.
+    if adapters:  # PEFT's own file has other names, and needs all names of a tied weight.
+        by_id = {id(tensor): adapters[name] for name, tensor in _saved_tensors(model).items()}
+        named = model.named_parameters(remove_duplicate=False)
+        adapters |= {_unwrapped(name): by_id[id(parameter)] for name, parameter in named if id(parameter) in by_id}
         options = {"selected_adapters": model.active_adapters, "save_embedding_layers": False}
         model.save_pretrained(folder, state_dict=adapters, **options)
         return

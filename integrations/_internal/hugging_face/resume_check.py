@@ -122,6 +122,16 @@ def fetch_before_loading(accelerator: Accelerator) -> None:
         accelerator.register_load_state_pre_hook(_fetch_accelerate_files)
 
 
+def fetch_best_weights(checkpoint: Path, has_shards: bool, transport: Transport) -> None:
+    """Prepare `load_best_model_at_end`. Under DDP, it is enough that rank 0 can load the weights. Collective."""
+    if has_shards:
+        _fetch_trainer_files(checkpoint, True, transport)
+        return
+    with agreement(transport):
+        checkpoint.mkdir(exist_ok=True)
+    fetch_matching(checkpoint, [_WEIGHTS, "pytorch_model*", "adapter_*"] if transport.rank == 0 else [], transport)
+
+
 def step_of(checkpoint: Path) -> int | None:
     """Return the step in the name of a Trainer's checkpoint, or None if it has another name."""
     match = re.fullmatch(rf"{PREFIX}(0|[1-9][0-9]*)", checkpoint.name)

@@ -12,10 +12,13 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, cast
 
+import torch.distributed as dist
+
 from decent_opt.communication import agreement, connect
+from decent_opt.communication.distributed import session_in
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, options_to_save
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.hugging_face.resume_check import PARTS
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 
@@ -37,6 +40,8 @@ def write_run_file(
         "metrics": metrics.state_dict(),
         "averages_tokens": averages_tokens,
     }
+    if dist.is_initialized() and dist.get_world_size() > 1:  # All hosts get the same ID without a collective.
+        content["launch"] = session_in(dist.PrefixStore("decent_opt", dist.distributed_c10d._get_default_store()))
     if configs:
         shutil.rmtree(folder / PARTS, ignore_errors=True)  # Left by an overwritten checkpoint of another method.
         content |= {"allreduce_bits": configs[0].bits, "options": [options_to_save(one.given()) for one in configs]}
@@ -62,6 +67,12 @@ def saved_method(folder: str, timeout: float | None, model: int = 0) -> SavedMet
         with agreement(transport):
             content = _read(folder)
         found = cast("list[tuple[dict[str, Any] | None, bool]]", transport.gather((content, has_parts)))
+    launches = {content.get("launch"): rank for rank, (content, _) in enumerate(found) if content is not None}
+    if len(launches) > 1:
+        raise Disagreement(
+            f"The checkpoint in {folder!r} must come from one save, got different ones on ranks "
+            f"{sorted(launches.values())}. Move the outdated files away, and they will be fetched from another host."
+        )
     for content, _ in found:
         if content is not None:
             bits = content["allreduce_bits"]  # Earlier releases stored only this option, of the first model.

@@ -7,9 +7,9 @@ The mixin calls these hooks without knowing the method. Their defaults leave the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import torch
 import transformers.trainer
@@ -19,11 +19,13 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt._patching import replaced
+from decent_opt.communication import connect
 from decent_opt.config import Source
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered, gathered_from_cache
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, is_sharded, keeps_sharding
 from decent_opt.integrations._internal.hugging_face.recovery import Recovery
+from decent_opt.integrations._internal.hugging_face.resume_check import fetch_best_weights, step_of
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
@@ -126,9 +128,29 @@ class TrainerHooks:
         """Load a checkpoint's weights, given the Trainer's own way to do so."""
         load()
 
-    def resume_without_state(self, checkpoint: str) -> None:
+    def resume_without_state(self) -> None:
         """Continue from a checkpoint of which `recovery` has loaded only the weights and the schedule."""
-        self.resumed_from = checkpoint
+
+    def find_best_checkpoint(self) -> None:
+        """Fetch the best checkpoint of a resumed run, which the Trainer forgets on hosts that lack it. Collective."""
+        args = self.trainer.args
+        state = self.trainer.state
+        if self.resumed_from is None or not (args.load_best_model_at_end or self.recovery):
+            return
+        run_dir = Path(self.resumed_from).parent
+        best = Path(state.best_model_checkpoint or "")
+        is_here = step_of(best) is not None and best.is_dir() and best.parent.samefile(run_dir)
+        with closing(connect(None, args.ddp_timeout, cpu_only=True)) as transport:
+            if not (steps := [step for step in transport.gather(is_here and step_of(best)) if step]):
+                return
+            folder = run_dir / f"{PREFIX_CHECKPOINT_DIR}-{cast(int, steps[0]):d}"
+            if not is_here:
+                state.best_model_checkpoint = str(folder)
+            if self.recovery is None or self.recovery.fetch_best(folder, transport):
+                fetch_best_weights(folder, self.is_sharded or self.trainer.is_deepspeed_enabled, transport)
+            else:
+                state.best_model_checkpoint = None
+                state.best_global_step = None
 
     def begin(self) -> None:
         """Finish the setup after everything is constructed and loaded, before the first step."""
@@ -215,6 +237,7 @@ class BeginAndEnd(TrainerCallback):
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
+        self.trainer.decent.find_best_checkpoint()
         self.trainer.decent.begin()
 
     def on_train_end(

@@ -67,6 +67,7 @@ class LocalStepsHooks(TrainerHooks):
         self._all_ranks: Transport | None = None
         self.saving = Saving(lambda: self.transports, lambda: trainer.accelerator.wait_for_everyone())
         self._epochs_are_watched = False
+        self._has_lost_parts = False
 
     @property
     def transports(self) -> list[Transport]:
@@ -152,8 +153,8 @@ class LocalStepsHooks(TrainerHooks):
         saved = part.rest["model"]  # DDP's broadcast supplies the frozen weights if they differ from rank 0's.
         self.model.load_state_dict(filled(saved, part.read(names_in(saved))), strict=False)
 
-    def resume_without_state(self, checkpoint: str) -> None:
-        self.resumed_from = None
+    def resume_without_state(self) -> None:
+        self._has_lost_parts = True
         if self.trainer.is_deepspeed_enabled:
             self.mixing.decent.enter_loaded(None)
 
@@ -175,10 +176,11 @@ class LocalStepsHooks(TrainerHooks):
                 self._adopt(decentralize_shards(trainer.accelerator, self.model, trainer.optimizer, self.config))
             else:
                 self._take_over_ddp()
-            if self.resumed_from is not None:
+            if self.resumed_from is not None and not self._has_lost_parts:
                 self._load_part(self.resumed_from)
         settle_token_average(trainer.args, self.rounds.config, self.resumed_from)
         self.resumed_from = None
+        self._has_lost_parts = False
         if self._view is not None:  # Left over from an interrupted training run.
             self._view.close()
             self._view = None

@@ -1,13 +1,15 @@
 """Train on hosts that have their own disks, and continue from the last checkpoint that each host sees.
 
-A scenario is ENGINE-LABEL, and its files are in SCENARIO/diskN. With a + after the engine it trains LoRA adapters, and
-with a ! it runs an Accelerate loop instead of the Trainer. The variable OPTIONS has further training arguments.
+A scenario is ENGINE-LABEL, and its files are in SCENARIO/diskN. With a + after the engine it trains LoRA adapters, with
+++ also the embeddings, and with a ! it runs an Accelerate loop instead of the Trainer.
+The variable OPTIONS has further training arguments.
 """
 
 import json
 import os
 import signal
 import sys
+import tempfile
 from itertools import count
 
 import harness
@@ -17,6 +19,7 @@ import torch.distributed as dist
 import transformers
 from transformers.trainer_utils import get_last_checkpoint
 
+ROOT = Path.cwd()
 SHAPE = {"vocab_size": 65, "hidden_size": 32, "intermediate_size": 63, "num_hidden_layers": 1, "num_attention_heads": 2}
 ROWS = (torch.arange(256)[:, None] * 7 + torch.arange(8)) % 65
 
@@ -80,10 +83,18 @@ def train_with_accelerate(trainer, disk, resumes):
     return {"first_step": 4 * resumes, "weights": harness.weights_of(model)}
 
 
-def train(scenario, resumes):
-    engine = scenario.name.split("-")[0]
+def train_on_own_disk(scenario, resumes):
+    """All hosts use the same path, which the Trainer stores for its best checkpoint."""
+    scenario = ROOT / scenario
     disk = scenario / f"disk{pretrained.HOST}"
     disk.mkdir(parents=True, exist_ok=True)
+    os.chdir(tempfile.mkdtemp(dir=ROOT))
+    Path("output_dir").symlink_to(disk)
+    return train(scenario, Path("output_dir"), resumes)
+
+
+def train(scenario, disk, resumes):
+    engine = scenario.name.split("-")[0]
     pretrained.reset_frameworks()
     options = {"max_steps": 6, "save_steps": 2, "logging_steps": 1, "per_device_train_batch_size": 2, "bf16": True}
     options |= {"learning_rate": 1e-3, "report_to": "none", "disable_tqdm": True, "dataloader_pin_memory": False}
@@ -96,7 +107,9 @@ def train(scenario, resumes):
     if "+" in engine:
         import peft
 
-        model = peft.get_peft_model(model, peft.LoraConfig(r=2))
+        tied = {"modules_to_save": ["embed_tokens", "lm_head"], "ensure_weight_tying": True} if "++" in engine else {}
+        model = peft.get_peft_model(model, peft.LoraConfig(r=2, **tied))
+    frozen = model.get_decoder().layers[0].mlp.up_proj.requires_grad_(False)
     watch = Watch(scenario)
     data = [{"input_ids": row, "labels": row} for row in ROWS]
     trainer = transformers.Trainer(model, arguments, train_dataset=data, eval_dataset=data[:4], callbacks=[watch])
@@ -110,8 +123,8 @@ def train(scenario, resumes):
         if not type(error).__module__.startswith("decent_opt"):
             raise
         return {"error": str(error)}
-    return watch.results | {"weights": harness.weights_of(model)}
+    return watch.results | {"weights": harness.weights_of(model), "frozen": harness.weights_of(frozen)}
 
 
 if __name__ == "__main__":
-    harness.main(dict.fromkeys(sys.argv[2:], train), "cpu:gloo,cuda:nccl" if pretrained.HAS_GPU else "gloo")
+    harness.main(dict.fromkeys(sys.argv[2:], train_on_own_disk), "cpu:gloo,cuda:nccl" if pretrained.HAS_GPU else "gloo")
