@@ -95,7 +95,8 @@ def export_model(trainer: Any, settings: Settings) -> None:
     trainer.save_model()
     trainer.save_state()
     saved = "adapters" if settings.has_adapters else "model"
-    trainer.accelerator.print(f"Saved the {saved} in {trainer.args.output_dir}.")
+    where = "" if trainer.args.should_save else " on the first host"
+    trainer.accelerator.print(f"Saved the {saved} in {trainer.args.output_dir}{where}.")
 
 
 def _fsdp_version(arguments: Any) -> int:

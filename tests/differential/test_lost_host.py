@@ -94,6 +94,7 @@ def test_the_checkpoints_serve_other_jobs(tmp_path):
     jobs = Jobs(tmp_path, ENGINES, RECOVERY)
     for engine in ("zero3", "fsdp2"):
         model = LlamaForCausalLM.from_pretrained(tmp_path / engine / "disk1/checkpoint-4/recovery/model")
+        assert model.dtype == torch.bfloat16
         weights = torch.nn.utils.parameters_to_vector(model.parameters())
         assert torch.equal(weights.bfloat16(), jobs.whole[engine][0]["saved"][4].bfloat16())
     run = jobs.resume({"swap": swap})
@@ -142,6 +143,8 @@ def test_damage_and_other_runs_are_detected(tmp_path):
 
     jobs = Jobs(tmp_path, ["zero3"], RECOVERY)
     changes = {
+        "readonly": lambda job: None,
+        "typo": lambda job: None,
         "small": lambda job: flip_a_bit(job, "disk0/checkpoint-4/scheduler.pt"),
         "manifest": lambda job: (job / "disk0/checkpoint-4/decent_recovery.json").write_text("{"),
         "shard": lambda job: flip_a_bit(job, "disk1/checkpoint-4/global_step4/*optim_states.pt"),
@@ -150,6 +153,8 @@ def test_damage_and_other_runs_are_detected(tmp_path):
         "foreign": after_loss(lambda job: shutil.copytree(other, job / "disk1")),
     }
     run = jobs.resume(changes)
+    jobs.assert_exact(run, "zero3-readonly")
+    assert all("got checkpoint-40" in own["error"] for own in run.results["zero3-typo"])
     jobs.assert_exact(run, "zero3-small")
     jobs.assert_exact(run, "zero3-manifest")
     jobs.assert_continued(run, "zero3-shard")

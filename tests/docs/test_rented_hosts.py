@@ -66,7 +66,7 @@ class Reader:
             shutil.copytree(self.hosts.folder / "small" / name, self.folder(host) / name, dirs_exist_ok=True)
 
     def _start(self, host: int, script: str) -> subprocess.Popen[bytes]:
-        script = "\n".join([*self.exports, script]).replace("NODE=0", f"NODE={host}")
+        script = "\n".join([*self.exports, script]).replace("HOST_NUMBER", str(host))
         for name, value in self.values.items():
             script = script.replace(name, value)
         return self.hosts.start(host, PREAMBLE.format(host=host, root=ROOT) + script)

@@ -13,7 +13,6 @@ or else from the copy. If neither is intact, it tries the checkpoint before.
 from __future__ import annotations
 
 import json
-import logging
 import secrets
 import shutil
 import time
@@ -47,10 +46,9 @@ from decent_opt.integrations._internal.hugging_face.resume_check import (
 )
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
 from decent_opt.integrations._internal.hugging_face.saving import Saving
+from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.process import process
 from decent_opt.state.saved_options import saved_method
-
-logger = logging.getLogger(__name__)
 
 # The files that a resume reads. It can do without all others, such as a tokenizer or a lost rank's random state.
 _SHARDS = (
@@ -118,20 +116,22 @@ class Recovery:
             for folder in candidates:
                 if not any(transport.gather((folder / MANIFEST).exists())):  # saved without the option, or on one disk
                     if any(transport.gather(is_complete(folder) or any(folder.glob(RANDOM_STATES)))):
-                        return agree_on_resume(trainer, str(folder), trainer.decent.is_sharded)
+                        if found := agree_on_resume(trainer, str(folder), trainer.decent.is_sharded):
+                            self._tell(f"all ranks resume from {found}.")
+                        return found
                     continue
                 try:
                     self._resumed = self._assemble(folder, transport)
                 except _Unusable as error:
                     problems.append(error)
-                    self._warn(str(error))
+                    self._tell(str(error))
                     continue
                 if self._resumed is not None:
                     return self._continue_run(self._resumed)
-                self._warn(f"{folder} is skipped, because saving it was interrupted.")
+                self._tell(f"{folder} is skipped, because saving it was interrupted.")
         if problems:
             raise ConfigError(f"{problems[0]} No earlier checkpoint is usable.")
-        self._warn("There is no complete checkpoint, so training starts from the beginning.")
+        self._tell("there is no complete checkpoint, so training starts from the beginning.")
         return None
 
     @contextmanager
@@ -168,7 +168,10 @@ class Recovery:
         with agreement(transport):
             _check_same_run(folder, manifest, own, intact)
         if transport.rank == sharing[0] and (damaged := checksums.keys() - intact):
-            logger.warning("Rank %d ignores damaged files in %s: %s.", transport.rank, folder, listed(damaged))
+            say(
+                f"{folder} has damaged files on rank {transport.rank}, so other hosts' copies are used where they "
+                f"exist: {listed(damaged)}."
+            )
 
         lost = manifest.names.difference(*cast("list[set[str]]", transport.gather(intact)))
         copy = _matching(manifest.names, f"{COPY}/*")
@@ -200,11 +203,13 @@ class Recovery:
         hooks = self._trainer.decent
         self._run = resumed.manifest.run
         self._complete = resumed.folder
-        if resumed.loss is not None:
+        if resumed.loss is None:
+            self._tell(f"all ranks resume from {resumed.folder}, with its weights and optimizer state.")
+        else:
             origin = "the copy of its weights, with a new optimizer state"
             if not resumed.uses_copy:
                 origin = "the workers' average, without each worker's own optimizer state"
-            self._warn(
+            self._tell(
                 f"{resumed.folder} cannot be resumed exactly, because {resumed.loss}. Training continues from "
                 f"{origin}. The step, the schedule and the position in the data are restored."
             )
@@ -237,7 +242,7 @@ class Recovery:
         try:
             self._best = self._assemble(folder, transport)
         except _Unusable as error:
-            self._warn(f"{error} It no longer counts as the best checkpoint.")
+            self._tell(f"{error} It no longer counts as the best checkpoint.")
             return False
         return True
 
@@ -324,9 +329,9 @@ class Recovery:
     def _connect(self) -> closing[Transport]:
         return closing(connect(None, self._trainer.args.ddp_timeout, cpu_only=True))
 
-    def _warn(self, message: str) -> None:
+    def _tell(self, message: str) -> None:
         if self._trainer.args.process_index == 0:
-            logger.warning("%s", message)
+            say(message)
 
 
 def _check_supported(trainer: Any) -> None:

@@ -11,9 +11,10 @@ would take many steps to change a bf16 weight again. So it draws them at random 
 from __future__ import annotations
 
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -144,11 +145,14 @@ def _write_model(model: Any, weights: Iterator[tuple[str, Tensor]], folder: Path
     folder.mkdir(parents=True, exist_ok=True)
     files: dict[str, str] = {}
     adapters: dict[str, Tensor] = {}
+    sizes = Counter[torch.dtype]()
     on_host = ((name, weight.detach().to("cpu", copy=True).contiguous()) for name, weight in weights)
     for index, piece in enumerate(batched(on_host, lambda item: item[1].nbytes, _PIECE_BYTES)):
         file = f"weights-{index:05}.safetensors"
         save_file(dict(piece), folder / file, {"format": "pt"})
-        files |= {name: file for name, _ in piece}
+        for name, weight in piece:
+            files[name] = file
+            sizes[weight.dtype] += weight.numel()
         if is_peft_model(model):
             adapters |= dict(piece)
     if adapters:  # PEFT's own file has other names, and needs all names of a tied weight.
@@ -160,4 +164,6 @@ def _write_model(model: Any, weights: Iterator[tuple[str, Tensor]], folder: Path
         return
     (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": files}), "utf-8")
     if hasattr(getattr(model, "config", None), "save_pretrained"):
-        model.config.save_pretrained(folder)
+        config = deepcopy(model.config)
+        config.dtype = max(sizes, key=sizes.__getitem__)
+        config.save_pretrained(folder)

@@ -234,7 +234,7 @@ def _check_same_on_all_ranks(name: str, found: Callable[[], str], timeout: float
 
 def _describe_checkpoint(folder: Path | None) -> str:
     if folder is None:
-        return "no checkpoint"
+        return 'no checkpoint (a new host fetches it with {"recovery": true})'
     if not is_complete(folder):
         return _INCOMPLETE
     step = json.loads((folder / STATE_FILE).read_text("utf-8"))["global_step"]

@@ -5,12 +5,14 @@ A scenario is ENGINE-LABEL, and its files are in SCENARIO/diskN. With a + after 
 The variable OPTIONS has further training arguments.
 """
 
+import errno
 import json
 import os
 import signal
 import sys
 import tempfile
 from itertools import count
+from pathlib import Path
 
 import harness
 import pretrained
@@ -55,6 +57,16 @@ def die_at(moment, disk):
         is_on_disk = event in ("open", "os.rename", "os.remove", "os.mkdir") and str(disk) in str(arguments[0])
         if is_on_disk and next(events) == moment:
             os.kill(os.getpid(), signal.SIGKILL)
+
+    sys.addaudithook(hook)
+
+
+def forbid_writes(folder):
+    """Make a folder read-only, also for root."""
+
+    def hook(event, arguments):
+        if event == "open" and str(folder) in str(arguments[0]) and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            raise OSError(errno.EROFS, "Read-only file system")
 
     sys.addaudithook(hook)
 
@@ -118,7 +130,11 @@ def train(scenario, disk, resumes):
     try:
         if "!" in engine:
             return train_with_accelerate(trainer, disk, resumes)
-        trainer.train(resume_from_checkpoint=True if "always" in scenario.name else get_last_checkpoint(disk))
+        Path("archive").symlink_to(disk)
+        forbid_writes("archive/")
+        named = {"always": True, "readonly": "archive/checkpoint-4", "typo": str(disk / "checkpoint-40")}
+        label = scenario.name.partition("-")[2].rstrip("01")
+        trainer.train(resume_from_checkpoint=named.get(label, get_last_checkpoint(disk)))
     except ValueError as error:
         if not type(error).__module__.startswith("decent_opt"):
             raise
