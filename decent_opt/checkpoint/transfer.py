@@ -16,7 +16,7 @@ from decent_opt.checkpoint.disks import fetch_files, files_anywhere, local_files
 from decent_opt.checkpoint.files import Part, identity, part_of, parts_in, the_one_number
 from decent_opt.checkpoint.layout import PartMetadata
 from decent_opt.checkpoint.unpickling import METADATA
-from decent_opt.communication import Transport
+from decent_opt.communication import Transport, agreement
 from decent_opt.errors import ConfigError, Disagreement
 
 
@@ -69,6 +69,8 @@ def lend(folder: Path, found: Found, needed: set[int], transport: Transport) -> 
     Raises:
         ConfigError: On every rank, if no machine has one of the needed parts.
     """
+    with agreement(transport):
+        folder.mkdir(parents=True, exist_ok=True)
     while True:
         have = set(parts_in(folder).get(found.ranks, ()))
         needed = needed | {other for rank in needed & have for other in _needs_of(folder, rank, found.ranks)}

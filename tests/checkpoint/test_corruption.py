@@ -236,5 +236,5 @@ def test_copying_between_machines_keeps_their_random_states(tmp_path: Path) -> N
         for name in names:
             (tmp_path / str(machine) / name).write_text(str(machine))
     run_ranks(copy, 2, "loopback", (tmp_path,))
-    found = {file.name: file.read_text() for file in (tmp_path / "1").iterdir()}
+    found = {file.name: file.read_text() for file in (tmp_path / "1").glob("[!.]*")}
     assert found == {"state.json": "0", "rng_state_0.pth": "0", "rng_state_1.pth": "1"}

@@ -61,6 +61,7 @@ def resume(rank, stage, root):
 @pytest.mark.parametrize("stage", [pytest.param(1, marks=pytest.mark.long), 2, 3])
 def test_resumes_bit_exactly_from_deepspeeds_own_files(deepspeed_ranks, tmp_path, stage):
     deepspeed_ranks.run(resume, 4, (stage, tmp_path))
+    (tmp_path / "union/global_step1/.decent_save").unlink()
     assert files_in(tmp_path / "union") == files_in(tmp_path / "shared") == files_in(tmp_path / "plain")
 
 
@@ -70,6 +71,9 @@ def load_mismatched(rank, stage, root):
     engine.save_checkpoint(disk / "older", "same")
     train(engine, rank, range(1))
     engine.save_checkpoint(disk, "same")
+    with pytest.raises(Disagreement, match="must come from one save"):
+        engine.load_checkpoint(disk if rank < 2 else disk / "older")
+    on_rank_0((root / "b/older/same/.decent_save").unlink)  # Earlier releases did not write it.
     with pytest.raises(Disagreement, match="step of the checkpoint"):
         engine.load_checkpoint(disk if rank < 2 else disk / "older")
     on_rank_0((root / "b/latest").write_text, "other")
@@ -79,10 +83,10 @@ def load_mismatched(rank, stage, root):
     engine.load_checkpoint(disk)
     assert engine.global_steps == 1
     on_rank_0((root / "b/same/bf16_zero_pp_rank_3_mp_rank_00_optim_states.pt").unlink)
-    with pytest.raises(ConfigError, match=r"optim_states.pt for every rank, got none for ranks \[3\]"):
+    with pytest.raises(ConfigError, match=r"none has bf16_zero_pp_rank_3_mp_rank_00_optim_states.pt\."):
         engine.load_checkpoint(disk)
     on_rank_0(shutil.rmtree, root / "b")
-    with pytest.raises(ConfigError, match=r"model_states.pt for every rank, got none for ranks \[2, 3\]"):
+    with pytest.raises(ConfigError, match=r"none has bf16_zero_pp_rank_2_\S+ bf16_zero_pp_rank_3_"):
         engine.load_checkpoint(disk)
 
 
