@@ -5,16 +5,15 @@ from __future__ import annotations
 import logging
 import os
 import pickle
-from contextlib import closing
 from pathlib import Path
 
 import torch
 
 from decent_opt.checkpoint.disks import fetch_matching
 from decent_opt.collectives.state import ExchangeState
-from decent_opt.communication import connect, place
+from decent_opt.communication import place
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.distributed import raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import connected, raise_on_all_ranks
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +43,7 @@ def load_blocks(exchange: ExchangeState, folder: str | os.PathLike[str], model: 
         if place()[0] == 0 and file.exists():
             logger.warning('%s is ignored, because this run does not use algorithm="blocks".', file.parent)
         return
-    with closing(connect(cpu_only=True)) as transport:
+    with connected(cpu_only=True) as transport:
         fetch_matching(file.parent, [file.name], transport)
     with raise_on_all_ranks():
         try:

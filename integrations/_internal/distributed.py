@@ -35,7 +35,7 @@ class DistributedProxy:
 def connected(process_group: dist.ProcessGroup | None = None, *, cpu_only: bool = False) -> closing[Transport]:
     """Connect the ranks of a process group for the duration of a `with` block, like `connect`. Collective."""
     # A rank may be busy for up to the framework's timeout.
-    return closing(connect(process_group, time_limit(), cpu_only=cpu_only))
+    return closing(connect(process_group, time_limit() if dist.is_initialized() else None, cpu_only=cpu_only))
 
 
 @contextmanager

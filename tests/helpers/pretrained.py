@@ -22,17 +22,21 @@ def check_pretrained(folder, scenarios, hosts, gpu=False):
             assert all(map(_same_bits, own["initial"], expected["initial"])), scenario
             assert torch.equal(own["random"], expected["random"]), scenario
 
+        if scenario.startswith("zero3") and "quantized" not in scenario:
+            first_ranks = [local_rank == 0 for size in hosts for local_rank in range(size)]
+            assert [own["has_read"] for own in ours.results[scenario]] == first_ranks
+
         result = ours.results[scenario][0]
         exports = {name: load_file(*(folder / name / "disk0" / scenario).glob("final/*.safetensors")) for name in runs}
         assert _layout(exports["ours"]) == _layout(exports["plain"]), scenario
         final = {name.replace(".default", ""): weight for name, weight in result["final"].items()}
-        assert (names := final.keys() & exports["ours"].keys())
+        names = final.keys() & exports["ours"].keys()
+        assert names
         assert all(_same_bits(final[name], exports["ours"][name]) for name in names), scenario
 
         # One copy of the model for each other host would be 16 bits. What remains is mostly a fixed overhead.
         per_bit = result["parameters"] * (len(hosts) - 1) / 8
         bits = {phase: result[phase] / per_bit for phase in ("start", "step 1", "step 2", "save", "export")}
-        print(scenario, bits)
         assert bits["export"] < 5, (scenario, bits)
         if scenario.endswith(("equal", "tied", "lora")):
             assert plain.results[scenario][0]["start"] / per_bit >= 16

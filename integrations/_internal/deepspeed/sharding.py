@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from decent_opt._patching import replaced
+from decent_opt.collectives.sharded.loaded import drop_loaded_shards
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.deepspeed.gathered_edits import local_edits
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
@@ -37,6 +38,7 @@ def reshard(model: nn.Module, groups: ShardGroups, settings: dict[str, Any]) -> 
             "zero.Init has sharded the model across shard groups, so it crosses the network once more to be sharded "
             "within each group. To avoid that, pass data_parallel_group=shard_groups().intra_node to zero.Init."
         )
+    drop_loaded_shards()
     partition_again(misplaced, groups, settings)
 
 

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from decent_opt._patching import replaced
-from decent_opt._private_api import FSDP, FSDP_EXPORT
+from decent_opt._private_api import FSDP, FSDP_EXPORT, PROCESS_GROUPS
 from decent_opt.collectives.sharded.group import ShardGroup, shard_group
 from decent_opt.collectives.sharded.loaded import keep_shards
 from decent_opt.collectives.sharded.memory import MemoryPool
@@ -51,7 +51,8 @@ def _prepare_model(
 ) -> nn.Module:
     is_whole = not any(isinstance(parameter, DTensor) for parameter in model.parameters())
     uses_loader = is_whole and accelerator.state.fsdp_plugin.cpu_ram_efficient_loading
-    if not (uses_loader and FSDP.is_available()) or (world := shard_group(None, config)) is None:
+    is_supported = FSDP.is_available() and PROCESS_GROUPS.is_available()
+    if not (uses_loader and is_supported) or (world := shard_group(None, config)) is None:
         return prepare(accelerator, model)
     # Accelerate is about to drop the weights on all ranks but rank 0.
     own = model.state_dict() if 0 < world.rank == world.local_ranks[0] else {}

@@ -13,7 +13,7 @@ import logging
 import os
 import re
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -24,6 +24,7 @@ from decent_opt.checkpoint.files import Part, parts_in
 from decent_opt.checkpoint.manifest import MANIFEST
 from decent_opt.communication import Transport, agreement, connect
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.distributed import connected
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -171,7 +172,7 @@ def _fetch_trainer_files(checkpoint: Path, is_sharded: bool, transport: Transpor
 
 
 def _fetch_accelerate_files(models: object, folder: str) -> None:
-    with closing(connect(cpu_only=True)) as transport:
+    with connected(cpu_only=True) as transport:
         fetch_matching(Path(folder), [*_ACCELERATE_FILES, f"random_states_{transport.rank}.pkl"], transport)
 
 

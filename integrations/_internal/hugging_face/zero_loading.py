@@ -23,6 +23,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from decent_opt._patching import once, patch, replaced
+from decent_opt._private_api import PROCESS_GROUPS
 from decent_opt.collectives.sharded.group import ShardGroup, shard_group
 from decent_opt.collectives.sharded.loaded import keep_shards
 from decent_opt.collectives.sharded.memory import MemoryPool
@@ -83,9 +84,12 @@ def _per_host(load: Callable[..., Any]) -> Callable[..., Any]:
 
         parameters: list[Any] = list(model.parameters())
         settings = deepspeed_config() or {}
-        is_over_world = {getattr(p, "ds_process_group", None) for p in parameters} == {dist.group.WORLD}
+        is_over_world = {getattr(p, "ds_process_group", False) for p in parameters} == {dist.group.WORLD}
         config = merge(with_block(None, settings))
-        if not (settings and is_over_world) or (group := shard_group(None, config)) is None:
+        if (
+            not (settings and is_over_world and PROCESS_GROUPS.is_available())
+            or (group := shard_group(None, config)) is None
+        ):
             return _per_group(load)(model, *args, **kwargs)
         offloads = (settings["zero_optimization"].get("offload_optimizer") or {}).get("device") == "cpu"
         reserved_bytes = offloads * _OFFLOADED_BYTES * sum(p.ds_tensor.ds_numel for p in parameters)

@@ -9,6 +9,7 @@ import struct
 import sys
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import harness
 import torch
@@ -129,7 +130,10 @@ def fine_tune(scenario, resumes):
     arguments = transformers.TrainingArguments(str(disk / "out"), **options, **engine_options(engine))
     phases = Phases()
     torch.manual_seed(dist.get_rank())
-    model = load(disk / "base", variant)
+    utils = transformers.modeling_utils
+    with mock.patch.object(utils, "load_state_dict", wraps=utils.load_state_dict) as read:
+        model = load(disk / "base", variant)
+    phases.results["has_read"] = any(call.kwargs.get("map_location") == "cpu" for call in read.call_args_list)
     rows = torch.randint(1, 100, (32, 8), generator=torch.Generator().manual_seed(0))
     data = [{"input_ids": row, "labels": row} for row in rows]
     trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[phases])
