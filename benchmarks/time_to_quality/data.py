@@ -1,0 +1,91 @@
+"""The jobs' splits, batches and models. PROTOCOL.md credits their sources.
+
+An example is a row of `context + 1` integers: the input tokens, followed by the next token or by the class.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import torch
+from torch import Tensor, nn
+from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer, PreTrainedModel
+
+from benchmarks import real_models
+from benchmarks.time_to_quality.protocol import Job
+from decent_opt.recipes.support.labelled import load_texts
+from decent_opt.recipes.support.text import load_corpus
+
+
+def prepare(job: Job) -> dict[str, Tensor]:
+    """Return the splits "train", "validation" and "test", and the original ids of their "tokens"."""
+    tokenizer = AutoTokenizer.from_pretrained(job.pretrained) if job.pretrained else None
+    if job.classes:
+        parts = []
+        for texts in load_texts():
+            encoded = tokenizer(texts.inputs, max_length=job.context, truncation=True, padding="max_length")
+            parts.append(torch.column_stack([torch.tensor(encoded.input_ids), texts.labels]))
+        ids = [part[:, :-1] for part in parts]
+    else:
+        corpus = load_corpus(vocabulary=job.vocabulary, tokenizer=tokenizer)
+        parts = [text.unfold(0, job.context + 1, job.context + 1).clone() for text in (corpus.train, corpus.validation)]
+        ids = parts
+
+    tokens = torch.arange(job.vocabulary)
+    if tokenizer is not None:
+        # The embeddings would otherwise be nine tenths of these models, and most rows would never be used.
+        counts = ids[0].flatten().bincount(minlength=len(tokenizer))
+        counts[tokenizer.all_special_ids] = counts.max()
+        tokens = counts.argsort(descending=True, stable=True)[: job.vocabulary].sort().values
+        new_ids = torch.full_like(counts, tokens.tolist().index(tokenizer.unk_token_id))
+        new_ids[tokens] = torch.arange(len(tokens))
+        for view in ids:
+            view.copy_(new_ids[view])
+    return split(*parts, job.validation_sequences) | {"tokens": tokens}
+
+
+def split(train: Tensor, held_out: Tensor, validation_size: int) -> dict[str, Tensor]:
+    """Drop the held-out examples whose input occurs earlier, and divide the rest at random."""
+    seen = {tuple(inputs) for inputs in train[:, :-1].tolist()}
+    kept = []
+    for index in torch.randperm(len(held_out), generator=torch.Generator().manual_seed(0)).tolist():
+        inputs = tuple(held_out[index, :-1].tolist())
+        if inputs not in seen:
+            seen.add(inputs)
+            kept.append(index)
+    return {"train": train, "validation": held_out[kept[:validation_size]], "test": held_out[kept[validation_size:]]}
+
+
+def batches_of(job: Job, train: Tensor, seed: int, hosts: int, accumulate: int) -> Tensor:
+    """Return the batches (optimizer steps, hosts, sequences, context + 1). Only the seed sets the examples' order."""
+    count = job.steps * job.hosts * job.sequences
+    generator = torch.Generator().manual_seed(seed)
+    epochs = [torch.randperm(len(train), generator=generator) for _ in range(math.ceil(count / len(train)))]
+    return train[torch.cat(epochs)[:count]].unflatten(0, (job.steps // accumulate, hosts, -1))
+
+
+def model_of(job: Job, tokens: Tensor, seed: int) -> PreTrainedModel:
+    """Load or initialize a job's model in float32, without dropout and with embeddings only for `tokens`."""
+    torch.manual_seed(seed)
+    if job.pretrained is None:
+        sizes = {"context": job.context, "width": job.width, "layers": job.layers}
+        return real_models.model_of(replace(real_models.TASKS["scratch"], **sizes), len(tokens))
+    if job.classes:
+        model = AutoModelForSequenceClassification.from_pretrained(
+            job.pretrained, num_labels=job.classes, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0
+        )
+    else:
+        model = AutoModelForCausalLM.from_pretrained(job.pretrained, use_cache=False)
+    for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
+        if layer is not None:
+            layer.weight = nn.Parameter(layer.weight.detach()[tokens])
+    return model.float().train()
+
+
+def predict(job: Job, model: nn.Module, examples: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the logits (predictions, classes or tokens) and their targets."""
+    inputs = examples[:, :-1]
+    if job.classes:
+        return model(inputs, attention_mask=inputs != 0).logits, examples[:, -1]  # BERT pads with 0.
+    return model(inputs).logits.flatten(0, 1).float(), examples[:, 1:].flatten()
