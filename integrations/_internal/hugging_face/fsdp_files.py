@@ -45,7 +45,7 @@ from decent_opt.integrations._internal.fsdp.export import export_stored_weights
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
-from decent_opt.integrations._internal.hugging_face.fsdp_reader import reading_across_hosts
+from decent_opt.integrations._internal.hugging_face.fsdp_reader import CrossHostReader
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, keeps_sharding
 from decent_opt.monitoring.job_times import note_full_state_dict
 
@@ -129,7 +129,7 @@ def _load_model(
     free_gathered(model)
     full = _read(accelerator, _file(folder, FSDP_MODEL_NAME, index))
     if full is None or not _is_full(plugin):
-        with reading_across_hosts():
+        with replaced(dcp, FileSystemReader=CrossHostReader):
             return fsdp_utils.load_fsdp_model(plugin, accelerator, model, folder, index, adapter_only)
     options = _model_options(model, adapter_only)
     return set_model_state_dict(model, _sharded(full, get_model_state_dict(model, options=options)), options=options)
@@ -148,7 +148,7 @@ def _load_optimizer(
     if full == {}:  # See `write_empty_optimizer`.
         return
     if full is None or not _is_full(plugin):
-        with reading_across_hosts():
+        with replaced(dcp, FileSystemReader=CrossHostReader):
             fsdp_utils.load_fsdp_optimizer(plugin, accelerator, optimizer, model, folder, index, adapter_only)
         return
     base = unwrap_optimizer(optimizer)

@@ -6,23 +6,18 @@ buffer, is inside the large file of any one rank, so only that entry is sent.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import cast
 
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import LoadPlan, LoadPlanner, Metadata, TensorStorageMetadata
 from torch.distributed.checkpoint.metadata import MetadataIndex
 from torch.futures import Future
 
-from decent_opt._patching import replaced
 from decent_opt.checkpoint.disks import fetch_files, lost_files
 from decent_opt.checkpoint.unpickling import METADATA, RestrictedReader, parse_metadata
-from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import all_gather_object, connected, raise_on_all_ranks
 
 
@@ -81,16 +76,3 @@ class CrossHostReader(RestrictedReader):
             own = {index: self._read_entry(index) for index in held[rank].difference(*held[:rank])}
         received = cast("list[dict[MetadataIndex, bytes]]", all_gather_object(own))
         return {index: data for entries in received for index, data in entries.items() if index in missing}
-
-
-@contextmanager
-def reading_across_hosts() -> Iterator[None]:
-    """Make `dcp.load` use `CrossHostReader` inside the context, and raise its errors without torch's wrapper."""
-    try:
-        with replaced(dcp, FileSystemReader=CrossHostReader):
-            yield
-    except dcp.CheckpointException as error:
-        for failure, _ in error.failures.values():
-            if isinstance(failure, ConfigError):
-                raise failure from None
-        raise

@@ -19,6 +19,7 @@ import pretrained
 import torch
 import torch.distributed as dist
 import transformers
+from torch.distributed.checkpoint import CheckpointException
 from transformers.trainer_utils import get_last_checkpoint
 
 ROOT = Path.cwd()
@@ -135,6 +136,8 @@ def train(scenario, disk, resumes):
         named = {"always": True, "readonly": "archive/checkpoint-4", "typo": str(disk / "checkpoint-40")}
         label = scenario.name.partition("-")[2].rstrip("01")
         trainer.train(resume_from_checkpoint=named.get(label, get_last_checkpoint(disk)))
+    except CheckpointException as error:
+        return {"error": str(error)}
     except ValueError as error:
         if not type(error).__module__.startswith("decent_opt"):
             raise

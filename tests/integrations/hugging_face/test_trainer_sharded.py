@@ -327,18 +327,21 @@ def test_errors_name_shard_group_size(deepspeed_ranks: RankPool, tmp_path: Path)
     deepspeed_ranks.run(problems, 4, (tmp_path,))
 
 
-def resume_on_a_new_host(rank: int, root: Path, setup: Setup) -> None:
-    with as_on_gpus(setup.kind), pytest.raises(ConfigError, match=r"global_step4 on every host, but ranks \[2, 3\]"):
-        trainer_of(root, setup).train(resume_from_checkpoint=True)
+def resumed_weights(rank: int, root: Path, setup: Setup) -> list[list[float]]:
+    with as_on_gpus(setup.kind):
+        trainer = trainer_of(root, setup)
+        trainer.train(resume_from_checkpoint=f"{trainer.args.output_dir}/checkpoint-2")
+        return [parameter.flatten().tolist() for parameter in trainer.model.parameters()]
 
 
 @pytest.mark.long
-def test_a_host_without_its_zero_checkpoint_is_named(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+def test_a_new_host_fetches_its_zero_replica(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
     save_base(tmp_path)
     setup = Setup("zero2", ALLREDUCE)
     deepspeed_ranks.run(trained, 4, (tmp_path, setup))
+    expected = deepspeed_ranks.run(resumed_weights, 4, (tmp_path, setup))
     shutil.rmtree(tmp_path / "b")
-    deepspeed_ranks.run(resume_on_a_new_host, 4, (tmp_path, setup))
+    assert deepspeed_ranks.run(resumed_weights, 4, (tmp_path, setup)) == expected
 
 
 @pytest.mark.parametrize(("kind", "method"), [("fsdp", "1-bit"), ("fsdp", "allreduce"), ("zero3", "allreduce")])
