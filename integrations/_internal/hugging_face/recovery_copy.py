@@ -73,10 +73,8 @@ def load_weights(trainer: Any, folder: Path, seed: int | None) -> None:
     for name, target in targets.items():
         weight = sources[name].get_tensor(name)
         with _gathered([target], modifier_rank=0):
-            values = (shard_like(weight, target).to_local() if isinstance(target, DTensor) else weight).to(
-                target.device
-            )
-            local = target.to_local() if isinstance(target, DTensor) else target
+            local = _local(target)
+            values = _local(shard_like(weight, target) if isinstance(target, DTensor) else weight).to(local.device)
             if not target.requires_grad:  # The script has loaded a frozen weight with all its bits.
                 values = torch.where(local.to(weight.dtype) == values, local, values.to(local.dtype))
             local.copy_(values)
@@ -115,6 +113,10 @@ def _saved_tensors(model: nn.Module) -> dict[str, Tensor]:
     has_adapters = is_peft_model(model)
     parameters = {name: p for name, p in model.named_parameters() if p.requires_grad or not has_adapters}
     return {_unwrapped(name): tensor for name, tensor in (parameters | persistent_buffers(model)).items()}
+
+
+def _local(tensor: Tensor) -> Tensor:
+    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def _unwrapped(name: str) -> str:
