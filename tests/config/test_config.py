@@ -153,6 +153,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("sync_init", "yes", "'yes'"),
     ("sync_init", np.int64(0), "0"),
     ("exact_checkpoints", "no", "'no'"),
+    ("recovery", "no", "'no'"),
     ("shard_state", "yes", "'yes'"),
 ]
 
@@ -162,7 +163,7 @@ def sentence_of(make: Callable[[], object]) -> str:
         make()
     assert type(error.value) is ConfigError
     message = str(error.value)
-    assert "\n" not in message and len(message) < 600
+    assert "\n" not in message and len(message) < 700  # The longest one lists all options.
     assert ". " not in message and not message.endswith((".", " ", ";")), "one sentence, without a full stop"
     return message
 
