@@ -15,11 +15,11 @@ from pathlib import Path
 
 import torch
 import trl.trainer.utils  # noqa: F401
-from accelerate.utils import fsdp_utils
 from torch.distributed.tensor import DTensor
 from transformers import Trainer, modeling_utils
 
 from decent_opt.integrations._internal.attachment import attachment_of
+from decent_opt.integrations._internal.hugging_face import fsdp_loading
 from tests.recipes.small_jobs import LAYERS, MLP_SHAPE
 
 record = {"copies": defaultdict(list), "moments": {}, "gatherers": set()}
@@ -70,7 +70,7 @@ if __name__ == "__main__":
         if name.startswith("trl.") and "_use_triton" in vars(module):
             module._use_triton = lambda device: False
     before(modeling_utils, "_load_state_dict_into_zero3_model", count("sharding"))
-    before(fsdp_utils, "fsdp2_load_full_state_dict", count("sharding"))
+    before(fsdp_loading, "_load", count("sharding"))
     before(DTensor, "full_tensor", lambda *_: record["gatherers"].add(sys._getframe(2).f_globals["__name__"]))
     before(Trainer, "__init__", count("loaded"))
     before(Trainer, "_save", count("saving"))
