@@ -196,6 +196,7 @@ def _as_mapping(field: str, name: str, text: str, value: object, keys: Iterable[
     return value
 
 
+_LISTED_FIELDS = 20
 _QUOTED_OR_NAME = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|\b(?:None|True|False)\b""")
 
 
@@ -211,7 +212,10 @@ def unknown(name: object, value: object, fields: Iterable[str]) -> str:
     close = difflib.get_close_matches(name, fields, 1) if isinstance(name, str) else []
     hint = f" (did you mean {close[0]}?)" if close else ""
     label = name if isinstance(name, str) and name.isidentifier() and len(name) <= 60 else short_repr(name)
-    return f"unknown option {label}{hint}; it must be one of {', '.join(fields)}, got {label} = {short_repr(value)}"
+    choices = ", ".join(fields)
+    if close and len(fields) > _LISTED_FIELDS:  # A long list would bury the suggestion.
+        choices = f"{', '.join(fields[:_LISTED_FIELDS])} and {len(fields) - _LISTED_FIELDS} more"
+    return f"unknown option {label}{hint}; it must be one of {choices}, got {label} = {short_repr(value)}"
 
 
 _repr = reprlib.Repr()

@@ -163,7 +163,7 @@ def sentence_of(make: Callable[[], object]) -> str:
         make()
     assert type(error.value) is ConfigError
     message = str(error.value)
-    assert "\n" not in message and len(message) < 700  # The longest one lists all options.
+    assert "\n" not in message and len(message) < 600
     assert ". " not in message and not message.endswith((".", " ", ";")), "one sentence, without a full stop"
     return message
 
