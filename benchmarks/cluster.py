@@ -12,6 +12,7 @@ available, and otherwise a user-space switch (`switch.c`, which needs gcc).
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import re
@@ -188,6 +189,21 @@ class Cluster:
         environment = {**os.environ, **self.environment(host), **more}
         inside = ["ip", "netns", "exec", self.namespace(host)]
         return subprocess.Popen([*inside, *command], env=environment, start_new_session=True)
+
+    def enter(self, host: int) -> None:
+        """Move this process to a host, as if `start` had started it. The process must have only one thread."""
+        folder = Path.cwd()
+        libc = ctypes.CDLL(None, use_errno=True)
+        # `ip netns exec` also mounts the host's /sys and /etc/hosts, so join a process that it has set up.
+        command = ["ip", "netns", "exec", self.namespace(host), "sh", "-c", "echo; cat"]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as resident:
+            resident.stdout.readline()
+            for kind in ("net", "mnt"):
+                with Path(f"/proc/{resident.pid}/ns/{kind}").open("rb") as namespace:
+                    if libc.setns(namespace.fileno(), 0):
+                        raise ClusterError(f"cannot enter host {host}: {os.strerror(ctypes.get_errno())}")
+        os.chdir(folder)
+        os.environ.update(self.environment(host))
 
     def sent(self, host: int) -> int:
         """Return the bytes that a host has sent, including headers, from its network device's counters."""

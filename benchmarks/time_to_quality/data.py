@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import torch
 from torch import Tensor, nn
-from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer, PreTrainedModel
+from transformers import AutoTokenizer, BertForSequenceClassification, GPTNeoXForCausalLM, PreTrainedModel
 
 from benchmarks import real_models
 from benchmarks.time_to_quality.protocol import Job
@@ -72,11 +72,11 @@ def model_of(job: Job, tokens: Tensor, seed: int) -> PreTrainedModel:
         sizes = {"context": job.context, "width": job.width, "layers": job.layers}
         return real_models.model_of(replace(real_models.TASKS["scratch"], **sizes), len(tokens))
     if job.classes:
-        model = AutoModelForSequenceClassification.from_pretrained(
+        model = BertForSequenceClassification.from_pretrained(
             job.pretrained, num_labels=job.classes, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0
         )
     else:
-        model = AutoModelForCausalLM.from_pretrained(job.pretrained, use_cache=False)
+        model = GPTNeoXForCausalLM.from_pretrained(job.pretrained, use_cache=False)
     for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
         if layer is not None:
             layer.weight = nn.Parameter(layer.weight.detach()[tokens])

@@ -59,7 +59,7 @@ class Run:
 
     @property
     def hosts(self) -> int:
-        return 1 if self.settings.is_alone else JOBS[self.job].hosts
+        return 1 if self.settings.is_alone or self.kind == "tune" else JOBS[self.job].hosts
 
     @property
     def has_curve(self) -> bool:

@@ -95,8 +95,6 @@ def _line(rows: Sequence[Row], job: str, method: str) -> dict[str, str]:
     line["Optimizer steps to target"] = spread([steps_to_target(*pair) for pair in pairs], ".0f")
     for mbit in MBITS:
         line[f"Seconds at {mbit:,} Mbit/s"] = spread(_times(rows, job, method, mbit), ".1f")
-    launches = [run["launch_seconds"] for run in select(rows, kind="time", job=job, method=method)]
-    line["Launch (s)"] = f"{fmean(launches):.1f}" if launches else "not run"
     return line
 
 

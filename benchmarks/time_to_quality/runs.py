@@ -11,12 +11,13 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 
+import psutil
 import torch
 
 from benchmarks import jsonl, torchrun
 from benchmarks.all_methods.runs import cpu_name
 from benchmarks.cluster import Cluster
-from benchmarks.launch import run_module
+from benchmarks.launch import fork_module, run_module
 from benchmarks.speed import ROOT
 from benchmarks.time_to_quality import data, plan
 from benchmarks.time_to_quality.plan import Run
@@ -37,7 +38,6 @@ def measure(run: Run, folder: Path) -> jsonl.Row:
         data.model_of(JOBS[run.job], splits["tokens"], run.seed)  # The emulated hosts cannot download.
         torch.save(splits, data_file)
     config = run.settings.config
-    prefix = [*torchrun.LAUNCHER, "--require", "--config", json.dumps(config), "--"] if config else []
     described = subprocess.run(["git", "describe", "--always", "--dirty"], cwd=ROOT, capture_output=True, text=True)
     row = asdict(run) | {"fingerprint": plan.fingerprint(run.job, run.method)}
     row |= {"commit": described.stdout.strip(), "torch": torch.__version__, "cpu": cpu_name()}
@@ -45,9 +45,12 @@ def measure(run: Run, folder: Path) -> jsonl.Row:
     with Cluster(run.hosts, run.mbit * 10**6, name=f"do{os.getpid()}q") as cluster:
         others = _other_cpu_seconds()
         began = time.monotonic()
-        arguments = [json.dumps(asdict(run)), str(data_file), str(began)]
+        arguments = ["benchmarks.time_to_quality.rank", json.dumps(asdict(run)), str(data_file), str(began)]
         try:
-            row |= run_module(cluster, prefix, "benchmarks.time_to_quality.rank", *arguments)
+            if run.kind == "check":
+                row |= run_module(cluster, [*torchrun.LAUNCHER, "--config", json.dumps(config), "--"], *arguments)
+            else:
+                row |= fork_module(cluster, config, *arguments)
         except SystemExit as error:
             raise RunError(str(error)) from None
         took = time.monotonic() - began
@@ -91,7 +94,8 @@ def _require_comparable_times(rows: list[jsonl.Row]) -> None:
 
 
 def _other_cpu_seconds() -> float:
-    """Return the machine's CPU time in user mode, without that of this process and its finished children."""
-    _, user, nice, *_ = Path("/proc/stat").read_text("ascii").split()
-    own = os.times()
-    return (int(user) + int(nice)) / os.sysconf("SC_CLK_TCK") - own.user - own.children_user
+    """Return the machine's CPU time in user mode, without that of this process and its descendants."""
+    machine = psutil.cpu_times()
+    this = psutil.Process()
+    own = [process.cpu_times() for process in (this, *this.children())]
+    return machine.user + machine.nice - sum(times.user + times.children_user for times in own)
