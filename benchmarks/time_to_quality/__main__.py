@@ -7,7 +7,7 @@
     python -m benchmarks.time_to_quality report     print the tables and draw the chart from the stored runs
     python -m benchmarks.time_to_quality smoke      try each method for three steps, and store nothing
 
-Each run appends a row to the output, and stored runs are not repeated. Runs need root, iproute2 and two models from
+Each run appends a row to the output, and stored runs are not repeated. Runs need root, iproute2 and a model from
 Hugging Face.
 """
 

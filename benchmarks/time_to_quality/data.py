@@ -10,12 +10,15 @@ from dataclasses import replace
 
 import torch
 from torch import Tensor, nn
-from transformers import AutoTokenizer, BertForSequenceClassification, GPTNeoXForCausalLM, PreTrainedModel
+from transformers import AutoTokenizer, BertForMaskedLM, BertForSequenceClassification, PreTrainedModel
 
 from benchmarks import real_models
 from benchmarks.time_to_quality.protocol import Job
 from decent_opt.recipes.support.labelled import load_texts
 from decent_opt.recipes.support.text import load_corpus
+
+PAD, CLS, SEP, MASK = 0, 2, 3, 4  # BERT's special tokens in the reduced vocabulary
+MASKED = slice(2, None, 6)  # the positions that a masked language model predicts
 
 
 def prepare(job: Job) -> dict[str, Tensor]:
@@ -40,6 +43,8 @@ def prepare(job: Job) -> dict[str, Tensor]:
         tokens = counts.argsort(descending=True, stable=True)[: job.vocabulary].sort().values
         new_ids = torch.full_like(counts, tokens.tolist().index(tokenizer.unk_token_id))
         new_ids[tokens] = torch.arange(len(tokens))
+        special = [tokenizer.pad_token_id, tokenizer.cls_token_id, tokenizer.sep_token_id, tokenizer.mask_token_id]
+        assert new_ids[special].tolist() == [PAD, CLS, SEP, MASK]
         for view in ids:
             view.copy_(new_ids[view])
     return split(*parts, job.validation_sequences) | {"tokens": tokens}
@@ -71,15 +76,19 @@ def model_of(job: Job, tokens: Tensor, seed: int) -> PreTrainedModel:
     if job.pretrained is None:
         sizes = {"context": job.context, "width": job.width, "layers": job.layers}
         return real_models.model_of(replace(real_models.TASKS["scratch"], **sizes), len(tokens))
+    no_dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
     if job.classes:
-        model = BertForSequenceClassification.from_pretrained(
-            job.pretrained, num_labels=job.classes, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0
-        )
+        model = BertForSequenceClassification.from_pretrained(job.pretrained, num_labels=job.classes, **no_dropout)
     else:
-        model = GPTNeoXForCausalLM.from_pretrained(job.pretrained, use_cache=False)
-    for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
-        if layer is not None:
-            layer.weight = nn.Parameter(layer.weight.detach()[tokens])
+        model = BertForMaskedLM.from_pretrained(job.pretrained, **no_dropout)
+    embeddings = model.get_input_embeddings()
+    embeddings.weight = nn.Parameter(embeddings.weight.detach()[tokens])
+    if not job.classes:
+        head = model.cls.predictions
+        head.bias = nn.Parameter(head.bias.detach()[tokens])
+        head.decoder.bias = head.bias
+        head.decoder.weight = embeddings.weight
+        head.register_forward_pre_hook(lambda _, hidden: hidden[0][:, MASKED])
     return model.float().train()
 
 
@@ -87,5 +96,11 @@ def predict(job: Job, model: nn.Module, examples: Tensor) -> tuple[Tensor, Tenso
     """Return the logits (predictions, classes or tokens) and their targets."""
     inputs = examples[:, :-1]
     if job.classes:
-        return model(inputs, attention_mask=inputs != 0).logits, examples[:, -1]  # BERT pads with 0.
+        return model(inputs, attention_mask=inputs != PAD).logits, examples[:, -1]
+    if job.pretrained:
+        masked = inputs.clone()
+        masked[:, MASKED] = MASK
+        masked[:, 0] = CLS
+        masked[:, -1] = SEP
+        return model(masked).logits.flatten(0, 1).float(), inputs[:, MASKED].flatten()
     return model(inputs).logits.flatten(0, 1).float(), examples[:, 1:].flatten()

@@ -28,7 +28,7 @@ class Job:
         pretrained: The model's name on the Hugging Face Hub, or None for a new GPT-2 of `width` and `layers`.
         sequences: The sequences per host and step, of `context` input tokens each.
         first_lr: The learning rate at which tuning starts.
-        classes: The number of labels, or 0 for a language model.
+        classes: The number of labels, or 0 for a language model, which is masked if it is pretrained.
         is_sharded: Whether the job uses FSDP2 and computes in bf16, instead of DDP and float32.
     """
 
@@ -49,15 +49,15 @@ class Job:
 
 JOBS = {
     "finetune": Job(
-        "Fine-tuning Pythia, FSDP2 on 2 hosts",
-        "EleutherAI/pythia-14m",
+        "Fine-tuning a masked language model, FSDP2 on 2 hosts",
+        "google/bert_uncased_L-2_H-128_A-2",
         hosts=2,
         steps=240,
-        sequences=2,
+        sequences=8,
         context=64,
         vocabulary=4096,
-        validation_sequences=128,
-        first_lr=2e-4,
+        validation_sequences=256,
+        first_lr=1e-3,
         is_sharded=True,
     ),
     "classify": Job(

@@ -11,7 +11,9 @@ import gc
 import json
 import sys
 import time
+import warnings
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -24,7 +26,7 @@ from torch.nn import functional
 from benchmarks.cluster import sent_by_this_host
 from benchmarks.jsonl import Row
 from benchmarks.methods import find
-from benchmarks.sparse import use_float32_kernels
+from benchmarks.sft.rank import multiply
 from benchmarks.time_to_quality import data
 from benchmarks.time_to_quality.plan import Run
 from benchmarks.time_to_quality.protocol import EVALUATIONS, JOBS, Job
@@ -41,7 +43,7 @@ def train(run: Run, model: nn.Module, batches: Tensor) -> tuple[Row, dict[int, l
     began = time.monotonic()
 
     if uses_fsdp:
-        for module in (*model.base_model.layers, model):
+        for module in (*model.bert.encoder.layer, model):
             fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
     optimizer = torch.optim.AdamW(model.parameters(), run.lr, (run.beta1, 0.999), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, len(batches)))
@@ -104,6 +106,24 @@ def score(job: Job, model: nn.Module, examples: Tensor) -> Row:
     dist.all_reduce(totals)
     loss, accuracy = (round(value, 5) for value in (totals[1:] / totals[0]).tolist())
     return {"loss": loss, "accuracy": accuracy} if job.classes else {"loss": loss}
+
+
+def use_float32_kernels(model: transformers.PreTrainedModel) -> torch.library.Library:
+    """Avoid the slow bf16 kernels of CPUs, for as long as the result is referenced. The inputs must have no padding."""
+
+    def attend(_: nn.Module, query: Tensor, key: Tensor, value: Tensor, *args: Any, **more: Any) -> tuple[Tensor, None]:
+        with torch.autocast("cpu", enabled=False):
+            mixed = functional.scaled_dot_product_attention(query.float(), key.float(), value.float())
+        return mixed.to(query.dtype).transpose(1, 2), None
+
+    transformers.AttentionInterface.register("float32", attend)
+    model.config._attn_implementation = "float32"
+    operators = torch.library.Library("aten", "IMPL")
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch warns that a kernel is replaced.
+        operators.impl("mm", multiply, "CPU")
+        operators.impl("addmm", lambda bias, left, right: multiply(left, right).add_(bias), "CPU")
+    return operators
 
 
 def main(settings: str, data_file: str, launched_at: str, output: str) -> None:
