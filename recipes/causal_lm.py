@@ -76,7 +76,7 @@ class Settings:
         "error_feedback", "blocks: the estimator", choices=["unbiased", "error_feedback", "control_variate"]
     )
     optimizer: str = flag("auto", "auto: adamw with --model and an --lr below 0.01, else sgd", choices=["auto", *RATES])
-    momentum: float = flag(0.9, "momentum of SGD")
+    momentum: float = flag(0.9, "momentum of SGD, or beta1 of AdamW")
     lr: float = flag(0.0, "peak learning rate; 0: a default for the optimizer and the model")
     weight_decay: float = flag(0.0, "weight decay")
     clip: float = flag(1.0, "maximum gradient norm; 0: no clipping")
@@ -222,6 +222,7 @@ def make_optimizer(settings: Settings, replica: nn.Module, sinks: Sequence[Any] 
     """Create SGD or AdamW, and wrap it unless the method is plain DDP or a DDP hook."""
     parameters = [p for p in replica.parameters() if p.requires_grad]
     base = dict[str, Any](lr=settings.lr, weight_decay=settings.weight_decay)
+    betas = (settings.momentum, 0.999)
     options = {"sinks": sinks, **options_of(settings)}
     if settings.method == "sparse" and settings.tau:
         options["tau"] = settings.tau
@@ -231,10 +232,10 @@ def make_optimizer(settings: Settings, replica: nn.Module, sinks: Sequence[Any] 
         # Gossip needs a corrected second moment, except for fine-tuning: docs/papers.md.
         options.setdefault("outer_momentum", 0.0)
         options |= {"second_moment": "local"} if settings.model else {}
-        return decentralize(replica, LocalAdamW(parameters, **base, **options))
+        return decentralize(replica, LocalAdamW(parameters, betas=betas, **base, **options))
     local: torch.optim.Optimizer
     if settings.optimizer == "adamw":
-        local = torch.optim.AdamW(parameters, **base)
+        local = torch.optim.AdamW(parameters, betas=betas, **base)
     else:
         local = torch.optim.SGD(parameters, momentum=settings.momentum, **base)
     return local if settings.method in ("ddp", "blocks") else decentralize(replica, local, **options)

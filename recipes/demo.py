@@ -4,7 +4,7 @@
     python -m decent_opt.recipes.demo --quick    # a few steps on two workers, as a smoke test
 
 The first part is in `demo_sharded`. In the second, every row runs the training loop of `recipes.causal_lm` with the
-same batches. Each method uses its default options, and the optimizer and learning rate of the plain row above it.
+same batches. Each method uses its default options, and the tuned optimizer of the plain row above it.
 """
 
 import argparse
@@ -32,10 +32,10 @@ from decent_opt.recipes.support.report import print_whole
 from decent_opt.recipes.support.text import load_corpus
 from decent_opt.testing import RankPool
 
-ADAMW = Settings(
-    method="ddp", optimizer="adamw", lr=6e-3, batch=6, device="cpu", seed=1, eval_sample=2048, eval_tokens=16384
-)
-SGD = replace(ADAMW, optimizer="sgd", lr=0.5)
+_PLAIN = Settings(method="ddp", batch=6, device="cpu", seed=1, eval_sample=2048, eval_tokens=16384)
+# benchmarks/demo_baseline.py has tuned these values for plain DDP and the default number of steps.
+ADAMW = replace(_PLAIN, optimizer="adamw", lr=6e-3, momentum=0.6)
+SGD = replace(_PLAIN, optimizer="sgd", lr=0.5, momentum=0.8)
 STEPS = 96  # The 1-bit sync blocks for the first 64, and CPD-SGDM has a round every 8.
 MBIT = 100.0
 
@@ -178,8 +178,8 @@ def caption(outcomes: Sequence[Outcome]) -> str:
         "sparse     sends half of each gradient at 2 bits, and the other half with the next step.\n"
         "onebit     sends 1-bit updates and corrections of Adam's state. It is decentralize()'s default.\n"
         "cpd        takes 8 local steps of momentum SGD, then sends 1-bit updates to its neighbors.\n"
-        "vs DDP     compares with the plain row that has the same optimizer. These runs are too short\n"
-        "           to rank the methods by loss; docs/benchmarks.md has longer comparisons.\n"
+        "vs DDP     compares with the plain row above, whose tuned optimizer all rows use. One short run\n"
+        "           cannot rank the methods by loss; docs/benchmarks.md compares three seeds.\n"
         f"MB sent    is measured from the buffers of all {outcomes[0].settings.steps} steps; "
         "DDP's is that of an fp32 ring all-reduce."
     )

@@ -10,10 +10,13 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import torch
 from rich.console import Console
 
+from benchmarks.demo_baseline import trials_of
+from benchmarks.time_to_quality.protocol import best_trial, untried
 from decent_opt.recipes import demo
-from decent_opt.recipes.causal_lm import Settings
+from decent_opt.recipes.causal_lm import Settings, make_optimizer
 from decent_opt.recipes.demo import ROWS, Outcome, main, tabulate
 from decent_opt.recipes.support import demo_sharded
 
@@ -54,8 +57,18 @@ def test_rows_of_a_group_share_learning_rate_schedule_and_data() -> None:
     for row in ROWS:
         first = next(other for other in ROWS if other.group == row.group)
         assert first.settings.method == "ddp"
-        for name in ("lr", "ramp", "clip", "weight_decay", "steps", "batch", "seed", "optimizer", "width"):
+        for name in ("lr", "momentum", "ramp", "clip", "weight_decay", "steps", "batch", "seed", "optimizer", "width"):
             assert getattr(row.settings, name) == getattr(first.settings, name)
+
+
+@pytest.mark.parametrize("plain", [demo.ADAMW, demo.SGD], ids=lambda plain: plain.optimizer)
+def test_plain_rows_train_with_the_best_tuned_values(plain: Settings) -> None:
+    trials = trials_of(plain.optimizer)
+    assert not untried(plain.lr, trials)
+    best = best_trial(trials)
+    (group,) = make_optimizer(plain, torch.nn.Linear(2, 2)).param_groups
+    momentum = group["betas"][0] if plain.optimizer == "adamw" else group["momentum"]
+    assert (group["lr"], momentum) == (best["lr"], best["beta1"])
 
 
 def launch_that_reports(*summaries: tuple[int, int]) -> mock.Mock:
