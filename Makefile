@@ -49,11 +49,12 @@ demo: $(DEMO)  ## train small FSDP2 and DDP models with and without decent-opt, 
 	$(BIN)/python -m decent_opt.recipes.demo
 
 # Stored results are printed, not measured again. `make bench RESULTS=runs/bench` measures everything on this machine,
-# which needs root, an idle machine and about three hours.
+# which needs root, an idle machine and an estimated five hours.
 RESULTS ?= benchmarks/results
 
 bench: $(STAMP)  ## print the main benchmarks and draw the README's chart; with RESULTS=FOLDER, measure them (needs root)
-	$(BIN)/python -m benchmarks.all_methods --output $(RESULTS)/all_methods.jsonl
+	$(BIN)/python -m benchmarks.time_to_quality all --output $(RESULTS)/time_to_quality.jsonl
+	$(BIN)/python -m benchmarks.time_to_quality report --output $(RESULTS)/time_to_quality.jsonl
 	$(BIN)/python -m benchmarks.sft --output $(RESULTS)/sft.jsonl
 
 # $(call shard,FILES) keeps every third file, beginning with the second, if SHARD is 2/3.

@@ -40,7 +40,7 @@ def run_rank(rate: float, seed: int, resumes: bool) -> None:
     operators.impl("mm", multiply, "CPU")
     operators.impl("addmm", lambda bias, left, right: bias + multiply(left, right), "CPU")
     torch.set_flush_denormal(True)
-    model, batches, windows = real_models.load(TASK, None, seed)
+    model, batches, windows = real_models.load(TASK, seed)
     model.config.vocab_size = len(model.lm_head.weight)
     losses = []
 
@@ -78,7 +78,7 @@ def run_rank(rate: float, seed: int, resumes: bool) -> None:
 def measure(rate: float, seed: int) -> dict[str, float]:
     """Return the held-out losses of the uninterrupted job and of the recovered one."""
     prefix = [*torchrun.LAUNCHER, "--config", '{"recovery": true}', "--"]
-    real_models.load(TASK, None, seed)  # The emulated hosts cannot download.
+    real_models.load(TASK, seed)  # The emulated hosts cannot download.
     losses = []
     with tempfile.TemporaryDirectory() as folder, Cluster(TASK.workers, name=f"do{os.getpid()}i") as cluster:
         disks = [Path(tempfile.mkdtemp(dir=folder)) for _ in range(TASK.workers)]

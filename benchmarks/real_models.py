@@ -15,7 +15,7 @@ import argparse
 import time
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import torch
@@ -72,7 +72,6 @@ TASKS = {
         pretrained="distilbert/distilgpt2",
     ),
 }
-SHORT_FINETUNE = replace(TASKS["finetune"], steps=48, eval_tokens=4096)  # of `all_methods` and `sparse`
 
 
 def corpus_of(task: Task) -> Corpus:
@@ -92,10 +91,10 @@ def model_of(task: Task, vocabulary: int) -> GPT2LMHeadModel:
     return GPT2LMHeadModel(config)
 
 
-def load(task: Task, vocabulary: int | None, seed: int) -> tuple[GPT2LMHeadModel, Tensor, Tensor]:
+def load(task: Task, seed: int) -> tuple[GPT2LMHeadModel, Tensor, Tensor]:
     """Return the model, the batches (hosts, steps, sequences, context) and the validation windows."""
     torch.manual_seed(seed)
-    corpus = load_corpus(vocabulary=vocabulary) if vocabulary else corpus_of(task)
+    corpus = corpus_of(task)
     model = model_of(task, len(corpus.tokenizer))
     windows = corpus.validation_windows(task.context, task.eval_tokens, task.workers)
     drawn = [
@@ -104,8 +103,6 @@ def load(task: Task, vocabulary: int | None, seed: int) -> tuple[GPT2LMHeadModel
         for step in range(task.steps)
     ]
     batches = torch.stack(drawn).unflatten(0, (task.workers, task.steps))
-    if not task.pretrained:
-        return model, batches, windows
     # Keeping only the tokens that occur halves the cost of distilgpt2.
     used = torch.cat([batches.flatten(), windows.flatten()]).unique()
     model.lm_head.weight.data = model.lm_head.weight.data[used]

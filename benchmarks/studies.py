@@ -25,10 +25,10 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import jsonl, sparse
-from benchmarks.all_methods import runs as comparison
+from benchmarks import jsonl
 from benchmarks.methods import averager, find
 from benchmarks.simulator.task import SIZES as SIMULATOR_SIZES
+from benchmarks.time_to_quality.protocol import EVALUATIONS, JOBS, PLAIN, RESULTS
 from benchmarks.workers import ALLREDUCE, RATES, Case
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.theory.evidence import Study, studies
@@ -175,32 +175,29 @@ def blocks() -> Iterator[Run]:
             yield Run(task, names[row["method"]], 1, row["seed"], row["loss"], "blocks_transformer.jsonl")
 
 
-def all_methods() -> Iterator[Run]:
-    """Yield the runs of `all_methods`, except `cpd` and `blocks`, which the planner offers with other options."""
+def time_to_quality() -> Iterator[Run]:
+    """Yield the runs of `time_to_quality`, except `cpd` and `blocks`, which the planner offers with other options."""
+    kinds = {"finetune": "masked tokens", "classify": TOPICS, "scratch": TEXT}
     names = {
-        comparison.PLAIN: (DDP, 1),
-        comparison.ALONE: (ALONE, 1),
+        PLAIN: (DDP, 1),
         "ddp-bf16": ("bf16", 1),
-        "powersgd": ("powersgd", 1),
+        "powersgd-4": ("powersgd", 1),
         "allreduce": (quantized_key(4), 1),
         "sparse": (CYCLIC, 1),
         "onebit": ("common", 1),
         "pd": ("parameters", 8),
     }
-    for row in jsonl.read(comparison.RESULTS):
-        if row["run"] == "loss" and row["method"] in names:
-            task = Task(TEXT, "adamw", True, row["parameters"], comparison.TASK.steps, comparison.TASK.workers)
-            yield Run(task, *names[row["method"]], row["seed"], row["loss"], comparison.RESULTS.name)
-
-
-def sparse_preset() -> Iterator[Run]:
-    """Yield the runs of `sparse.py` with the preset. Of a job's two layouts, the worse comes last, and so counts."""
-    names = {"plain": DDP, "sparse": CYCLIC, "sparse:ddp=true": CYCLIC}
-    for row in sorted(jsonl.read(sparse.RESULTS), key=lambda row: row["loss"]):
-        if row["variant"] in names:
-            job = sparse.JOBS[row["job"]]
-            task = Task(TEXT, "adamw", bool(job.pretrained), row["parameters"], job.steps, job.workers)
-            yield Run(task, names[row["variant"]], 1, row["seed"], row["loss"], sparse.RESULTS.name)
+    for row in jsonl.read(RESULTS):
+        if row["kind"] != "quality" or row["method"] not in names:
+            continue
+        job = JOBS[row["job"]]
+        task = Task(kinds[row["job"]], "adamw", bool(job.pretrained), row["parameters"], job.steps, job.hosts)
+        yield Run(task, *names[row["method"]], row["seed"], row["test"]["loss"], RESULTS.name)
+        if (row["job"], row["method"]) == ("finetune", PLAIN):
+            # No single worker has trained on this task. The plain run stands in, when it has seen as much data.
+            curve = [score["loss"] for score in row["validation"]]
+            gap = curve[EVALUATIONS // job.hosts - 1] - curve[-1]
+            yield Run(task, ALONE, 1, row["seed"], row["test"]["loss"] + gap, RESULTS.name)
 
 
 def fitted(runs: list[Run]) -> list[Study]:
@@ -233,7 +230,7 @@ def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
 
 
 def main() -> None:
-    readers = (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks, all_methods, sparse_preset)
+    readers = (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks, time_to_quality)
     runs = [run for read in readers for run in read()]
     found = merged(studies(), fitted(runs))
     OUTPUT.write_text("[\n" + ",\n".join(json.dumps(vars(study)) for study in found) + "\n]\n", "utf-8")

@@ -4,7 +4,7 @@
     python -m benchmarks.time_to_quality train      tune, and train without a bandwidth limit
     python -m benchmarks.time_to_quality time       do the runs on limited links; needs tuning and an idle machine
     python -m benchmarks.time_to_quality all        `train`, then `time`
-    python -m benchmarks.time_to_quality report     print the tables and draw the chart from the stored runs
+    python -m benchmarks.time_to_quality report     write the tables and draw the chart from the stored runs
     python -m benchmarks.time_to_quality smoke      try each method for three steps, and store nothing
 
 Each run appends a row to the output, and stored runs are not repeated. Runs need root, iproute2 and a model from
@@ -22,9 +22,7 @@ from benchmarks import jsonl
 from benchmarks.cluster import why_not
 from benchmarks.time_to_quality import plan, report, runs
 from benchmarks.time_to_quality.plan import Run
-from benchmarks.time_to_quality.protocol import JOBS, MBITS, TUNING_SEED, methods_of
-
-RESULTS = jsonl.RESULTS / "time_to_quality.jsonl"
+from benchmarks.time_to_quality.protocol import JOBS, MBITS, RESULTS, TUNING_SEED, methods_of
 
 
 def main() -> None:
@@ -33,7 +31,7 @@ def main() -> None:
     parser.add_argument("command", choices=["missing", "train", "time", "all", "report", "smoke"])
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS), help="the report always has all")
     parser.add_argument("--methods", nargs="+", choices=methods, default=methods, help="tuning is never left out")
-    parser.add_argument("--output", type=Path, default=RESULTS, help="the chart gets the same name, with .svg")
+    parser.add_argument("--output", type=Path, default=RESULTS, help="the report goes beside it, as .md and .svg")
     options = parser.parse_args()
     rows = jsonl.read(options.output)
     for row in rows:
@@ -52,9 +50,13 @@ def main() -> None:
         if not rows:
             raise SystemExit("No results exist yet. The command `all` measures them.")
         report.draw(rows, options.output.with_suffix(".svg"))
+        options.output.with_suffix(".md").write_text(report.tables(rows), "utf-8")
         print(report.tables(rows))
         return
 
+    if options.command != "smoke" and not any(map(is_wanted, plan.missing(rows))):
+        print(plan.describe([]))
+        return
     if (reason := why_not()) is not None:
         raise SystemExit(f"time_to_quality: {reason}")
     for end in (signal.SIGTERM, signal.SIGHUP):

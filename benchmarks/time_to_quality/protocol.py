@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from benchmarks import jsonl
 from benchmarks.jsonl import Row
 
+RESULTS = jsonl.RESULTS / "time_to_quality.jsonl"
 SEEDS = (0, 1, 2)
 TUNING_SEED = 100
 BETAS = (0.2, 0.6, 0.8, 0.9, 0.95, 0.975)  # Each doubles the momentum's horizon.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
@@ -11,7 +12,6 @@ import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.all_methods.chart import OTHERS, OURS
 from benchmarks.jsonl import Row
 from benchmarks.markdown import markdown
 from benchmarks.time_to_quality.plan import missing, select, tuned
@@ -25,17 +25,27 @@ from benchmarks.time_to_quality.protocol import (
     steps_to_target,
 )
 
-LEGEND = (
-    "Figures are means over the seeds, with their range. Times to the target are calculated from short timed runs.\n"
-    "They include the start of training and the final average, but not the launch of the processes."
+OURS = "#1f6feb"
+OTHERS = "#6e7781"
+INTRODUCTION = """# Time to quality: all results
+
+`python -m benchmarks.time_to_quality report` writes this page from the stored runs. See \
+[the protocol](../time_to_quality/PROTOCOL.md), and [the conclusions](../../docs/benchmarks.md#time-to-quality).
+
+Figures are means over the seeds, with their range. A test score is **bold** if its range does not overlap plain \
+training's. Times to the target are calculated from short timed runs. They include the start of training and the \
+final average, but not the launch of the processes."""
+CAPTION = (
+    "Blue: decent-opt. Lines: the range of three seeds. Gray band: that of tuned plain training.\n"
+    "The target is plain training's final validation score, within 1%. Times are calculated from short runs on CPUs."
 )
 
 
 def tables(rows: Sequence[Row]) -> str:
     """Return each job's table, and the check of the calculated times."""
-    parts = [LEGEND]
+    parts = [INTRODUCTION]
     for job in JOBS:
-        parts.append(f"### {_title(rows, job)}")
+        parts.append(f"## {_title(rows, job)}")
         for method in (PLAIN, ACCUMULATE):
             lr, beta1 = tuned(rows, job, method)
             choice = "not finished" if lr is None else f"learning rate {lr:g}, beta1 {beta1:g}"
@@ -45,27 +55,34 @@ def tables(rows: Sequence[Row]) -> str:
 
 
 def draw(rows: Sequence[Row], path: Path) -> None:
-    """Save a row of panels per job: the time to the target at each bandwidth, and the final test score."""
-    heights = [len(methods_of(job)) for job in JOBS.values()]
-    figure = Figure(figsize=(14, 0.3 * sum(heights)), layout="constrained")
-    figure.suptitle(f"decent-opt in blue. {LEGEND}", fontsize=10)
-    grid = figure.subplots(len(JOBS), len(MBITS) + 1, sharey="row", height_ratios=heights)
-    for job, (*time_panels, score_panel) in zip(JOBS, grid, strict=True):
-        methods = methods_of(JOBS[job])
-        labels = []
+    """Save a column of two panels per job: the time to the target on the slowest link, and the final test score."""
+    methods = methods_of(JOBS["scratch"])  # those that all jobs have
+    figure = Figure(figsize=(10, 6.6), layout="constrained")
+    figure.supxlabel(CAPTION, fontsize=9)
+    grid = figure.subplots(2, len(JOBS), sharey=True)
+    for job, (time_panel, score_panel) in zip(JOBS, grid.T, strict=True):
         for line, (name, method) in enumerate(methods.items()):
             color = OURS if method.config else OTHERS
-            labels.append(f"{method.label.replace('`', '')} (seeds: {_seeds(rows, job, name)})")
-            for mbit, panel in zip(MBITS, time_panels, strict=True):
-                _mark(panel, line, _times(rows, job, name, mbit), color)
-            _mark(score_panel, line, _scores(rows, job, name), color)
-        for mbit, panel in zip(MBITS, time_panels, strict=True):
-            panel.set(xlabel=f"Seconds to the target at {mbit:,} Mbit/s", xlim=(0, None))
-        time_panels[0].set_title(_title(rows, job), loc="left", fontweight="bold", fontsize=10)
-        score_panel.set_yticks(range(len(methods)), labels)
+            _mark(time_panel, line, _times(rows, job, name, MBITS[0]), color, has_bar=True)
+            _mark(score_panel, line, _scores(rows, job, name), color, has_bar=False)
+        if plain := _scores(rows, job, PLAIN):
+            score_panel.axvspan(min(plain), max(plain), color=OTHERS, alpha=0.2, linewidth=0)
+        time_panel.set_title(textwrap.fill(_title(rows, job), 26), fontweight="bold", fontsize=10)
+        time_panel.margins(x=0.15)
+        time_panel.set(xlabel=f"Seconds to target, {MBITS[0]} Mbit/s", xlim=(0, None))
         score_panel.set(xlabel=f"Final test {_metric(job)}", ylim=(len(methods) - 0.5, -0.5))
+        score_panel.locator_params(axis="x", nbins=4)
+    labels = [method.label.replace("`", "") + " (1 seed)" * (len(method.seeds) == 1) for method in methods.values()]
+    for panel in grid.flat:
+        panel.set_yticks(range(len(methods)), labels)
+        panel.spines[["top", "right"]].set_visible(False)
     with matplotlib.rc_context({"svg.hashsalt": "fixed", "svg.fonttype": "none"}):  # The same runs give the same file.
         figure.savefig(path, metadata={"Date": None})
+
+
+def differ(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Return whether two methods have ranges over several seeds that do not overlap."""
+    return min(len(first), len(second)) > 1 and (max(first) < min(second) or max(second) < min(first))
 
 
 def spread(values: Sequence[float | None], spec: str) -> str:
@@ -87,11 +104,13 @@ def _line(rows: Sequence[Row], job: str, method: str) -> dict[str, str]:
     scores = [(run["test"][metric], plain["test"][metric]) for run, plain in pairs]
     line = {"Method": methods_of(JOBS[job])[method].label, "Seeds": _seeds(rows, job, method)}
     line[f"Test {metric}"] = spread(_scores(rows, job, method), ".4f")
+    if differ(_scores(rows, job, method), _scores(rows, job, PLAIN)):
+        line[f"Test {metric}"] = f"**{line[f'Test {metric}']}**"
     if metric == "accuracy":
         line["vs. plain (points)"] = spread([100 * (own - plain) for own, plain in scores], "+.2f")
     else:
         line["vs. plain (%)"] = spread([100 * (own / plain - 1) for own, plain in scores], "+.2f")
-    line["Bits per parameter and step"] = spread([run["bits"] for run, _ in pairs], ".2f")
+    line["Bits per parameter and step"] = f"{fmean(run['bits'] for run, _ in pairs):.2f}" if pairs else "not run"
     line["Optimizer steps to target"] = spread([steps_to_target(*pair) for pair in pairs], ".0f")
     for mbit in MBITS:
         line[f"Seconds at {mbit:,} Mbit/s"] = spread(_times(rows, job, method, mbit), ".1f")
@@ -114,7 +133,7 @@ def _check(rows: Sequence[Row]) -> str:
             totals.append(seconds_until(final["step"], timing))
             line = {"Source": source, "Seconds to target": spread([_time(run, plain, timing)], ".1f")}
             lines.append(line | {"Seconds in all": f"{totals[-1]:.1f}", "Validation loss": f"{final['loss']:.4f}"})
-        title = f"### Check: a whole run of `{whole['method']}` in `{whole['job']}` at {whole['mbit']} Mbit/s"
+        title = f"## Check: a whole run of `{whole['method']}` in `{whole['job']}` at {whole['mbit']} Mbit/s"
         return f"{title}\n\n{markdown(lines)}\n\nThe calculated total is off by {totals[0] / totals[1] - 1:+.1%}."
     return "The calculated times have not been checked against a whole run yet."
 
@@ -160,11 +179,16 @@ def _are_finite(values: Sequence[float | None]) -> bool:
     return all(value is not None and math.isfinite(value) for value in values)
 
 
-def _mark(panel: Axes, line: int, values: Sequence[float | None], color: str) -> None:
+def _mark(panel: Axes, line: int, values: Sequence[float | None], color: str, has_bar: bool) -> None:
     """Draw the seeds' mean and range, or write why there is none."""
-    if values and _are_finite(values):
-        panel.axhline(line, color="#eee", linewidth=0.8)
-        panel.plot([min(values), max(values)], [line, line], "|-", color=color)
-        panel.plot(fmean(values), line, "o", color=color, markersize=5)
+    style = {"color": color, "va": "center", "fontsize": 9}
+    if not values or not _are_finite(values):
+        panel.text(0.02, line, spread(values, ""), transform=panel.get_yaxis_transform(), **style)
+        return
+    if has_bar:
+        panel.barh(line, fmean(values), color=color, alpha=0.45)
+        panel.annotate(f"{fmean(values):.0f}", (max(values), line), (4, 0), textcoords="offset points", **style)
     else:
-        panel.text(0.02, line, spread(values, ""), color=color, va="center", transform=panel.get_yaxis_transform())
+        panel.axhline(line, color="#eee", linewidth=0.8)
+        panel.plot(fmean(values), line, "o", color=color, markersize=4)
+    panel.plot([min(values), max(values)], [line, line], "|-", color=color, linewidth=1)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import platform
+import re
 import subprocess
 import sys
 import time
@@ -15,11 +17,10 @@ import psutil
 import torch
 
 from benchmarks import jsonl, torchrun
-from benchmarks.all_methods.runs import cpu_name
 from benchmarks.cluster import Cluster
-from benchmarks.launch import fork_module, run_module
 from benchmarks.speed import ROOT
 from benchmarks.time_to_quality import data, plan
+from benchmarks.time_to_quality.launch import fork_module, run_module
 from benchmarks.time_to_quality.plan import Run
 from benchmarks.time_to_quality.protocol import JOBS
 
@@ -78,6 +79,12 @@ def measure_missing(output: Path, is_wanted: Callable[[Run], bool], folder: Path
             print(f"Not stored: {error}", file=sys.stderr)
         else:
             jsonl.append(output, row)
+
+
+def cpu_name() -> str:
+    """Return the model of this machine's CPU."""
+    found = re.search(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text("utf-8"), re.MULTILINE)
+    return found[1] if found else platform.machine()
 
 
 def _require_comparable_times(rows: list[jsonl.Row]) -> None:

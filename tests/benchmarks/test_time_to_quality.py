@@ -1,8 +1,10 @@
-"""The benchmark of the time to a target quality follows its protocol. All runs in these tests are made up."""
+"""The benchmark of the time to a target quality follows its protocol."""
 
 from __future__ import annotations
 
 import math
+import re
+import sys
 from dataclasses import asdict
 from pathlib import Path
 
@@ -10,8 +12,15 @@ import pytest
 import torch
 
 from benchmarks import jsonl
+from benchmarks.cluster import why_not
+from benchmarks.speed import ROOT
+from benchmarks.studies import blocks, fine_tuning, fitted, time_to_quality
 from benchmarks.time_to_quality import data, plan, protocol, report, runs
-from benchmarks.time_to_quality.protocol import JOBS
+from benchmarks.time_to_quality.protocol import JOBS, RESULTS
+from decent_opt.theory.evidence import studies
+from tests.recipes import launching
+
+STORED = jsonl.read(RESULTS)
 
 
 def curve(*values: float, metric: str = "loss") -> jsonl.Row:
@@ -85,3 +94,58 @@ def test_runs_resume_until_the_report_is_complete(tmp_path: Path, monkeypatch: p
     assert "off by +0.0%" in report.tables(rows)
     report.draw(rows, tmp_path / "chart.svg")
     assert "not reached in 3 of 3" in (tmp_path / "chart.svg").read_text("utf-8")
+
+
+def test_only_separate_ranges_of_several_seeds_differ() -> None:
+    assert report.differ([1, 2], [3, 4]) and report.differ([3, 4], [1, 2])
+    assert not report.differ([1, 3], [3, 4])
+    assert not report.differ([1], [3, 4])
+
+
+def test_stored_runs_are_complete_and_have_the_present_settings() -> None:
+    assert not plan.missing(STORED)
+    for row in STORED:
+        assert row["fingerprint"] == plan.fingerprint(row["job"], row["method"])
+        assert len(plan.select(STORED, **{name: row[name] for name in plan.Run.__annotations__})) == 1
+
+
+def test_the_tables_and_the_readmes_chart_show_the_stored_runs(tmp_path: Path) -> None:
+    assert RESULTS.with_suffix(".md").read_text("utf-8") == report.tables(STORED)
+    chart = RESULTS.with_suffix(".svg")
+    report.draw(STORED, tmp_path / chart.name)
+    assert chart.read_text("utf-8") == (tmp_path / chart.name).read_text("utf-8")
+    assert f"]({chart.relative_to(ROOT).as_posix()})" in (ROOT / "README.md").read_text("utf-8")
+
+
+def test_the_planner_has_the_stored_losses() -> None:
+    known = {study for study in studies() if study.source == RESULTS.name}
+    found = fitted([*fine_tuning(), *blocks(), *time_to_quality()])  # The first two calibrate the conversion to steps.
+    assert known and known == {study for study in found if study.source == RESULTS.name}
+
+
+def test_no_timed_run_is_faster_than_its_bytes_allow() -> None:
+    for row in plan.select(STORED, kind="time"):
+        accumulate = protocol.methods_of(JOBS[row["job"]])[row["method"]].accumulate
+        bits = row["bits"] * row["parameters"] * accumulate * len(row["clock"][3:])
+        assert row["clock"][-1] - row["clock"][2] > bits / (row["mbit"] * 1e6), row["method"]
+
+
+def test_times_are_not_added_to_those_of_another_cpu(tmp_path: Path) -> None:
+    for row in STORED:
+        if row["kind"] != "check":
+            jsonl.append(tmp_path / "runs.jsonl", row | {"cpu": "another"})
+    with pytest.raises(SystemExit, match="one kind of CPU"):
+        runs.measure_missing(tmp_path / "runs.jsonl", lambda run: True, tmp_path)
+
+
+@pytest.mark.long
+def test_forked_ranks_train_with_their_method_on_their_own_hosts() -> None:
+    if (reason := why_not()) is not None:
+        pytest.skip(reason)
+    # A process has only one fork server, and that of the tests has other settings.
+    command = ["-m", "benchmarks.time_to_quality", "smoke", "--jobs", "scratch", "--methods", "plain", "allreduce"]
+    printed = launching.run([sys.executable, *command], ROOT)
+    plain, quantized = map(float, re.findall(r"'bits': ([\d.]+)", printed))
+    # Headers, scales and uncompressed vectors add to the 16 and the 4 bits.
+    assert 16 <= plain < 18
+    assert 4 <= quantized < 6
