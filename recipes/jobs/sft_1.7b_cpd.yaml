@@ -14,6 +14,7 @@
 # Keep output_dir on local disks. A save takes longer than the launch scripts allow after a preemption notice.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
+# Prefer allreduce with more accumulation, or sparse: cpd missed plain training's quality in our benchmark.
 # The planner's row "cpd, period 8": each step sends an eighth of the model. This changes how the model trains.
 decent_opt:
   algorithm: cpd

@@ -12,6 +12,7 @@
 #
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
+# If the batch can grow, first try allreduce with more accumulation and a retuned learning rate.
 decent_opt: {algorithm: sparse, recovery: true}  # changes how the model trains; compare a short run with allreduce
 
 model_name_or_path: Qwen/Qwen3-8B  # Apache 2.0 license

@@ -179,6 +179,19 @@ def test_the_advice_on_sparse_is_distinct_from_that_on_the_default() -> None:
     assert sparse_gb >= default_gb + 1  # 2 bytes for each of a counterpart's 0.5B parameters
 
 
+def test_the_advice_for_a_waiting_job_follows_the_benchmark() -> None:
+    def advice(flags: str) -> str:
+        line = f"plan --parameters 1B --gpu h100 --tokens 64K --hosts 2 --gpus-per-host 1 {flags}"
+        return " ".join(runner.invoke(app, line.split()).output.split())
+
+    assert "From scratch, accumulation, `sparse` and PowerSGD all lost" in advice("--bandwidth 100mbit")
+    assert "also try torch's PowerSGD" in advice("--bandwidth 100mbit --pretrained")
+    sharded = advice("--bandwidth 100mbit --pretrained --engine zero3")
+    assert "Retune the learning rate" in sharded and "PowerSGD" not in sharded
+    fast = advice("--bandwidth 400gbit --pretrained")
+    assert "Use " in fast and "Retune" not in fast
+
+
 def test_a_newer_gpu_is_not_assumed_to_reach_host_memory_faster() -> None:
     h100, a100 = (asked(f"{FINE_TUNING} --gpu {gpu}")[1]["by_name"] for gpu in ("h100", "a100"))
     default = "allreduce, 4 bits, host cache"

@@ -363,7 +363,7 @@ def idle_warning(rows: Sequence[Row]) -> str:
     row = rows[0]
     if 1 - row.trains <= MOSTLY_IDLE:
         return ""
-    if row.micro_batch_wait > row.seconds * (1 - row.trains) / 2:
+    if _waits_in_micro_batches(row):
         cause = "in every micro-batch. Raise --micro-batch if memory allows"
     else:
         cause = "once per step. Use more tokens per step through gradient accumulation"
@@ -372,6 +372,25 @@ def idle_warning(rows: Sequence[Row]) -> str:
         else:
             cause += f". `sparse` (--row {rows.index(sparse) + 1}) waits less, but changes the training"
     return f"Warning: the GPUs would idle {min(0.99, 1 - row.trains):.0%} of the time, mostly waiting {cause}."
+
+
+def remedy_evidence(rows: Sequence[Row], job: Job) -> str:
+    """Return how the remedies of `idle_warning` did in benchmarks/time_to_quality, or "" if it names none of them."""
+    row = rows[0]
+    if 1 - row.trains <= MOSTLY_IDLE or _waits_in_micro_batches(row):
+        return ""
+    if not job.pretrained:
+        return (
+            "From scratch, accumulation, `sparse` and PowerSGD all lost much quality in a small test: docs/choose.md."
+        )
+    retune = "Retune the learning rate for a larger batch."
+    if any(other.method.key == "powersgd" and not other.too_large for other in rows) and not row.method.sharded:
+        return f"{retune} With DDP, also try torch's PowerSGD: docs/choose.md."
+    return retune
+
+
+def _waits_in_micro_batches(row: Row) -> bool:
+    return row.micro_batch_wait > row.seconds * (1 - row.trains) / 2
 
 
 def weight_range(rows: Sequence[Row], job: Job) -> str:

@@ -29,6 +29,7 @@ from decent_opt.cli.plan.advice import (
     other_gain,
     other_layout,
     pcie_cost,
+    remedy_evidence,
     setup,
     sparse_costs,
     speedup,
@@ -85,7 +86,7 @@ def show(
         _say(setup(best.method, job))
         _say(host_costs(best, job))
         _say(other_gain(rows, job), comparison_cost(rows, job))
-        _say(idle_warning(rows))
+        _say(idle_warning(rows), remedy_evidence(rows, job))
     _say(ways_to_fit(rows, job, memory, host_memory))
     typer.echo()
     _print(ranking(rows, show_all) if explain else _overview(rows))
@@ -278,7 +279,7 @@ def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
         "own_baseline": own_baseline(rows).method.name,
         "tradeoff": tradeoff(rows) or None,
         "caveat": micro_batch_caveat(rows, job) or None,
-        "warning": idle_warning(rows) or None,
+        "warning": f"{idle_warning(rows)} {remedy_evidence(rows, job)}".strip() or None,
         "job": vars(job),
         "rows": [
             {
