@@ -13,7 +13,7 @@ theme:
   palette:
     - { media: "(prefers-color-scheme: light)", scheme: default, primary: indigo }
     - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: indigo }
-  features: [navigation.top, content.code.copy, search.highlight]
+  features: [navigation.sections, navigation.footer, navigation.top, content.code.copy, search.highlight]
 
 validation:
   omitted_files: warn
@@ -48,41 +48,49 @@ plugins:
 
 nav:
   - Overview: README.md
-  - Quickstart: docs/quickstart.md
-  - docs/recipes.md
-  - docs/compare.md
-  - docs/plan.md
-  - Frameworks:
-      - FSDP and ZeRO: docs/sharding.md
-      - DDP: docs/ddp.md
-      - docs/deepspeed.md
-      - docs/accelerate.md
-      - Trainer and TRL: docs/trainer.md
-      - docs/programs.md
-      - docs/megatron.md
-      - verl and Ray: docs/rl.md
-      - docs/horovod.md
-  - Methods:
-      - Choosing a method: docs/choose.md
-      - The default method: docs/how-it-works.md
-      - Sparse: docs/sparse.md
-      - docs/onebit.md
-      - PD-SGDM, CPD-SGDM, m/n blocks: docs/papers.md
-      - docs/benchmarks.md
-  - Running a job:
-      - docs/multi-node.md
-      - docs/rented-hosts.md
-      - docs/recovery.md
-      - docs/configuration.md
-      - docs/support.md
-      - docs/troubleshooting.md
-      - SECURITY.md
-  - Advanced:
-      - docs/python-api.md
-      - docs/replicas.md
-      - docs/local-steps.md
+  - Guide:
+      - docs/quickstart.md
+      - docs/two-hosts.md
+      - docs/choose.md
+      - docs/fine-tune.md
       - docs/checkpoint.md
-      - docs/elastic.md
+  - Reference:
+      - Running a job:
+          - docs/configuration.md
+          - docs/recipes.md
+          - docs/multi-node.md
+          - docs/rented-hosts.md
+          - docs/recovery.md
+          - docs/troubleshooting.md
+          - SECURITY.md
+      - Frameworks:
+          - docs/support.md
+          - FSDP and ZeRO: docs/sharding.md
+          - DDP: docs/ddp.md
+          - docs/deepspeed.md
+          - docs/accelerate.md
+          - Trainer and TRL: docs/trainer.md
+          - docs/programs.md
+          - docs/megatron.md
+          - verl and Ray: docs/rl.md
+          - docs/horovod.md
+      - Methods:
+          - The default method: docs/how-it-works.md
+          - Sparse: docs/sparse.md
+          - docs/onebit.md
+          - PD-SGDM, CPD-SGDM, m/n blocks: docs/papers.md
+      - Speed and quality:
+          - docs/compare.md
+          - docs/plan.md
+          - docs/benchmarks.md
+          - benchmarks/results/time_to_quality.md
+          - benchmarks/time_to_quality/PROTOCOL.md
+      - Advanced:
+          - docs/python-api.md
+          - docs/replicas.md
+          - docs/local-steps.md
+          - docs/local-checkpoints.md
+          - docs/elastic.md
   - Development:
       - docs/architecture.md
       - CONTRIBUTING.md

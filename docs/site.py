@@ -59,7 +59,7 @@ def reference() -> dict[str, str]:
 def on_config(config: Any) -> None:
     """Append the reference to the navigation."""
     pages = [{module.partition(".")[2] or module: f"reference/{module}.md"} for module in reference()]
-    config.nav.append({"Reference": pages})
+    config.nav.append({"API": [{"Modules": pages}]})
 
 
 def on_files(files: Files, config: Any) -> None:

@@ -52,7 +52,7 @@ ELSEWHERE = {
     "_example.py": "needs its own processes; tests/docs/test_examples.py, test_page_examples.py",
     "# train.py": "needs its own processes; tests/docs/test_commands.py",
     "fully_shard(": "tests/integrations/fsdp/test_gossip.py",
-    "+ optimizer = decentralize(model, optimizer)": "tests/integrations/ddp/test_docs.py",
+    "+ optimizer = decentralize(model, optimizer": "tests/integrations/ddp/test_docs.py",
 }
 # What stands in a block -> what stands there in the test.
 HERE_IT_IS = {
@@ -121,6 +121,17 @@ def test_the_examples_of_the_reference_run(ranks: RankPool, tmp_path: Path) -> N
     assert examples.keys() >= {"CPDSGDM", "DecentConfig", "Decentralized", "ISAGA", "JsonLines", "LocalAdamW", "PDSGDM"}
     for text in examples.values():
         ranks.run(run, 2, (text.replace("10_000", "3"), str(tmp_path)))
+
+
+def test_every_example_names_its_method() -> None:
+    calls = r"^.*(?:\bdecentralize|\.enable|= prepare|QuantizedState|GossipState)\(.*$"
+    lines = [line for block in PROGRAMS for line in re.findall(calls, block.text, re.MULTILINE)]
+    # The examples of these two pages name it in their framework's config.
+    commands = [line for place, line in COMMANDS if not place.startswith(("accelerate.md", "deepspeed.md"))]
+    launches = [line.partition(" -- ")[0] for line in commands if "decent-opt run" in line]
+    assert lines and launches
+    method = r"\b(allreduce|sparse|onebit|pd|cpd|blocks|off|yaml)\b"
+    assert [line for line in lines + launches if not re.search(method, line)] == []
 
 
 def test_exclusions_match_existing_blocks() -> None:

@@ -45,4 +45,4 @@ def test_pip_and_the_doctor_accept_the_torch_of_common_images(monkeypatch: pytes
 
 def test_the_manual_lists_what_an_install_without_dependencies_needs() -> None:
     others = " ".join(name for name in dependencies() if name != "torch")
-    assert f"pip install --no-deps .\npip install {others}  " in (ROOT / "docs/quickstart.md").read_text("utf-8")
+    assert f"pip install --no-deps .\npip install {others}  " in (ROOT / "docs/multi-node.md").read_text("utf-8")

@@ -1,4 +1,4 @@
-"""The command in docs/checkpoint.md prints the page's sizes, from the committed results."""
+"""The command in docs/local-checkpoints.md prints the page's sizes, from the committed results."""
 
 from __future__ import annotations
 
@@ -22,6 +22,6 @@ def test_the_command_prints_the_sizes_of_the_page(capsys: pytest.CaptureFixture)
     ):
         checkpoints.main()
     sizes = re.findall(r"'megabytes': ([\d.]+)", capsys.readouterr().out)
-    page = (Path(__file__).parents[2] / "docs" / "checkpoint.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "local-checkpoints.md").read_text("utf-8")
     assert len(sizes) == len(checkpoints.WAYS)
     assert all(f"{float(size) / 1000:.2f} GB" in page for size in sizes)

@@ -214,7 +214,8 @@ def test_a_missing_job_file_is_named() -> None:
 
 
 def test_the_manual_lists_every_job_and_its_own_job_files_parse() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "recipes.md").read_text("utf-8")
+    docs = Path(__file__).parents[2] / "docs"
+    page = "".join((docs / name).read_text("utf-8") for name in ("fine-tune.md", "recipes.md"))
     assert set(re.findall(r"^\| `(.+)\.yaml` \|", page, re.MULTILINE)) == JOBS.keys()
     for text in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL):
         Path("job.yaml").write_text(text, "utf-8")

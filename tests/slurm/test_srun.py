@@ -20,7 +20,7 @@ def check_trained(output: str, ranks: int) -> None:
 
 def test_the_documented_command_makes_each_task_a_rank(cluster: Cluster) -> None:
     lines = (ROOT / "docs" / "multi-node.md").read_text("utf-8").splitlines()
-    (command,) = [line for line in lines if line.startswith("decent-opt run -- srun")]
+    (command,) = [line for line in lines if line.startswith("decent-opt run --config allreduce -- srun")]
     output = cluster.run(command.replace("-per-node 8", "-per-node 2"))
     check_trained(output, 4)
     assert output.count("decent-opt: set RANK, WORLD_SIZE, LOCAL_RANK") == 1
