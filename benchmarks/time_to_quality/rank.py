@@ -39,7 +39,7 @@ def train(run: Run, model: nn.Module, batches: Tensor) -> tuple[Row, dict[int, l
     """Train on this host's batches, and return the measurements and the local weights by optimizer step."""
     job = JOBS[run.job]
     parameters = model.num_parameters()
-    uses_fsdp = job.is_sharded and run.settings.hook is None
+    uses_fsdp = job.is_sharded and run.settings.hook is None and not run.settings.is_alone
     began = time.monotonic()
 
     if uses_fsdp:
@@ -47,7 +47,9 @@ def train(run: Run, model: nn.Module, batches: Tensor) -> tuple[Row, dict[int, l
             fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
     optimizer = torch.optim.AdamW(model.parameters(), run.lr, (run.beta1, 0.999), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, len(batches)))
-    wrapped = model if uses_fsdp else find(run.settings.hook or "ddp").make(model, optimizer).model
+    wrapped = model
+    if not (uses_fsdp or run.settings.is_alone):
+        wrapped = find(run.settings.hook or "ddp").make(model, optimizer).model
 
     snapshots = {}
     clock = [time.monotonic() - began]

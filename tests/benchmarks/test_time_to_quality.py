@@ -135,7 +135,7 @@ def test_times_are_not_added_to_those_of_another_cpu(tmp_path: Path) -> None:
         if row["kind"] != "check":
             jsonl.append(tmp_path / "runs.jsonl", row | {"cpu": "another"})
     with pytest.raises(SystemExit, match="one kind of CPU"):
-        runs.measure_missing(tmp_path / "runs.jsonl", lambda run: True, tmp_path)
+        runs.measure_missing(tmp_path / "runs.jsonl", lambda run: run.kind == "check", tmp_path)
 
 
 @pytest.mark.long
