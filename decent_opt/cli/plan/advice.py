@@ -380,9 +380,7 @@ def remedy_evidence(rows: Sequence[Row], job: Job) -> str:
     if 1 - row.trains <= MOSTLY_IDLE or _waits_in_micro_batches(row):
         return ""
     if not job.pretrained:
-        return (
-            "From scratch, accumulation, `sparse` and PowerSGD all lost much quality in a small test: docs/choose.md."
-        )
+        return "From scratch, accumulation, `sparse` and PowerSGD all lost quality in a small DDP test: docs/choose.md."
     retune = "Retune the learning rate for a larger batch."
     if any(other.method.key == "powersgd" and not other.too_large for other in rows) and not row.method.sharded:
         return f"{retune} With DDP, also try torch's PowerSGD: docs/choose.md."
