@@ -35,9 +35,9 @@ class Cost:
 
 
 COSTS = {
-    "finetune": Cost(launch=12, step=0.18, evaluation=1.3, megabits=64),
-    "classify": Cost(launch=12, step=0.07, evaluation=0.7, megabits=24),
-    "scratch": Cost(launch=12, step=0.07, evaluation=0.4, megabits=2.2),
+    "finetune": Cost(launch=3, step=0.14, evaluation=0.7, megabits=27),
+    "classify": Cost(launch=3, step=0.07, evaluation=0.7, megabits=24),
+    "scratch": Cost(launch=3, step=0.1, evaluation=0.4, megabits=2.2),
 }
 
 
