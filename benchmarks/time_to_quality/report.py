@@ -57,7 +57,9 @@ def tables(rows: Sequence[Row]) -> str:
 def draw(rows: Sequence[Row], path: Path) -> None:
     """Save a column of two panels per job: the time to the target on the slowest link, and the final test score."""
     methods = methods_of(JOBS["scratch"])  # those that all jobs have
-    figure = Figure(figsize=(10, 6.6), layout="constrained")
+    figure = Figure(figsize=(10, 6.6))
+    # The rounding errors of an automatic layout could change the file's element IDs.
+    figure.subplots_adjust(left=0.21, right=0.99, bottom=0.13, top=0.93, wspace=0.08, hspace=0.23)
     figure.supxlabel(CAPTION, fontsize=9)
     grid = figure.subplots(2, len(JOBS), sharey=True)
     for job, (time_panel, score_panel) in zip(JOBS, grid.T, strict=True):
@@ -67,7 +69,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
             _mark(score_panel, line, _scores(rows, job, name), color, has_bar=False)
         if plain := _scores(rows, job, PLAIN):
             score_panel.axvspan(min(plain), max(plain), color=OTHERS, alpha=0.2, linewidth=0)
-        time_panel.set_title(textwrap.fill(_title(rows, job), 26), fontweight="bold", fontsize=10)
+        time_panel.set_title(textwrap.fill(_title(rows, job), 29), fontweight="bold", fontsize=9)
         time_panel.margins(x=0.15)
         time_panel.set(xlabel=f"Seconds to target, {MBITS[0]} Mbit/s", xlim=(0, None))
         score_panel.set(xlabel=f"Final test {_metric(job)}", ylim=(len(methods) - 0.5, -0.5))
