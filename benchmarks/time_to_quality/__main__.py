@@ -20,7 +20,7 @@ from pathlib import Path
 
 from benchmarks import jsonl
 from benchmarks.cluster import why_not
-from benchmarks.time_to_quality import plan, report, runs
+from benchmarks.time_to_quality import plan, report
 from benchmarks.time_to_quality.plan import Run
 from benchmarks.time_to_quality.protocol import JOBS, MBITS, RESULTS, TUNING_SEED, methods_of
 
@@ -59,6 +59,8 @@ def main() -> None:
         return
     if (reason := why_not()) is not None:
         raise SystemExit(f"time_to_quality: {reason}")
+    from benchmarks.time_to_quality import runs  # The report needs none of its dependencies.
+
     for end in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(end) != signal.SIG_IGN:  # as under nohup
             signal.signal(end, signal.default_int_handler)  # An exception, so that the cluster is removed.
