@@ -139,12 +139,12 @@ def test_times_are_not_added_to_those_of_another_cpu(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_forked_ranks_train_with_their_method_on_their_own_hosts() -> None:
+def test_forked_ranks_train_with_their_method_on_their_own_hosts(tmp_path: Path) -> None:
     if (reason := why_not()) is not None:
         pytest.skip(reason)
     # A process has only one fork server, and that of the tests has other settings.
     command = ["-m", "benchmarks.time_to_quality", "smoke", "--jobs", "scratch", "--methods", "plain", "allreduce"]
-    printed = launching.run([sys.executable, *command], ROOT)
+    printed = launching.run(["env", "--chdir", str(ROOT), sys.executable, *command], tmp_path)
     plain, quantized = map(float, re.findall(r"'bits': ([\d.]+)", printed))
     # Headers, scales and uncompressed vectors add to the 16 and the 4 bits.
     assert 16 <= plain < 18
