@@ -128,7 +128,7 @@ def use_float32_kernels(model: transformers.PreTrainedModel) -> torch.library.Li
     return operators
 
 
-def main(settings: str, data_file: str, launched_at: str, output: str) -> None:
+def main(settings: str, data_file: str, output: str) -> None:
     """Do the run that `settings` (JSON) describes. Rank 0 writes the result."""
     run = Run(**json.loads(settings))
     job = JOBS[run.job]
@@ -143,10 +143,8 @@ def main(settings: str, data_file: str, launched_at: str, output: str) -> None:
     gc.freeze()  # One collection of all imported objects would take as long as several timed steps.
     dist.init_process_group("gloo")
     dist.barrier()
-    launch_seconds = time.monotonic() - float(launched_at)
 
     row, snapshots = train(run, model, batches[:, dist.get_rank()])
-    row["launch_seconds"] = round(launch_seconds, 2)
     if run.kind != "time":
         row["validation"] = []
         for step, weights in snapshots.items():

@@ -46,7 +46,7 @@ def measure(run: Run, folder: Path) -> jsonl.Row:
     with Cluster(run.hosts, run.mbit * 10**6, name=f"do{os.getpid()}q") as cluster:
         others = _other_cpu_seconds()
         began = time.monotonic()
-        arguments = ["benchmarks.time_to_quality.rank", json.dumps(asdict(run)), str(data_file), str(began)]
+        arguments = ["benchmarks.time_to_quality.rank", json.dumps(asdict(run)), str(data_file)]
         try:
             if run.kind == "check":
                 row |= run_module(cluster, [*torchrun.LAUNCHER, "--config", json.dumps(config), "--"], *arguments)

@@ -32,7 +32,7 @@ def made_up(run: plan.Run, folder: Path) -> jsonl.Row:
     best_lr = 4 * run.settings.accumulate * JOBS[run.job].first_lr
     loss = 1 + abs(math.log(run.lr / best_lr)) + abs(run.beta1 - 0.9) + (run.method == "cpd") + run.seed / 10
     score = {"loss": loss, "accuracy": 1 / loss}
-    times = {"clock": list(range(run.steps + 1)), "finish_seconds": 0, "launch_seconds": 1, "other_load": 0}
+    times = {"clock": list(range(run.steps + 1)), "finish_seconds": 0, "other_load": 0}
     return asdict(run) | times | {"validation": [{"step": run.steps} | score], "test": score, "bits": 1}
 
 
