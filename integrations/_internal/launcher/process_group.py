@@ -21,6 +21,7 @@ from torch.distributed import device_mesh, distributed_c10d
 
 from decent_opt._patching import patch
 from decent_opt._private_api import PROCESS_GROUPS, TESTED
+from decent_opt._version import __version__
 from decent_opt.communication.distributed import time_limit
 from decent_opt.communication.keepalive import keep_connections_alive
 from decent_opt.config.switches import Switch
@@ -34,6 +35,7 @@ from decent_opt.monitoring.activity import MARKER, record_missing_ranks, report_
 
 BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
 PATIENCE = 30.0  # Seconds until missing ranks are reported.
+_VERSION = " of decent-opt "
 _ADVICE = (
     "Put `decent-opt run --` in front of the command on every host, or call decent_opt.enable() on every rank, and "
     "install decent-opt on all hosts."
@@ -81,7 +83,7 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
         is_new_group: Whether the group has just been initialized. Otherwise other ranks may be busy for a long time.
 
     Raises:
-        Disagreement: If a rank does not, or if it has another kind of method or other flags.
+        Disagreement: If a rank does not, or if it has another version, another kind of method or other flags.
     """
     keys = [f"decent_opt/launcher/{rank}" for rank in range(dist.get_world_size())]
     own = "the quantized all-reduce" if uses_allreduce() else "a method with local steps"
@@ -90,7 +92,8 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
     if (export := launcher_options().cached_export) is not False:  # The first export precedes any attachment.
         own += f" and cached_export={export}"
     versions = {package: _version_of(package) for package in TESTED}
-    store.set(keys[dist.get_rank()], f"{own}\n{json.dumps(versions)}")
+    # Our own version is in the first line, which older versions compare too. Their start-up collectives differ.
+    store.set(keys[dist.get_rank()], f"{own}{_VERSION}{__version__}\n{json.dumps(versions)}")
     if missing := _missing_ranks(store, keys, PATIENCE):
         record_missing_ranks(missing)
         # gloo connects all ranks in init_process_group. NCCL connects later, so the others may just be slow.
@@ -101,7 +104,13 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
         if missing:
             raise Disagreement(f"All ranks must run under decent-opt, but ranks {missing} do not. {_ADVICE}")
     for rank, value in enumerate(store.multi_get(keys)):
-        other, _, their_versions = value.decode().partition("\n")
+        first_line, _, their_versions = value.decode().partition("\n")
+        other, _, version = first_line.partition(_VERSION)
+        if version != __version__:
+            raise Disagreement(
+                f"All ranks must have the same version of decent-opt, got {__version__} on rank {dist.get_rank()} and "
+                f"{version or '0.4.0 or earlier'} on rank {rank}."
+            )
         for package, theirs in json.loads(their_versions or "{}").items():
             if theirs != (mine := versions.get(package)):
                 script.differing_versions[package] = f"{mine} on rank {dist.get_rank()} and {theirs} on rank {rank}"

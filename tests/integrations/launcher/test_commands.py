@@ -12,7 +12,7 @@ import pytest
 import torch.distributed as dist
 from typer.testing import CliRunner
 
-from decent_opt import Disagreement
+from decent_opt import Disagreement, __version__
 from decent_opt.cli import app
 from decent_opt.integrations._internal.launcher import supervisor
 from decent_opt.monitoring import activity
@@ -194,6 +194,6 @@ def test_a_rank_without_the_launcher_is_named(
 
 def test_a_rank_with_another_method_is_named() -> None:
     store = dist.HashStore()
-    store.set("decent_opt/launcher/1", "a method with local steps")
+    store.set("decent_opt/launcher/1", f"a method with local steps of decent-opt {__version__}")
     with pytest.raises(Disagreement, match="all-reduce on rank 0 and a method with local steps on rank 1"):
         check_as_rank_0_of_2(store, "gloo")

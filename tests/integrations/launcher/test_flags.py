@@ -11,7 +11,7 @@ import pytest
 import torch.distributed as dist
 from typer.testing import CliRunner
 
-from decent_opt import Disagreement, run
+from decent_opt import Disagreement, __version__, run
 from decent_opt.cli import app
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.integrations._internal.launcher import environment
@@ -129,6 +129,6 @@ def test_the_module_takes_the_same_flags() -> None:
 def test_a_rank_with_other_flags_is_named(switch: Switch, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(switch.value, "1")
     store = dist.HashStore()
-    store.set("decent_opt/launcher/1", "the quantized all-reduce")
+    store.set("decent_opt/launcher/1", f"the quantized all-reduce of decent-opt {__version__}")
     with pytest.raises(Disagreement, match=f"with {switch.flag} on rank 0 and the quantized all-reduce on rank 1"):
         check_as_rank_0_of_2(store, "gloo")
