@@ -3,9 +3,9 @@
 #
 # Start it with Slurm:
 #     sbatch --nodes 4 --gpus-per-node 1 --cpus-per-task 8 --mem 0 launch/slurm.sh sft.py --config jobs/sft_1.7b_cpd.yaml
-# Or on each host, with its number as NODE, the address of host 0, and your network interface:
-#     NODE=0 NODES=4 WORKERS=1 FIRST=10.0.0.1 INTERFACE=eth0 \
-#         bash launch/nodes.sh sft.py --config jobs/sft_1.7b_cpd.yaml
+# Or on each host, with the variables of docs/two-hosts.md:
+#     decent-opt run --config cpd -- torchrun --nnodes 4 --node-rank $NODE_RANK \
+#         --master-addr $MASTER_ADDR --nproc-per-node 1 sft.py --config jobs/sft_1.7b_cpd.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 1.72B --pretrained --trainer --tokens 262144 --micro-batch 8192 \
 #         --hosts 4 --gpus-per-host 1 --gpu a100 --host-memory 64gb --bandwidth 100mbit --all

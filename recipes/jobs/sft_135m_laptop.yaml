@@ -2,7 +2,7 @@
 # Cluster: a laptop with 16 GB of RAM, on which two CPU processes act as two hosts
 #
 # Start it:
-#     torchrun --nproc-per-node 2 sft.py --config jobs/sft_135m_laptop.yaml
+#     decent-opt run --config allreduce -- torchrun --nproc-per-node 2 sft.py --config jobs/sft_135m_laptop.yaml
 # Estimate its memory, and its time if the two were connected by a slow network:
 #     decent-opt plan --parameters 135M --pretrained --trainer --device cpu --step 3 \
 #         --hosts 2 --memory 6gb --bandwidth 100mbit

@@ -3,9 +3,9 @@
 #
 # Start it with Slurm:
 #     sbatch --nodes 4 --gpus-per-node 8 --mem 0 launch/slurm.sh sft.py --config jobs/sft_72b_zero3.yaml
-# Or on each host, with its number as NODE, the address of host 0, and your network interface:
-#     NODE=0 NODES=4 WORKERS=8 FIRST=10.0.0.1 INTERFACE=eth0 \
-#         bash launch/nodes.sh sft.py --config jobs/sft_72b_zero3.yaml
+# Or on each host, with the variables of docs/two-hosts.md:
+#     decent-opt run --config allreduce -- torchrun --nnodes 4 --node-rank $NODE_RANK \
+#         --master-addr $MASTER_ADDR --nproc-per-node 8 sft.py --config jobs/sft_72b_zero3.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 72.7B --pretrained --trainer --engine zero3 --tokens 1048576 --micro-batch 4096 \
 #         --hosts 4 --gpus-per-host 8 --gpu h100 --host-memory 1000gb --bandwidth 25gbit

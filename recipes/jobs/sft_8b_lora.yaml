@@ -1,9 +1,9 @@
 # Train LoRA adapters for Qwen3-8B with DDP and the default method
 # Cluster: 2 hosts x 1 GPU of 24 GB, 100 Mbit/s, 32 GB of RAM per host
 #
-# Start it on each host, with its number as NODE, the address of host 0, and your network interface:
-#     NODE=0 NODES=2 WORKERS=1 FIRST=10.0.0.1 INTERFACE=eth0 \
-#         bash launch/nodes.sh sft.py --config jobs/sft_8b_lora.yaml
+# Start it on each host, with the variables of docs/two-hosts.md:
+#     decent-opt run --config allreduce -- torchrun --nnodes 2 --node-rank $NODE_RANK \
+#         --master-addr $MASTER_ADDR --nproc-per-node 1 sft.py --config jobs/sft_8b_lora.yaml
 # Or with Slurm:
 #     sbatch --nodes 2 --gpus-per-node 1 --cpus-per-task 4 --mem 0 launch/slurm.sh sft.py --config jobs/sft_8b_lora.yaml
 # Estimate its memory and time:

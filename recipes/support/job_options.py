@@ -127,7 +127,9 @@ class JobArguments:
         if self.fsdp_config and not (self.fsdp or os.environ.get("ACCELERATE_USE_FSDP") == "true"):
             raise ConfigError("--fsdp must be true with --fsdp_config, which has no effect otherwise, got false.")
         if self.use_cpu and (self.fsdp or self.deepspeed):
-            raise ConfigError("--fsdp and --deepspeed need GPUs, because on CPUs the Trainer silently uses DDP.")
+            raise ConfigError(
+                "--fsdp and --deepspeed need GPUs and --use_cpu false, because on CPUs the Trainer silently uses DDP."
+            )
         # TRL sets the old names by default, so transformers would warn of them in every job.
         for name in ("checkpointing", "checkpointing_kwargs"):
             if getattr(self, f"activation_{name}", False) is None:

@@ -33,10 +33,10 @@ def offline_checkout(monkeypatch, tmp_path):
     monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
 
 
-def run_job(name, folder, *flags, hosts=(1, 1)):
+def run_job(name, folder, *flags, hosts=(1, 1), launcher=None):
     command = [f"{name.partition('_')[0]}.py", "--config", JOBS[name].file, "--use_cpu=false", *flags]
     script = Path(__file__).with_name("observed_job.py")
-    return launch(script, folder, command, None, hosts).results["job"]
+    return launch(script, folder, command, launcher, hosts).results["job"]
 
 
 def weights_in(folder):
@@ -73,7 +73,8 @@ def test_a_job_trains_saves_resumes_and_loads(name, tmp_path):
     job = copy_small_job(name, tmp_path)
     output = tmp_path / "host0"
     hosts = HOSTS.get(name, (1, 1))
-    trained = run_job(name, tmp_path, hosts=hosts)
+    # It starts under the launcher, as in the guide, and resumes without it, as under Slurm.
+    trained = run_job(name, tmp_path, hosts=hosts, launcher=["--config", job["decent_opt"]["algorithm"]])
     check_learned(output)
     losses = losses_in(output)
     expected = weights_in(output)
@@ -116,7 +117,8 @@ def test_the_other_deepspeed_files_train(config, tmp_path):
 
 def test_dpo_with_fsdp2_and_the_default_dtype_loads_no_copy_per_rank(tmp_path):
     copy_small_job("dpo_8b_zero3", tmp_path)
-    fsdp = ["--fsdp", f"--fsdp_config={ROOT}/recipes/configs/sft_fsdp2.json"]
+    full_state_dict = ROOT / "tests/released/format_1_0.4.0/recipes/configs/sft_fsdp2.json"
+    fsdp = ["--fsdp", f"--fsdp_config={full_state_dict}"]
     ranks = run_job("dpo_8b_zero3", tmp_path, "--deepspeed=", "--dtype=float32", *fsdp)
     assert [rank["copies"]["loaded"] for rank in ranks] == [[0], [0]]
     check_learned(tmp_path / "host0")

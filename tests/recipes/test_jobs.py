@@ -81,7 +81,9 @@ def test_the_header_plans_this_job_and_it_fits(name: str) -> None:
 
     hosts, gpus, gpu_gb, rate, host_gb = map(int, re.findall(r"\d+", header.cluster))
     by_hand, by_slurm = sorted(starts)
-    assert f"--nodes {hosts} --gpus-per-node {gpus} " in by_slurm and f"NODES={hosts} WORKERS={gpus} " in by_hand
+    assert f"--nodes {hosts} --gpus-per-node {gpus} " in by_slurm
+    assert by_hand.startswith(f"decent-opt run --config {job['decent_opt']['algorithm']} -- torchrun --nnodes {hosts} ")
+    assert f"--nproc-per-node {gpus} " in by_hand
     assert f"--hosts {hosts} --gpus-per-host {gpus} " in plan and re.search(f"--bandwidth {rate}[gm]bit", plan)
     copies = 2 if name.startswith("dpo") else 1  # of the sequences in a batch, and of the cached model
     assert planned["job"]["micro_batch_tokens"] == copies * job["per_device_train_batch_size"] * job["max_length"]

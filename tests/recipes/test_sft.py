@@ -216,6 +216,8 @@ def test_a_run_of_the_earlier_recipe_resumes_with_its_method(
     method: str | None, layout: str, lora: int, model: str, tmp_path: Path
 ) -> None:
     given = sharded_flags(layout, model, tmp_path, lora=lora, max_steps=4, save_steps=2)
+    # The user keeps the config that the run was saved with, which for FSDP2 has a full state dict.
+    given[-1] = str(Path(__file__).parents[1] / f"released/format_1_0.4.0/recipes/configs/sft_{layout}.json")
     given += ["--decent_opt", method] if method else []
     assert run_sharded(layout, tmp_path, given, "tests.released.format_1_5fe6065.recipes.sft") == [1.0] * 2
     (weights,) = (tmp_path / "out").glob("*.safetensors")

@@ -3,9 +3,9 @@
 #
 # Start it with Slurm:
 #     sbatch --nodes 2 --gpus-per-node 8 --mem 0 launch/slurm.sh sft.py --config jobs/sft_8b_sparse.yaml
-# Or on each host, with its number as NODE, the address of host 0, and your network interface:
-#     NODE=0 NODES=2 WORKERS=8 FIRST=10.0.0.1 INTERFACE=eth0 \
-#         bash launch/nodes.sh sft.py --config jobs/sft_8b_sparse.yaml
+# Or on each host, with the variables of docs/two-hosts.md:
+#     decent-opt run --config sparse -- torchrun --nnodes 2 --node-rank $NODE_RANK \
+#         --master-addr $MASTER_ADDR --nproc-per-node 8 sft.py --config jobs/sft_8b_sparse.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 8.2B --pretrained --trainer --engine fsdp2 --tokens 524288 --micro-batch 8192 \
 #         --hosts 2 --gpus-per-host 8 --gpu a100 --host-memory 256gb --bandwidth 1gbit --all

@@ -3,9 +3,9 @@
 #
 # Start it with Slurm:
 #     sbatch --nodes 2 --gpus-per-node 4 --mem 0 launch/slurm.sh sft.py --config jobs/sft_8b_zero3.yaml
-# Or on each host, with its number as NODE, the address of host 0, and your network interface:
-#     NODE=0 NODES=2 WORKERS=4 FIRST=10.0.0.1 INTERFACE=eth0 \
-#         bash launch/nodes.sh sft.py --config jobs/sft_8b_zero3.yaml
+# Or on each host, with the variables of docs/two-hosts.md:
+#     decent-opt run --config allreduce -- torchrun --nnodes 2 --node-rank $NODE_RANK \
+#         --master-addr $MASTER_ADDR --nproc-per-node 4 sft.py --config jobs/sft_8b_zero3.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 8.2B --pretrained --trainer --engine zero3 --tokens 262144 --micro-batch 8192 \
 #         --hosts 2 --gpus-per-host 4 --gpu l40s --host-memory 128gb --bandwidth 10gbit
