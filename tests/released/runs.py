@@ -13,6 +13,7 @@ What stands here stays as it is: later formats add runs.
 from __future__ import annotations
 
 import json
+import os
 import pickle
 import shutil
 import sys
@@ -21,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
@@ -348,6 +350,41 @@ def trainer(stored: Stored) -> list[float]:
         return values(run.model)
 
 
+def lost_host(zero_stage: int = 0, **options: Any) -> Callable[[Stored], Any]:
+    """A Trainer job with `recovery` on two disks, of which only the second is stored."""
+
+    def run(stored: Stored) -> list[float]:
+        import transformers
+
+        from tests.helpers.own_layout import launcher
+        from tests.integrations.deepspeed.small_deepspeed import launched_for_deepspeed
+        from tests.integrations.hugging_face.environment import launched
+
+        sharding = {"stage": zero_stage, "reduce_bucket_size": 10**4}
+        zero = {"train_micro_batch_size_per_gpu": "auto", "gradient_clipping": "auto", "zero_optimization": sharding}
+        engine = {"deepspeed": zero} if zero_stage else {"use_cpu": True}
+        environment = launched_for_deepspeed() if zero_stage else launched()
+        own_host = mock.patch.dict(os.environ, LOCAL_RANK="0")
+        with own_host, environment, launcher(recovery=True, **options), TemporaryDirectory(dir=stored.scratch) as disk:
+            saved = Path(disk, f"checkpoint-{STEPS}")
+            if not stored.writes and stored.rank == 1:
+                shutil.copytree(stored.folder, saved)
+            arguments = transformers.TrainingArguments(
+                output_dir=disk, max_steps=STEPS + MORE, save_steps=STEPS, per_device_train_batch_size=2, **engine,
+                report_to=[], disable_tqdm=True, learning_rate=0.01, dataloader_pin_memory=False,
+            )  # fmt: skip
+            model = Answers()
+            if not stored.writes:  # Otherwise, starting over would end with the right weights too.
+                nn.init.zeros_(model.net[0].weight)
+            job = transformers.Trainer(model=model, args=arguments, train_dataset=Pairs())
+            job.train(resume_from_checkpoint=not stored.writes)
+            if stored.writes and stored.rank == 1:
+                shutil.copytree(saved, stored.folder, dirs_exist_ok=True)
+            return values(model)
+
+    return run
+
+
 def accelerate(stored: Stored) -> list[float]:
     from accelerate import Accelerator
 
@@ -520,9 +557,13 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "pickled_sparse_hook": lambda stored: pickled_quantized_hook(stored, algorithm="sparse"),
     "launcher_zero3_sparse": launcher_zero(stage=3, algorithm="sparse"),
     "launcher_fsdp_cpd": lambda stored: launcher_fsdp(stored, algorithm="cpd", period=4),
+    "lost_host": lost_host(algorithm="allreduce"),
+    "lost_host_cpd": lost_host(algorithm="cpd", period=4),
+    "lost_host_zero2": lost_host(zero_stage=2, algorithm="allreduce", host_size=1),
 }
 # `sparse` saves neither its carry nor its residual, and FSDP2's own files hold only the average of the replicas.
 INEXACT = {"sparse", "pickled_sparse_hook", "launcher_zero3_sparse", "launcher_fsdp_cpd"}
+INEXACT |= {"lost_host_cpd", "lost_host_zero2"}  # The optimizer's state is lost with the host.
 RANKS = {"zero": 4, "fsdp": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""
 RANKS |= {name: 4 for name in RUNS if name.startswith("launcher_")}

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import functools
 import multiprocessing
+import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import asdict, dataclass
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+
+from tests.integrations.hugging_face.environment import launched
 
 PERIOD = 2
 LR, MOMENTUM = 0.05, 0.9
@@ -174,3 +178,18 @@ def weights(engine: Any) -> Tensor:
     parameters = list(engine.module.parameters())
     with deepspeed.zero.GatheredParameters(parameters, enabled=engine.zero_optimization_stage() == 3):
         return torch.cat([p.detach().float().reshape(-1) for p in parameters])
+
+
+@contextmanager
+def launched_for_deepspeed() -> Iterator[None]:
+    """Make Accelerate use DeepSpeed on CPUs, which it does only if gloo is named."""
+    from accelerate import PartialState
+
+    ready()
+    with launched():
+        os.environ |= {"ACCELERATE_USE_CPU": "false", "ACCELERATE_USE_DEEPSPEED": "true"}
+        try:
+            PartialState(backend="gloo")
+            yield
+        finally:
+            os.environ.pop("ACCELERATE_USE_DEEPSPEED", None)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,29 +13,14 @@ from transformers import TrainerCallback
 from decent_opt.communication import time_limit
 from decent_opt.testing import RankPool
 from tests.integrations.deepspeed import small_deepspeed as small
-from tests.integrations.deepspeed.small_deepspeed import Cell
-from tests.integrations.hugging_face.environment import flat, launched
+from tests.integrations.deepspeed.small_deepspeed import Cell, launched_for_deepspeed
+from tests.integrations.hugging_face.environment import flat
 from tests.integrations.hugging_face.small_trainer import NEW, Texts, gpt2
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
 CELL = Cell(accumulation=2)
 needs_new = pytest.mark.skipif(not NEW, reason="a Trainer with DeepSpeed needs a newer transformers")
-
-
-@contextmanager
-def launched_for_deepspeed() -> Iterator[None]:
-    """Accelerate takes DeepSpeed on accelerators only; told of gloo it runs it on CPUs, too."""
-    from accelerate import PartialState
-
-    small.ready()
-    with launched():
-        os.environ |= {"ACCELERATE_USE_CPU": "false", "ACCELERATE_USE_DEEPSPEED": "true"}
-        try:
-            PartialState(backend="gloo")
-            yield
-        finally:
-            os.environ.pop("ACCELERATE_USE_DEEPSPEED", None)
 
 
 # -- Accelerate ----------------------------------------------------------------------------------------------------
