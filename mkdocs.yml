@@ -4,6 +4,7 @@ site_description: Data-parallel training over slow networks for PyTorch
 docs_dir: docs
 site_dir: site
 strict: true
+use_directory_urls: false # so that links work without a web server
 hooks: [docs/site.py]
 extra_css: [wide.css]
 

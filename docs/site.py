@@ -74,4 +74,5 @@ def on_files(files: Files, config: Any) -> None:
         files.append(File.generated(config, f"reference/{module}.md", content=text))
     # Widen the page and wrap code, because the part of a launch command that matters is often at its end.
     style = ".md-grid { max-width: 84rem } .md-typeset pre > code { white-space: pre-wrap; overflow-wrap: anywhere }"
+    style += " .md-typeset td code { word-break: normal }"
     files.append(File.generated(config, "wide.css", content=style))

@@ -43,16 +43,9 @@ BLOCKS = [block for page in PAGES for block in blocks_of(page)]
 PROGRAMS = [block for block in BLOCKS if block.language in ("python", "diff")]
 
 
-class Saves(WithLoss):
-    """Has what the pages' models have."""
-
-    def save_pretrained(self, folder: str) -> None:
-        torch.save(self.state_dict(), f"{folder}.pt")
-
-
 def stand_ins(rank: int, text: str) -> dict[str, Any]:
     """What a program takes for granted."""
-    model: nn.Module = Saves()
+    model: nn.Module = WithLoss()
     ddp_model = DistributedDataParallel(model)
     optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     if re.search(r"optimizer\.(averaged|join)|checkpoint\.", text) and "decentralize(" not in text:
@@ -79,4 +72,9 @@ def run(rank: int, text: str, folder: str) -> None:
         os.chdir(before)
 
 
-COMMANDS = [(block.place, line) for block in BLOCKS if not block.language for line in block.text.splitlines()]
+COMMANDS = [
+    (block.place, line)
+    for block in BLOCKS
+    if not block.language
+    for line in re.sub(r"\\\n +", "", block.text).splitlines()
+]
