@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import io
 import pickle
+from collections.abc import Mapping
+from enum import Enum, EnumMeta
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -70,6 +72,16 @@ class _MetadataUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if module in ("pathlib", "pathlib._local") and name in ("PosixPath", "WindowsPath"):
             return PurePosixPath  # the folder that was saved to, which is never used
+        if (module, name) == ("builtins", "getattr"):  # Python 3.11.2, as in Debian 12, pickles enums by name.
+            return _enum_member
         if name not in _ALLOWED.get(module, ()):
             raise pickle.UnpicklingError(f"it refers to {module}.{name}, which is not allowed in checkpoint metadata")
         return super().find_class(module, name)
+
+
+def _enum_member(owner: object, name: str) -> Enum:
+    """Stand in for `getattr`, which would otherwise lead from any class to any function."""
+    members: Mapping[str, Enum] = owner.__members__ if isinstance(owner, EnumMeta) else {}
+    if name not in members:
+        raise pickle.UnpicklingError(f"it reads the attribute {name!r}, which is not allowed in checkpoint metadata")
+    return members[name]

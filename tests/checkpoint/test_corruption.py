@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.checkpoint import metadata as dcp_metadata
 from torch.distributed.checkpoint.api import CheckpointException
 from typer.testing import CliRunner, Result
 
@@ -21,7 +22,7 @@ from decent_opt import ConfigError, Decentralized, checkpoint
 from decent_opt.checkpoint.files import Part
 from decent_opt.checkpoint.storage import Storage, store
 from decent_opt.checkpoint.transfer import copy_files
-from decent_opt.checkpoint.unpickling import RestrictedReader
+from decent_opt.checkpoint.unpickling import RestrictedReader, parse_metadata
 from decent_opt.cli import app
 from decent_opt.communication import connect
 from decent_opt.testing import RankPool, run_ranks, seeded
@@ -238,3 +239,21 @@ def test_copying_between_machines_keeps_their_random_states(tmp_path: Path) -> N
     run_ranks(copy, 2, "loopback", (tmp_path,))
     found = {file.name: file.read_text() for file in (tmp_path / "1").glob("[!.]*")}
     assert found == {"state.json": "0", "rng_state_0.pth": "0", "rng_state_1.pth": "1"}
+
+
+def metadata_with_enum_pickled_as(owner: type, name: str, monkeypatch: pytest.MonkeyPatch) -> bytes:
+    """Pickle a tensor's memory format as a call of `getattr`, as Python 3.11.2 does."""
+    monkeypatch.setattr(dcp_metadata._MEM_FORMAT_ENCODING, "__reduce_ex__", lambda *_: (getattr, (owner, name)))
+    tensor = dcp_metadata.TensorStorageMetadata(dcp_metadata.TensorProperties(), torch.Size([1]), [])
+    return pickle.dumps(dcp_metadata.Metadata({"weight": tensor}))
+
+
+def test_metadata_may_name_the_member_of_an_enum(monkeypatch: pytest.MonkeyPatch) -> None:
+    data = metadata_with_enum_pickled_as(dcp_metadata._MEM_FORMAT_ENCODING, "TORCH_CHANNELS_LAST", monkeypatch)
+    assert parse_metadata(data).state_dict_metadata["weight"].properties.memory_format == torch.channels_last
+
+
+@pytest.mark.parametrize("owner", [dcp_metadata._MEM_FORMAT_ENCODING, dcp_metadata.Metadata])
+def test_metadata_may_read_no_other_attribute(owner: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(pickle.UnpicklingError, match="reads the attribute '__init__'"):
+        parse_metadata(metadata_with_enum_pickled_as(owner, "__init__", monkeypatch))
