@@ -28,9 +28,7 @@ from torch.distributed.tensor import DTensor
 from decent_opt.collectives.scratch import batched
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
-from decent_opt.integrations._internal.fsdp.export import export_weights
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
-from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
 from decent_opt.state.buffer_rules import persistent_buffers
 
 COPY = "recovery"
@@ -74,7 +72,7 @@ def load_weights(trainer: Any, folder: Path, seed: int | None) -> None:
         weight = sources[name].get_tensor(name)
         with _gathered([target], modifier_rank=0):
             local = _local(target)
-            values = _local(shard_like(weight, target) if isinstance(target, DTensor) else weight).to(local.device)
+            values = _local_part(weight, target).to(local.device)
             if not target.requires_grad:  # The script has loaded a frozen weight with all its bits.
                 values = torch.where(local.to(weight.dtype) == values, local, values.to(local.dtype))
             local.copy_(values)
@@ -119,6 +117,15 @@ def _local(tensor: Tensor) -> Tensor:
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
+def _local_part(weight: Tensor, target: Tensor) -> Tensor:
+    if not isinstance(target, DTensor):
+        return weight
+    # Every Trainer imports this module, but only those with FSDP2 may depend on its private API.
+    from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
+
+    return _local(shard_like(weight, target))
+
+
 def _unwrapped(name: str) -> str:
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
 
@@ -127,6 +134,8 @@ def _whole_weights(model: nn.Module, uses_fsdp: bool) -> Iterator[tuple[str, Ten
     """Yield each weight, which is valid until the next one. Collective."""
     tensors = _saved_tensors(model)
     if uses_fsdp:
+        from decent_opt.integrations._internal.fsdp.export import export_weights
+
         yield from ((_unwrapped(name), weight) for name, weight in export_weights(model) if _unwrapped(name) in tensors)
         return
     for batch in batched(tensors.items(), lambda item: getattr(item[1], "ds_numel", 0), _GATHER_ELEMENTS):
