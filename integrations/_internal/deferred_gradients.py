@@ -205,6 +205,8 @@ def all_reduce_(
     if defer is not None and len(runs) == 1 and allreduce.combines:
         allreduce.enqueue_(result.values, list(runs[0]), list(runs[0].values()), complete, is_copy=True)
         return
+    if not runs:
+        allreduce.skip_buffer()
     for run in runs:
         allreduce.average_flat_(result.values, list(run), list(run.values()))
     complete()

@@ -125,6 +125,10 @@ def test_results_that_arrive_during_the_pass_change_no_bit(pool, engine, setting
     assert min(pool.run(partial(compare_links, **settings), 4, (engine, 512))) > 1
 
 
+def test_ranks_without_a_shard_of_the_head_join_the_vote_of_sparse(pool):
+    assert pool.run(partial(compare_links, algorithm="sparse"), 4, ("hsdp",)) == [1] * 4
+
+
 @pytest.mark.parametrize("engine", ["fsdp2", "fsdp1"])
 def test_a_unit_may_be_reduced_twice_in_a_pass(pool, engine):
     assert min(pool.run(partial(compare_links, repeats=2), 4, (engine,))) > 0

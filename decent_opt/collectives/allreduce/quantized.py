@@ -359,6 +359,12 @@ class QuantizedAllReduce:
                 self._queue.finish()
 
     @untraced
+    def skip_buffer(self) -> None:
+        """Stand in for `average_flat_` if this rank's shard is empty, because `sparse` may ask all shards to vote."""
+        if self.size > 1:
+            self._turn(())
+
+    @untraced
     def enqueue_(
         self,
         buffer: Tensor,
