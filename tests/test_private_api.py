@@ -287,7 +287,7 @@ def test_the_trainer_under_the_launcher_loads_without_the_private_apis_of_shardi
         "del accelerate.Accelerator._prepare_fsdp2, deepspeed.DeepSpeedEngine._take_model_step\n"
         "del deepspeed.zero.Init._post_init_method\n"
         "from decent_opt.integrations._internal.launcher.install import apply_patches; apply_patches()\n"
-        "import decent_opt.integrations.transformers, sys\n"
+        "import decent_opt.integrations.accelerate, decent_opt.integrations.transformers, sys\n"
         "assert 'decent_opt.integrations._internal.fsdp.private_api' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=100)

@@ -41,7 +41,6 @@ from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.distributed import all_gather_object, connected
-from decent_opt.integrations._internal.fsdp.export import export_stored_weights
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
@@ -92,6 +91,8 @@ def gathered_from_cache(model: nn.Module, keep: bool) -> dict[str, Tensor] | Non
     attachment = attachment_of(model)
     if attachment is None or not (attachment.is_active and attachment.sharded.active and FSDP_EXPORT.is_available()):
         return None
+    from decent_opt.integrations._internal.fsdp.export import export_stored_weights
+
     if (weights := export_stored_weights(model)) is None:
         return None
     # torch's state dicts omit the wrapper of `torch.compile` too.

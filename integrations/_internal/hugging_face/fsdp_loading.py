@@ -29,7 +29,6 @@ from decent_opt.collectives.sharded.memory import MemoryPool
 from decent_opt.collectives.sharded.planned_updates import to_integers
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.broadcasts import checksum_of, is_readable
-from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters
 from decent_opt.monitoring.progress import Progress
 
 
@@ -114,6 +113,9 @@ def _load(
 
 def _keepers(model: nn.Module, config: DecentConfig) -> dict[str, Callable[[Tensor], None]]:
     """Return, for one name of each weight that is sharded across hosts, the function that keeps it. Collective."""
+    # Every Trainer imports this module, but only those with FSDP2 may depend on its private API.
+    from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters
+
     parameters: list[Any] = list(fsdp_parameters(fsdp_groups(model)))
     if not FSDP_EXPORT.is_available(*parameters):
         return {}

@@ -29,6 +29,7 @@ from decent_opt.collectives.scratch import batched
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
+from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
 from decent_opt.state.buffer_rules import persistent_buffers
 
 COPY = "recovery"
@@ -72,7 +73,7 @@ def load_weights(trainer: Any, folder: Path, seed: int | None) -> None:
         weight = sources[name].get_tensor(name)
         with _gathered([target], modifier_rank=0):
             local = _local(target)
-            values = _local_part(weight, target).to(local.device)
+            values = _local(shard_like(weight, target) if isinstance(target, DTensor) else weight).to(local.device)
             if not target.requires_grad:  # The script has loaded a frozen weight with all its bits.
                 values = torch.where(local.to(weight.dtype) == values, local, values.to(local.dtype))
             local.copy_(values)
@@ -115,15 +116,6 @@ def _saved_tensors(model: nn.Module) -> dict[str, Tensor]:
 
 def _local(tensor: Tensor) -> Tensor:
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
-
-
-def _local_part(weight: Tensor, target: Tensor) -> Tensor:
-    if not isinstance(target, DTensor):
-        return weight
-    # Every Trainer imports this module, but only those with FSDP2 may depend on its private API.
-    from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
-
-    return _local(shard_like(weight, target))
 
 
 def _unwrapped(name: str) -> str:
