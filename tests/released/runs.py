@@ -18,9 +18,10 @@ import pickle
 import shutil
 import sys
 from collections.abc import Callable
+from contextlib import chdir
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 from unittest import mock
 
@@ -365,12 +366,13 @@ def lost_host(zero_stage: int = 0, **options: Any) -> Callable[[Stored], Any]:
         engine = {"deepspeed": zero} if zero_stage else {"use_cpu": True}
         environment = launched_for_deepspeed() if zero_stage else launched()
         own_host = mock.patch.dict(os.environ, LOCAL_RANK="0")
-        with own_host, environment, launcher(recovery=True, **options), TemporaryDirectory(dir=stored.scratch) as disk:
-            saved = Path(disk, f"checkpoint-{STEPS}")
+        own_disk = chdir(mkdtemp(dir=stored.scratch))  # The Trainer would store an absolute output_dir.
+        with own_host, own_disk, environment, launcher(recovery=True, **options):
+            saved = Path("out", f"checkpoint-{STEPS}")
             if not stored.writes and stored.rank == 1:
                 shutil.copytree(stored.folder, saved)
             arguments = transformers.TrainingArguments(
-                output_dir=disk, max_steps=STEPS + MORE, save_steps=STEPS, per_device_train_batch_size=2, **engine,
+                output_dir="out", max_steps=STEPS + MORE, save_steps=STEPS, per_device_train_batch_size=2, **engine,
                 report_to=[], disable_tqdm=True, learning_rate=0.01, dataloader_pin_memory=False,
             )  # fmt: skip
             model = Answers()
