@@ -1,6 +1,7 @@
 """`export_weights` and TRL's export on two hosts of two ranks, compared with the frameworks' own exports."""
 
 from contextlib import nullcontext
+from importlib.metadata import version
 from types import SimpleNamespace
 
 import pytest
@@ -118,7 +119,14 @@ def trl_export(model, engine, dtype=torch.bfloat16, quantization=None):
     generation._dist = SimpleNamespace(is_fsdp=True, fsdp_version=int(engine[4]))
     settings = SimpleNamespace(dtype=dtype, quantization=quantization)
     generation.llm = SimpleNamespace(llm_engine=SimpleNamespace(model_config=settings))
-    return {name: weight.detach().clone() for name, weight in generation._iter_named_params()}
+    # TRL 1.14 exports FSDP2's state dict, so it fails on a persistent buffer, and sends a tied weight twice.
+    exports_state_dict = engine == "fsdp2" and version("trl").startswith("1.14.")
+    if exports_state_dict:
+        model.register_buffer("bias", model.bias, persistent=False)
+    weights = {name: weight.detach().clone() for name, weight in generation._iter_named_params()}
+    if exports_state_dict and "head.weight" in weights:
+        assert torch.equal(weights.pop("head.weight"), weights["embedding.weight"])
+    return weights
 
 
 def export_with_trl(rank, engine):
