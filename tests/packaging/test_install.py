@@ -219,7 +219,8 @@ def test_sdist_installs_and_trains(
 @pytest.mark.long
 @needs_git
 def test_git_url_installs_and_trains(repository: Path, environment: Environment, expected: set[str]) -> None:
-    environment.install(f"git+{repository.as_uri()}")
+    url = repository.as_uri().replace("//", "//localhost", 1)  # After a name, pip 23 rejects a URL without a host.
+    environment.install(f"decent-opt[recipes] @ git+{url}")
     environment.check_contents(expected)
     environment.run_quickstart()
 
