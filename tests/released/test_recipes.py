@@ -15,8 +15,10 @@ import yaml
 
 from decent_opt import DecentConfig
 from decent_opt.testing import RankPool
+from tests.helpers.forking import can_fork
 from tests.helpers.ports import reserve_port
 from tests.recipes.launching import run as run_command
+from tests.recipes.launching import run_forked
 from tests.recipes.toys import (
     pairs,
     saved,
@@ -128,10 +130,15 @@ def test_a_copy_runs_under_horovodrun(file: Path, tmp_path: Path) -> None:
 
 @pytest.mark.long
 @copies_of(*{file.stem for file in COPIES} - {"sft", "dpo", "machines", "horovod_lm"})
-def test_a_copy_runs_under_torchrun(file: Path, tmp_path: Path) -> None:
+def test_a_copy_trains_on_four_ranks(file: Path, tmp_path: Path) -> None:
     shutil.copytree(file.parent, tmp_path / "copy")
-    command = ["torchrun", "--nproc-per-node=4", f"--master-port={reserve_port()}", file.name]
-    run_command([*command, *flags(file.stem, tmp_path)], tmp_path / "copy")
+    arguments = [file.name, *flags(file.stem, tmp_path)]
+    # Imports take most of the time, so only one recipe of a release starts new interpreters.
+    if file.stem != "causal_lm" and can_fork():
+        run_forked(arguments, tmp_path / "copy", workers=4)
+    else:
+        launcher = ["torchrun", "--nproc-per-node=4", f"--master-port={reserve_port()}"]
+        run_command([*launcher, *arguments], tmp_path / "copy")
     assert saved(tmp_path / "copy" / "out")["steps"] == 4
 
 
