@@ -49,5 +49,6 @@ def test_the_summary_follows_ctrl_c(tmp_path: Path) -> None:
     assert code == 1, printed  # as from torchrun alone
     summary = json.loads(metrics.read_text().splitlines()[-1])
     assert summary["is_final"] and summary["steps"] > 20
-    report = rf"decent-opt: {summary['steps']} steps .*\n.*\n.* per step; .*\n  bandwidth .*bit/s per rank"
+    assert summary["bits_per_second"] > 0
+    report = rf"decent-opt: {summary['steps']} steps .*\n.*\n.* per step; .*\n  the hosts are emulated on one machine"
     assert re.search(report, printed), printed
