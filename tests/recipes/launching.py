@@ -103,6 +103,8 @@ def run_together(
         while None in codes and not any(codes) and time.monotonic() < deadline:
             time.sleep(0.1)
             codes = [process.poll() for process in processes]
+        if None not in codes:
+            _wait_for_watchers(token)
     finally:
         left = marked(f"DECENT_OPT_TEST={token}")
         left += [member for process in processes if isinstance(process, ForkedPython) for member in process.group()]
@@ -117,6 +119,16 @@ def run_together(
         pytest.fail(f"The processes ended with {codes}, where None means that one was still running.\n{output}", False)
     assert left == [], "Processes were left behind."
     return output
+
+
+def _wait_for_watchers(token: str) -> None:
+    """Give the watchers of `decent-opt run` time to end, because they clean up only after their commands have."""
+    deadline = time.monotonic() + 5
+    for process in marked(f"DECENT_OPT_TEST={token}"):
+        command = Path(f"/proc/{process}/cmdline")
+        with suppress(OSError):  # It has ended.
+            while b"launcher/supervisor.py" in command.read_bytes() and time.monotonic() < deadline:
+                time.sleep(0.01)
 
 
 def _environment(folder: Path, token: str) -> dict[str, str]:
