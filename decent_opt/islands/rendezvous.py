@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-from functools import partial
 from typing import Any
 
 import torch
@@ -135,21 +134,15 @@ def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: s
     model_bytes = sum(p.nbytes for group in optimizer.param_groups for p in group["params"])
     largest_bucket = max(rounds.bucket_bytes, model_bytes)
 
-    def make_island(address: str, first: bool) -> Island:
-        host, port = read_address(address)
-        make = partial(
-            Island,
+    def make_island(host: str, port: int, first: bool) -> Island:
+        return Island(
+            host,
+            port,
             fingerprint=_claims(rounds),
             timeout=rounds.config.timeout,
             most=max(2 * CHUNK, 4 * largest_bucket) + 4096,
             first=first,
         )
-        try:
-            return make(host, port)
-        except OSError:
-            if first:
-                raise
-            return make(host, 0)  # another island of this machine listens there
 
     if (link := open_link(address)) is None:
         check_own(address)

@@ -18,7 +18,7 @@ from torch import nn
 from decent_opt.errors import ConfigError, PeerLost
 from decent_opt.islands.island import Island
 from decent_opt.islands.link import Link
-from decent_opt.islands.listener import open_link
+from decent_opt.islands.listener import open_link, read_address
 from decent_opt.islands.serialization import Message
 from decent_opt.islands.state import SmallState, receive_state, send_state, share_of
 from decent_opt.islands.transport import IslandTransport
@@ -28,8 +28,8 @@ from decent_opt.state.param_groups import STEP
 
 logger = logging.getLogger(__name__)
 REPORT = 2.0  # seconds between two reports
-MakeIsland: TypeAlias = Callable[[str, bool], Island]
-"""Creates an island from (address, first). `first` starts a run, and a joiner uses another port if its own is taken."""
+MakeIsland: TypeAlias = Callable[[str, int, bool], Island]
+"""Creates an island from (host, port, first). `first` starts a run, and port 0 selects any free port."""
 
 
 class IslandTraining:
@@ -61,7 +61,8 @@ class IslandTraining:
         self.gather: Callable[[bool], object] = lambda moments: None
         self.small_state = SmallState(optimizer)
         self._reported = time.monotonic(), self._steps
-        self._begin(address, first=link is None)
+        # Of two islands that start a run at the same time, the one that does not get the port must join the other.
+        self._begin(address, first=link is None, needs_port=link is None)
         if link is not None:
             self._join(link)
 
@@ -105,9 +106,15 @@ class IslandTraining:
 
     # -- membership changes --------------------------------------------------------------------------------------
 
-    def _begin(self, address: str, first: bool) -> None:
+    def _begin(self, address: str, first: bool, needs_port: bool) -> None:
         """Create the island, as the only member of a new run or as a joiner that is not yet a member."""
-        self.island = self._make_island(address, first)
+        host, port = read_address(address)
+        try:
+            self.island = self._make_island(host, port, first)
+        except OSError:
+            if needs_port:
+                raise
+            self.island = self._make_island(host, 0, first)  # another island of this machine listens there
         self.view, self._has_state = self.island.view, first
 
     def _join_other_side(self, address: str) -> bool:
@@ -133,7 +140,7 @@ class IslandTraining:
 
     def _begin_again(self, address: str, first: bool) -> None:
         before = self.island
-        self._begin(address, first)
+        self._begin(address, first, needs_port=False)
         self.island.take_over(before)
 
     def _join(self, link: Link) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 import threading
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -13,9 +15,10 @@ from typer.testing import CliRunner
 from decent_opt.cli import app
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import partitions, rendezvous, shard
-from decent_opt.islands.connections import Connections, ask_status
+from decent_opt.islands.connections import Connections, MembersChanging, ask_status
 from decent_opt.islands.island import Island
 from decent_opt.islands.link import Link
+from decent_opt.islands.listener import read_address
 from decent_opt.islands.serialization import Message
 from tests.helpers.combinations import quick
 from tests.islands.training import Worker, cut, end, free_address, island_of, members, wait_until
@@ -237,3 +240,22 @@ def test_an_island_accepts_messages_of_buckets_that_grow_with_the_model(monkeypa
     with pytest.raises(NotImplementedError):
         decentralize(model, torch.optim.AdamW(model.parameters()), meet=free_address(), bucket_mb=0.001, timeout=2)
     assert min(limits) > 5 * model.weight.numel()  # one uncompressed bucket with its whole second moment
+
+
+def test_an_island_that_cannot_rejoin_continues_although_its_port_was_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+    workers = [Worker(free_address(), seed, {"period": 2}) for seed in range(2)]
+    wait_until(lambda: all(worker.steps for worker in workers), workers)
+    joiner, other = workers
+    with ExitStack() as servers:
+
+        def refuse_and_take_port(island: Island, link: Link) -> None:
+            link.close()
+            island.leave()
+            servers.enter_context(socket.create_server(read_address(island.me.address)))
+            raise MembersChanging("the members are changing")
+
+        monkeypatch.setattr(Island, "join", refuse_and_take_port)
+        island_of(joiner).to_join = other.address
+        wait_until(lambda: island_of(joiner).me.address != joiner.address, workers)
+        end(workers)
+    assert joiner.optimizer.decent_step == joiner.last_step
