@@ -14,7 +14,7 @@ from decent_opt import ConfigError
 from decent_opt.integrations.deepspeed import initialize
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankPool, seeded
-from tests.islands.training import TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
+from tests.islands.training import DECAY, TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
@@ -32,7 +32,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
         model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
     base = torch.optim.AdamW(model.parameters(), lr=1e-2)
     engine, optimizer, _, _ = initialize(model=model, optimizer=base, config=SETTINGS, meet=address)
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, 0.9)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, DECAY)
     hand_over(engine.decent, scheduler=scheduler)
     result: dict[str, Any] = {"began": optimizer.decent_step, "shard": shard(optimizer)}
     random = torch.Generator().manual_seed(rank)

@@ -18,7 +18,7 @@ from decent_opt import ConfigError
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankFailed, RankPool, seeded
-from tests.islands.training import TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
+from tests.islands.training import DECAY, TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
 
 
 def train(rank: int, address: str, last: str) -> dict[str, Any]:
@@ -27,7 +27,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
     ddp = DistributedDataParallel(model)
     base = torch.optim.AdamW(model.parameters(), lr=1e-2)
     optimizer = decentralize(ddp, base, meet=address, timeout=TIMEOUT, period=2, averaged_moment=True)
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, 0.9)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, DECAY)
     hand_over(optimizer, scheduler=scheduler)
     began, seen = optimizer.decent_step, shard(optimizer)
     random = torch.Generator().manual_seed(rank)

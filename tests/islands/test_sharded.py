@@ -19,7 +19,7 @@ from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.islands.sharded import OPTIONS, flat
-from tests.islands.training import TIMEOUT, Worker, cut, free_address, island_of, members, stop_soon, wait_until
+from tests.islands.training import DECAY, TIMEOUT, Worker, cut, free_address, island_of, members, stop_soon, wait_until
 
 
 def sharded() -> nn.Module:
@@ -35,7 +35,7 @@ def train(rank: int, address: str, last: str, options: dict[str, Any]) -> dict[s
     model = sharded()
     base = torch.optim.AdamW(model.parameters(), lr=1e-2)
     optimizer = fsdp.decentralize(model, base, meet=address, timeout=TIMEOUT, **options)
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, 0.9)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, DECAY)
     hand_over(optimizer, scheduler=scheduler)
     began, seen = optimizer.decent_step, shard(optimizer)
     random = torch.Generator().manual_seed(rank)
@@ -53,7 +53,7 @@ def train(rank: int, address: str, last: str, options: dict[str, Any]) -> dict[s
     assert flat(model.parameters()) == before != average
     optimizer.consensus_()
     optimizer.close()
-    assert base.param_groups[0]["lr"] == pytest.approx(1e-2 * 0.9 ** (optimizer.decent_step // 20))
+    assert base.param_groups[0]["lr"] == pytest.approx(1e-2 * DECAY ** (optimizer.decent_step // 20))
     result = {"began": began, "shard": seen, "steps": optimizer.decent_step, "epoch": scheduler.last_epoch}
     return {**result, "average": average, "after": flat(model.parameters()), "moments": moments}
 

@@ -27,6 +27,8 @@ def flat(tensors: Any) -> list[float]:
 
 TIMEOUT = 30.0  # nothing here needs it; on a busy machine a living thread may be silent for long
 BETWEEN_STEPS = threading.Lock()  # while a test holds it, no worker begins a step
+# On a busy machine, a worker takes thousands of steps before ranks join it. Its weights must still change then.
+DECAY = 0.999
 
 
 def free_address() -> str:
@@ -61,7 +63,7 @@ class Worker(threading.Thread):
         else:
             base = torch.optim.AdamW(self.model.parameters(), lr=1e-2)
             optimizer = decentralize(self.model, base, meet=self.address, **options)
-        self.scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, 0.9)
+        self.scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, DECAY)
         hand_over(optimizer, scheduler=self.scheduler)
         self.start_step, self.optimizer = optimizer.decent_step, optimizer
         random = torch.Generator().manual_seed(self.seed)
