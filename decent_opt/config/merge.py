@@ -101,6 +101,23 @@ def warn_of_unused_command(user: str, used: Mapping[str, Any]) -> None:
                 _warn_on_first_rank([_conflict(lost, layer, f"the script's {user}, which uses only its own arguments")])
 
 
+def updated_source(priority: Priority, changes: Options) -> Options:
+    """Return the options of one of the process's sources with these changes, and without those that they rule out.
+
+    If the changes name a method, it starts from its own defaults.
+    """
+    layer = next((layer for layer in process_layers() if layer.priority is priority), None)
+    if layer is None:
+        return changes
+    try:
+        current = _with_preset_name(options_of(layer))
+    except ConfigError:  # Its file may have changed since the start, which must not stop the run.
+        return changes
+    if "algorithm" in changes:
+        current = {name: value for name, value in current.items() if name in JOB_OPTIONS}
+    return _inherited(changes, current, dict.fromkeys(current, layer), DecentConfig.load) | changes
+
+
 def options_of(layer: Layer) -> Options:
     """Return the options that one source sets, without those that they imply.
 

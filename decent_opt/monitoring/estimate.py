@@ -21,6 +21,8 @@ from enum import Enum
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.config.layers import Priority
+from decent_opt.config.merge import updated_source
 from decent_opt.config.method import REQUESTED
 
 BACKWARD_SHARE = 2 / 3  # of a step's compute
@@ -42,7 +44,10 @@ class Usage(Enum):
     LAUNCHER = "decent-opt run --config '{json}'"
 
     def spell(self, **options: object) -> str:
-        """Return these options as this user would type them."""
+        """Return these options as this user would type them, with the current ones that pasting would replace."""
+        replaced = {Usage.LAUNCHER: Priority.COMMAND, Usage.ENABLE: Priority.ENABLE, Usage.RAY: Priority.VARIABLE}
+        if self in replaced:
+            options = updated_source(replaced[self], options)
         if self is Usage.LAUNCHER and list(options) == ["algorithm"]:
             return f"decent-opt run --config {options['algorithm']}"
         keywords = ", ".join(f"{name}={json.dumps(value)}" for name, value in options.items())

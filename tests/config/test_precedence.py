@@ -16,13 +16,14 @@ import torch
 
 from decent_opt import CPDSGDM, ConfigError, DecentConfig, Decentralized, QuantizedState, enable
 from decent_opt.config import merge as merging
-from decent_opt.config.layers import INHERITED
+from decent_opt.config.layers import INHERITED, Layer, Priority, export_layers
 from decent_opt.config.merge import merge
 from decent_opt.config.method import EntryPoint, SavedMethod, resolve_method
 from decent_opt.config.sources import VARIABLE
 from decent_opt.integrations._internal.deepspeed.block_options import blocks_options, keeps_blocks, with_block
 from decent_opt.integrations._internal.launcher import environment, running_process
 from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.monitoring.estimate import Usage
 
 # The order of docs/configuration.md, and how a warning names each source if it sets bits=2.
 NAMES = {
@@ -262,3 +263,37 @@ def test_a_hook_of_the_script_reports_the_options_that_it_ignores(
     environment.export_options(command)
     QuantizedState().close()
     assert [line.split()[1] for line in caplog.messages] == ([lost] if lost else [])
+
+
+@pytest.mark.parametrize(
+    ("current", "advised", "kept"),
+    [
+        ("lossless", {"micro_batches": 4}, {"lossless": True}),
+        ("allreduce", {"cache_device": "gpu"}, {"algorithm": "allreduce"}),
+        ("sparse", {"cached_export": True}, {"algorithm": "sparse"}),
+        ('{"bits": 3, "recovery": true}', {"bits": 2}, {"recovery": True}),
+        ('{"algorithm": "sparse", "bits": 4, "micro_batches": 4}', {"algorithm": "sparse"}, {"micro_batches": 4}),
+        ('{"micro_batches": 4, "host_size": 1}', {"algorithm": "onebit"}, {"host_size": 1}),
+    ],
+)
+def test_pasting_advice_keeps_the_options_that_suit_it(current, advised, kept) -> None:
+    for usage, priority in [
+        (Usage.LAUNCHER, Priority.COMMAND),
+        (Usage.ENABLE, Priority.ENABLE),
+        (Usage.RAY, Priority.VARIABLE),
+    ]:
+        export_layers(environment.portable_layers([Layer(priority, "the source", current)]))
+        _, pasted, *_ = usage.spell(**advised).split("'")
+        assert DecentConfig.load(pasted) == DecentConfig(**kept, **advised)
+
+
+def test_advice_does_not_repeat_a_source_that_it_leaves_in_place() -> None:
+    os.environ[VARIABLE] = '{"host_size": 1}'
+    environment.export_options("allreduce")
+    assert Usage.LAUNCHER.spell(algorithm="sparse") == "decent-opt run --config sparse"
+    assert Usage.KEYWORDS.spell(bits=2) == "bits=2"
+
+
+def test_advice_survives_a_deleted_options_file(tmp_path: Path) -> None:
+    os.environ[VARIABLE] = str(tmp_path / "deleted.yaml")
+    assert Usage.RAY.spell(bits=2) == """DECENT_OPT_CONFIG='{"bits": 2}' in Ray's env_vars"""

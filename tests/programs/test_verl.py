@@ -75,6 +75,7 @@ def test_a_rollout_in_another_dtype_gets_the_export_of_verl(plain: Output, cache
 
 
 def test_the_report_advises_the_option_only_where_it_is_off(ours: Output, cached: Output) -> None:
-    assert ours.having("""DECENT_OPT_CONFIG='{"cached_export": true}' in Ray's env_vars takes them"""), ours.lines
+    advised = json.dumps(OPTIONS | {"cached_export": True})
+    assert ours.having(f"DECENT_OPT_CONFIG='{advised}' in Ray's env_vars takes them"), ours.lines
     assert not cached.having("to export the weights")
     assert cached.having("steps so far"), cached.lines
