@@ -15,7 +15,7 @@ export PYTHONDONTWRITEBYTECODE :=
 .DEFAULT_GOAL := help
 .PHONY: help venv demo bench test test-rest test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
 .PHONY: test-gpu-emulated test-installs test-short test-docs test-long-cpu test-long-docs test-long-emulated test-long-horovod venv-oldest venv-newest
-.PHONY: venv-torch kernels budget
+.PHONY: venv-torch kernels budget test-quantized
 
 help:  ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -120,7 +120,7 @@ test-long-emulated: $(HOROVOD)  ## run the long tests on the emulated GPU
 test-long-horovod: $(HOROVOD)  ## run Horovod's long tests
 	$(BIN)/python -m pytest $(call report) -m long $(call shard,$(call test_files,tests/horovod))
 
-test-all: test-short test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs and test-installs
+test-all: test-short test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs, test-quantized and test-installs
 
 # The tests that depend on other packages. For Linux x86-64, PyPI has torch 2.8 only with CUDA, which takes 7 GB of disk.
 OLDEST := tests/integrations tests/differential tests/optim/test_contract.py tests/cli tests/config tests/monitoring \
@@ -165,6 +165,11 @@ KEYWORDS :=
 test-programs: programs  ## train with those programs and TRL on two emulated hosts, with and without decent-opt (needs root)
 	$(BIN)/python -m pytest $(call report,$(if $(KEYWORDS),-$(shell printf %s '$(KEYWORDS)' | tr -cs a-z0-9 _))) \
 		-k '$(KEYWORDS)' -m long -rsP tests/programs
+
+# These tests are skipped in .venv, which lacks both libraries, as most users' environments do.
+test-quantized: .venv-programs/optimizers/.installed  ## run the tests of QLoRA and fp8, with bitsandbytes and torchao
+	PYTHONPATH="$(CURDIR)/$(<D)" $(BIN)/python $(PYTEST) -m long -rsfE -k 'quantized or fp8' \
+		tests/differential/test_pretrained.py tests/integrations/hugging_face/test_own_layout.py
 
 # Each Python downloads torch's CUDA build, which takes 7 GB of disk.
 test-installs: $(STAMP)  ## install each extra unpinned, as the manual says, with the oldest and the newest Python

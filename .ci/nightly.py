@@ -37,6 +37,7 @@ STAGES = {
     "horovod": "make test-long-horovod",
     "install-programs": "make programs",
     **programs("llama_factory", "trl", "lightning", "verl"),
+    "quantized": "make test-quantized",
 }
 
 if __name__ == "__main__":
