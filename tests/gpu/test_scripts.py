@@ -113,6 +113,8 @@ def test_the_trainer_evaluates_saves_and_resumes(tmp_path):
     plain = launch("cuda_trainer.py", tmp_path / "plain", ["train", *scenarios], None, (1, 1))
     ours = launch("cuda_trainer.py", tmp_path / "ours", ["train", *scenarios], DEFAULT, (1, 1))
     resumed = launch("cuda_trainer.py", tmp_path / "ours", ["resume", *scenarios], DEFAULT, (1, 1))
+    if is_active():
+        assert "reached 1 Gbit/s per GPU; compression stays on" in ours.output
     for scenario in scenarios:
         assert ours.results[scenario][0]["losses"][0] == plain.results[scenario][0]["losses"][0]
         assert_same_training(ours, plain, scenario, TOLERANCE)

@@ -31,6 +31,7 @@ def activate_with_torch() -> None:
         # One of these can be the first to import torch. It is then still incomplete while `_install` runs.
         for name in KERNEL_PATCHES:
             after_import(name, _patch_kernels)
+        after_import("decent_opt.integrations._internal.launcher.fast_network", _fix_bandwidth)
 
 
 def after_import(name: str, change: Callable[[ModuleType], None]) -> None:
@@ -84,6 +85,16 @@ def _patch_kernels(module: ModuleType) -> None:
         from emulated_gpu import kernels
 
         getattr(kernels, KERNEL_PATCHES[module.__name__])(module)
+
+
+def _fix_bandwidth(fast_network: ModuleType) -> None:
+    """Run the launcher's bandwidth test, but give it the result 1 Gbit/s.
+
+    Loopback can exceed 5 Gbit/s, so the machine's load would decide whether the default method takes plain steps.
+    """
+    if _is_active:
+        measure = fast_network.measure_bits_per_gpu
+        fast_network.measure_bits_per_gpu = lambda *args: None if measure(*args) is None else 1e9
 
 
 def _fail_after_findings(native: ModuleType) -> None:
