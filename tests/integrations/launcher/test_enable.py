@@ -129,7 +129,7 @@ def repeated(rank: int, file: Path) -> None:
     for config, bits in ((file, 2), (None, 2), ({}, 4), ('{"bits": 3}', 3), (str(file), 2), (DecentConfig(bits=3), 3)):
         enable(config)
         assert launcher_options().bits == bits
-    assert launcher_usage().spell(bits=2) == """decent_opt.enable('{"bits": 2}')"""
+    assert launcher_usage().spell(bits=2) == """decent_opt.enable('{"algorithm": "allreduce", "bits": 2}')"""
     model = DDP(net())
     enable()
     enable({"bits": 3})
