@@ -10,11 +10,8 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import flatten
 from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.compression import lossless, lossless_reference
 from decent_opt.state.buffer_rules import is_averageable
-
-_CHUNK_WORDS = 1 << 20  # the number of 64-bit words that are summed at a time
-_ODD_MULTIPLIER = 0x9E3779B97F4A7C1  # an odd number with many bits set
-_FOLD_SHIFT = 29  # folds a word's high bits into its low bits
 
 
 class Checksums:
@@ -73,16 +70,8 @@ class MemoryRanges:
 
 def _checksum(tensor: Tensor) -> Tensor:
     data = flatten(tensor)[0].view(torch.uint8)
-    if data.data_ptr() % 8 or data.storage_offset() % 8:
-        data = data.clone()
-    aligned_bytes = data.numel() // 8 * 8
-    total = torch.zeros((), dtype=torch.int64, device=data.device)
-    for part in (*data[:aligned_bytes].view(torch.int64).split(_CHUNK_WORDS), data[aligned_bytes:].long()):
-        # Each word gets a different odd factor, so the checksum depends on the order. The xor-shift keeps pairs of sign
-        # flips from canceling.
-        factors = (2 * torch.arange(len(part), device=data.device) + 1) * _ODD_MULTIPLIER
-        total = total * _ODD_MULTIPLIER + ((part ^ (part >> _FOLD_SHIFT)) * factors).sum()
-    return total
+    # The kernels read memory directly, and a subclass may have none of its own.
+    return lossless.checksum(data) if type(data) is Tensor else lossless_reference.checksum(data)
 
 
 def _span(tensor: Tensor) -> tuple[int, int]:
