@@ -42,10 +42,14 @@ def skip_equal_broadcasts() -> None:
 
 def gather_as_zeros(parameter: Any) -> None:
     """Give a partitioned parameter its whole shape without an all-gather. Its shard stays as it is."""
+    from deepspeed.accelerator import get_accelerator
     from deepspeed.runtime.zero.partition_parameters import ZeroParamStatus
 
     if parameter.ds_status == ZeroParamStatus.NOT_AVAILABLE:
-        parameter.data = parameter.data.new_zeros(parameter.ds_shape)
+        # Like an all-gather, this undoes a cast or a move of the empty parameter, which never reached its shard.
+        dtype = parameter.dtype if hasattr(parameter.ds_tensor, "ds_quant_scale") else parameter.ds_tensor.dtype
+        device = get_accelerator().current_device_name()
+        parameter.data = parameter.data.new_zeros(parameter.ds_shape, dtype=dtype, device=device)
         parameter.ds_status = ZeroParamStatus.AVAILABLE
 
 
