@@ -262,15 +262,15 @@ FSDP_LOCAL_STEPS = PrivateApi(
 FSDP_EXPORT = PrivateApi(
     "exporting FSDP2's weights",
     {
-        "torch.nn": _members("Module()", "_modules _non_persistent_buffers_set _save_to_state_dict _state_dict_hooks"),
+        "torch.nn": (
+            *_members("Module()", "_modules _non_persistent_buffers_set _save_to_state_dict"),
+            *_members("Module()", "_state_dict_hooks _state_dict_pre_hooks"),
+        ),
         f"{_FULLY_SHARD}._fsdp_param": (
-            *_members("FSDPParam", "_sharded_local_tensor unsharded_param"),
-            *_members("FSDPParam()", "_module_info _sharded_param_data mp_policy"),
+            *_members("FSDPParam()", "_module_info _orig_size _sharded_param_data fsdp_placement"),
+            *_members("FSDPParam()", "is_dtensor mp_policy padded_sharded_param_size"),
         ),
-        f"{_FULLY_SHARD}._fsdp_param_group": (
-            *_members("FSDPParamGroup", "lazy_init reshard unshard wait_for_unshard"),
-            "FSDPParamGroup().device",
-        ),
+        f"{_FULLY_SHARD}._fsdp_param_group": ("FSDPParamGroup().device",),
     },
 )
 

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 import torch
 
+from decent_opt.integrations._internal.fsdp.export import export_for_framework
 from decent_opt.integrations.fsdp import export_weights
 from tests.gpu.frameworks import launched, on_hosts
 from tests.integrations.fsdp.exported_model import KEPT, build, check_export, train
@@ -23,6 +24,7 @@ def train_and_export(engine):
         model.cpu()  # Without blocking, FSDP2 itself would race as it pads the uneven shards.
         model.bias = bias.to("cpu", non_blocking=True)
         weights = dict(export_weights(model, KEPT))
+        torch.testing.assert_close(dict(export_for_framework(model, KEPT)), expected, rtol=0, atol=0)
         assert all(parameter.to_local().is_cpu for parameter in model.parameters())
         torch.testing.assert_close(weights, expected, rtol=0, atol=0)
         train(model.cuda())

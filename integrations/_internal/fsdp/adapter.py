@@ -244,6 +244,10 @@ class FSDP2Adapter(EngineAdapter):
         if (sparse := self._attachment.state.sparse) is not None and sparse.usage.may_be_cleared:
             sparse.usage.begin_backward(parameter.sharded_param for parameter in fsdp_parameters(self._groups))
 
+    def collectives_of(self, group: Any) -> Collectives | None:
+        """Return the collectives that run a sharded unit's all-gather now, or None if FSDP2's own does."""
+        return self._collectives_for(vars(group) | vars(group.mesh_info), "shard_process_group", "_all_gather_comm")
+
     def _collectives_for(self, arguments: Arguments, group: str, communication: str) -> Collectives | None:
         if not (self._attachment.is_active and self._sharded.active) or arguments[group] is None:
             return None

@@ -1,9 +1,8 @@
-"""Gather one unit of FSDP2 or FSDP1 outside a pass, as its forward pass would, for `export.py`."""
+"""Gather one unit of FSDP2 or FSDP1 outside a pass, for `export.py`."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Mapping, Sequence
 from itertools import accumulate, compress, pairwise
 from typing import Any, Protocol
 
@@ -11,11 +10,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import fsdp
-from torch.distributed.tensor import DTensor
+from torch.distributed.tensor import DTensor, Replicate
 
-from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP1_EXPORT, FSDP_EXPORT
 from decent_opt.errors import Unsupported
+from decent_opt.integrations._internal.broadcasts import is_readable
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups
 
 Place = tuple[nn.Module, str]  # a module, and the name of its attribute
@@ -25,6 +24,7 @@ class Unit(Protocol):
     """Parameters that one all-gather fetches."""
 
     device: torch.device
+    is_flat: bool  # whether the weights are in a flat parameter, rather than in their modules
 
     def places(self) -> dict[Place, int]:
         """Return the index of the parameter in each place. A tied weight has several places."""
@@ -32,8 +32,11 @@ class Unit(Protocol):
     def rounding_dtypes(self) -> set[torch.dtype]:
         """Return the dtypes of the all-gather that cannot represent the stored weights."""
 
-    def gather(self, masters: Sequence[int]) -> list[Tensor]:
-        """Return copies of the whole parameters, and for the indices in `masters` their stored values. Collective."""
+    def gather(self, values: Mapping[int, Any], masters: Sequence[int]) -> dict[int, Tensor]:
+        """Return whole copies of the values at these indices, which are None in a flat unit. Collective.
+
+        All but the `masters` are cast as in a forward pass.
+        """
 
 
 @torch.inference_mode(False)  # FSDP1 allocates lasting buffers here.
@@ -71,10 +74,29 @@ def _rounding(stored: torch.dtype, gathered: torch.dtype | None) -> set[torch.dt
     return {gathered}
 
 
+def _forward_dtype(parameter: Any, stored: torch.dtype) -> torch.dtype:
+    return (parameter.mp_policy.param_dtype or stored) if stored.is_floating_point else stored
+
+
+def _cached_dtype(parameter: Any) -> torch.dtype:
+    """Return the dtype of a parameter's all-gather, which a cast after the first forward pass does not change."""
+    return _forward_dtype(parameter, getattr(parameter, "orig_dtype", parameter.sharded_param.dtype))
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    """Return False for a subclass such as float8's, which FSDP2 gathers in a format of its own."""
+    return is_readable((tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach())
+
+
 class _FSDP2Unit:
+    """Gathers the given tensors, without FSDP2's `unshard`, which would put its own parameters back into the model."""
+
+    is_flat = False
+
     def __init__(self, group: Any) -> None:
         FSDP_EXPORT.check(group, *group.fsdp_params)
         self._group = group
+        self._process_group: Any = getattr(group.mesh_info, "shard_process_group", None)
         self.device = group.device
 
     def places(self) -> dict[Place, int]:
@@ -89,28 +111,65 @@ class _FSDP2Unit:
         parameters = self._group.fsdp_params
         return {dtype for p in parameters for dtype in _rounding(p.sharded_param.dtype, p.mp_policy.param_dtype)}
 
-    def gather(self, masters: Sequence[int]) -> list[Tensor]:
-        group = self._group
-        group.reshard()  # An evaluation leaves the root gathered, and the shards may have changed since.
-        group.lazy_init()
-        with ExitStack() as staged:
-            for parameter in group.fsdp_params:
-                shard = parameter._sharded_param_data
-                if shard.device.type != group.device.type:  # Offloaded shards visit the GPU one unit at a time.
-                    on_device = shard.to(group.device, non_blocking=True)
-                    staged.enter_context(replaced(parameter, _sharded_param_data=on_device))
-            group.unshard()
-            group.wait_for_unshard()
-        weights = []
-        for index, parameter in enumerate(group.fsdp_params):
-            # An extension such as float8 gathers something other than the rounded weight.
-            is_master = index in masters or hasattr(parameter._sharded_local_tensor, "fsdp_pre_all_gather")
-            weights.append(whole(parameter.sharded_param if is_master else parameter.unsharded_param))
-        group.reshard()
-        return weights
+    def gather(self, values: Mapping[int, Any], masters: Sequence[int]) -> dict[int, Tensor]:
+        parameters = self._group.fsdp_params
+        tensors = {}
+        for index, value in values.items():
+            tensors[index] = value.detach().to(self.device)  # Offloaded shards visit the GPU one unit at a time.
+            if index not in masters and _is_plain(value):
+                tensors[index] = tensors[index].to(_forward_dtype(parameters[index], value.dtype))
+        tensors |= self._through_cache(
+            {i: tensor for i, tensor in tensors.items() if self._fits(parameters[i], tensor)}
+        )
+        return {index: whole(tensor) for index, tensor in tensors.items()}
+
+    def _fits(self, parameter: Any, tensor: Tensor) -> bool:
+        """Return whether a tensor can take a parameter's place in the all-gather. All ranks answer alike."""
+        own = parameter.sharded_param
+        return (
+            isinstance(tensor, DTensor)
+            and _is_plain(tensor)
+            and tensor.dtype == _cached_dtype(parameter)
+            and tensor.shape == (own.shape if parameter.is_dtensor else parameter._orig_size)
+            and (tensor.device_mesh, tensor.placements) == (own.device_mesh, own.placements)
+            and self._process_group in tensor.device_mesh.get_all_groups()
+        )
+
+    def _through_cache(self, tensors: dict[int, Any]) -> dict[int, Tensor]:
+        """Replicate DTensors over FSDP2's ranks, or return none of them if this unit has no cache. Collective."""
+        parameters = self._group.fsdp_params
+        adapter = getattr(parameters[0], "decent_adapter", None)
+        collectives = adapter.collectives_of(self._group) if adapter and tensors else None
+        if collectives is None or not all(_is_plain(parameter._sharded_param_data) for parameter in parameters):
+            return {}
+
+        # The all-gather is lossless for any input. In the layout of training, it sends only what the cache lacks.
+        shards = [p._sharded_param_data.to(self.device).to(_cached_dtype(p), copy=True) for p in parameters]
+        for index, tensor in tensors.items():
+            local = tensor.to_local().flatten()
+            shards[index][: len(local)] = local
+        if len({shard.dtype for shard in shards}) > 1:
+            shards = [shard.view(torch.uint8) for shard in shards]
+        own = torch.cat(shards)
+        rows = own.new_empty(collectives.group.size, len(own))
+        collectives.weights.gather_(rows.view(-1), [(parameters[0], len(own))], shard=own)
+        collectives.weights.fast_path.forget_check()  # The cache may now differ from FSDP2's shards.
+
+        columns = rows.split_with_sizes([len(shard) for shard in shards], dim=1)
+        return {index: self._joined(parameters[index], tensor, columns[index]) for index, tensor in tensors.items()}
+
+    def _joined(self, parameter: Any, tensor: DTensor, rows: Tensor) -> Tensor:
+        """Join the ranks' padded shards of a tensor. Any tensor-parallel sharding remains."""
+        shards = rows.contiguous().view(tensor.dtype).view(len(rows), *parameter.padded_sharded_param_size)
+        local = torch.cat(shards.unbind(), parameter.fsdp_placement.dim)[: parameter._orig_size[0]]
+        placements = list(tensor.placements)
+        placements[tensor.device_mesh.get_all_groups().index(self._process_group)] = Replicate()
+        return DTensor.from_local(local, tensor.device_mesh, placements, shape=tensor.shape, stride=tensor.stride())
 
 
 class _FSDP1Unit:
+    is_flat = True
+
     def __init__(self, wrapper: Any) -> None:
         FSDP1_EXPORT.check(wrapper._handle, wrapper._handle.flat_param)
         self._wrapper = wrapper
@@ -127,7 +186,7 @@ class _FSDP1Unit:
     def rounding_dtypes(self) -> set[torch.dtype]:
         return _rounding(self._handle.flat_param._local_shard.dtype, self._handle._fwd_bwd_param_dtype)
 
-    def gather(self, masters: Sequence[int]) -> list[Tensor]:
+    def gather(self, values: Mapping[int, Any], masters: Sequence[int]) -> dict[int, Tensor]:
         handle = self._handle
         runtime: Any = fsdp._runtime_utils
         is_sharded = handle.uses_sharded_strategy
@@ -135,7 +194,7 @@ class _FSDP1Unit:
             runtime._reshard(self._wrapper, handle, True)
         stream = torch.get_device_module(handle.device).current_stream()
         runtime._unshard(self._wrapper, handle, stream, stream)
-        weights = [whole(view) for view in handle._get_unflat_views()]
+        weights = {index: whole(view) for index, view in enumerate(handle._get_unflat_views()) if index in values}
         runtime._reshard(self._wrapper, handle, is_sharded)
         if masters:
             views = list(handle._get_unflat_views(self._flat_masters(masters)))

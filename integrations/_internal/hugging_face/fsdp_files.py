@@ -91,12 +91,13 @@ def gathered_from_cache(model: nn.Module, keep: bool) -> dict[str, Tensor] | Non
     attachment = attachment_of(model)
     if attachment is None or not (attachment.is_active and attachment.sharded.active and FSDP_EXPORT.is_available()):
         return None
-    from decent_opt.integrations._internal.fsdp.export import export_stored_weights
+    from decent_opt.integrations._internal.fsdp.export import casts_all_weights, export_state
 
-    if (weights := export_stored_weights(model)) is None:
+    if casts_all_weights(model):
         return None
-    # torch's state dicts omit the wrapper of `torch.compile` too.
-    return {name.replace("_orig_mod.", ""): weight.to("cpu", copy=True) for name, weight in weights if keep}
+    state = get_model_state_dict(model)
+    whole = {name: gathered(value, keep) for name, value in export_state(model, state, kept=state)}
+    return whole if keep else {}
 
 
 def _save_model(

@@ -50,7 +50,7 @@ def _begin_export(
         obstacle: Returns a clause that says why our export would be wrong, if it would.
         gathers: How often the framework's export gathers each weight.
     """
-    if model not in script.export_choices:  # The choice is final, because TRL tells its server the dtypes only once.
+    if model not in script.export_choices:  # TRL's choice is final, because it tells its server the dtypes only once.
         script.export_choices[model] = _choose(framework, obstacle)
     choice: list[str] | ExportAdvice | None = script.export_choices[model]
     if not isinstance(choice, ExportAdvice):
@@ -131,6 +131,8 @@ def _patch_verl_engine(module: Any) -> None:
     @wraps(original)
     def get_per_tensor_param(engine: Any, *args: Any, **kwargs: Any) -> Any:
         gathers = 2 if module.fsdp_version(engine.module) == 1 else 1  # FSDP1's sharded state dict gathers too.
+        if isinstance(script.export_choices.get(engine.module), list):  # The model may have changed since.
+            del script.export_choices[engine.module]
         patterns = _begin_export(engine.module, "verl", partial(_verl_obstacle, engine), gathers)
         if patterns is None:
             return original(engine, *args, **kwargs)
@@ -141,7 +143,7 @@ def _patch_verl_engine(module: Any) -> None:
 
 
 def _verl_obstacle(engine: Any) -> str | None:
-    from decent_opt.integrations._internal.fsdp.export import has_state_dict_hooks
+    from decent_opt.integrations._internal.fsdp.export import has_custom_state_dict
 
     # We repeat the conversions of verl's export, and would silently omit those that another version has added.
     version = sys.modules["verl"].__version__
@@ -153,7 +155,7 @@ def _verl_obstacle(engine: Any) -> str | None:
         return "quantization-aware training quantizes the master weights"
     if reason := _model_obstacle(model):
         return reason
-    if has_state_dict_hooks(model):
+    if sys.modules[_VERL_ENGINE].fsdp_version(model) == 1 and has_custom_state_dict(model):
         return "the model customizes its state dict"
     for worker in script.verl_workers:
         if getattr(getattr(worker, "actor", None), "engine", None) is engine:
