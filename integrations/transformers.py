@@ -31,7 +31,9 @@ from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
 from decent_opt.integrations._internal.hugging_face.layout import asks_for_sparse, choose_sharding
 from decent_opt.integrations._internal.hugging_face.recovery import recovery_for
+from decent_opt.integrations._internal.hugging_face.reference_cache import share_reference_cache
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
+from decent_opt.integrations._internal.hugging_face.same_job import same_job
 from decent_opt.integrations._internal.hugging_face.saving import raising_if_not_saved
 from decent_opt.integrations._internal.hugging_face.sharding import engines_by_host, launcher_keeps_sharding
 from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
@@ -100,6 +102,7 @@ class DecentTrainerMixin(_Base):
         # Keep all our state under one attribute, so that it cannot collide with the names of other Trainer subclasses.
         self.decent = TrainerHooks(self, decent_opt)
         given = next((item for item in (*args, *kwargs.values()) if isinstance(item, TrainingArguments)), None)
+        share_reference_cache(given)
         plugin = None if _keeps_sharding(self, given) else getattr(given, "deepspeed_plugin", None)
         with engines_by_host(plugin, _source(decent_opt, given)):  # TRL builds an engine for its reference model.
             super().__init__(*args, **kwargs)
@@ -152,11 +155,12 @@ class DecentTrainerMixin(_Base):
         """
         asked = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
         recovery = recovery_for(self)
-        checkpoint = recovery.find(asked) if recovery else agree_on_resume(self, asked, self.decent.is_sharded)
-        choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
-        self.decent.restart()
-        with self.decent.sharding_by_host(), recovery.training() if recovery else nullcontext():
-            result = super().train(checkpoint, *args[1:], **kwargs)
+        with same_job(self, asked) if recovery else nullcontext(asked) as asked:
+            checkpoint = recovery.find(asked) if recovery else agree_on_resume(self, asked, self.decent.is_sharded)
+            choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
+            self.decent.restart()
+            with self.decent.sharding_by_host(), recovery.training() if recovery else nullcontext():
+                result = super().train(checkpoint, *args[1:], **kwargs)
         self.decent.end()
         return result
 

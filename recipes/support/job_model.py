@@ -13,6 +13,7 @@ from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 from trl import ModelConfig, get_peft_config, get_quantization_config
 
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.recovery_copy import frozen_adapters
 from decent_opt.recipes.support.job_options import Settings
 from decent_opt.recipes.support.models import pretrained
 
@@ -92,6 +93,8 @@ def export_model(trainer: Any, settings: Settings) -> None:
     if _can_convert(settings, trainer.args):
         # Shards that are converted before they are gathered can come from the cache, and halve the writer's memory.
         _cast_parameters(trainer.model, getattr(torch, settings.save_dtype or source_dtype(settings, trainer.args)))
+    for weight in frozen_adapters(trainer.model).values():  # Under ZeRO-3, the Trainer saves only trained weights.
+        weight.requires_grad_(trainer.is_deepspeed_enabled)
     trainer.save_model()
     trainer.save_state()
     saved = "adapters" if settings.has_adapters else "model"

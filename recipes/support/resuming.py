@@ -1,8 +1,6 @@
 """Start or resume a Trainer recipe with one command, on hosts that may share no disk."""
 
-import logging
-import time
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -11,27 +9,35 @@ from transformers import TrainerCallback
 from transformers.trainer_utils import SaveStrategy
 
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.same_job import same_job
 from decent_opt.recipes.support.preemption import saving_on_notice
-from decent_opt.recipes.support.workers import one_first
 
-logger = logging.getLogger(__name__)
+# `from_pretrained` would combine these files of an earlier export with those of a new one.
+_WEIGHTS = "model.safetensors* model-*.safetensors pytorch_model*.bin* adapter_model.*"
+_BESIDE_WEIGHTS = """
+    config.json adapter_config.json generation_config.json tokenizer.json tokenizer_config.json tokenizer.model
+    spiece.model special_tokens_map.json added_tokens.json vocab.json vocab.txt merges.txt chat_template.jinja
+    additional_chat_templates training_args.bin trainer_state.json merged
+"""
 
 
 def train_resumably(trainer: Any) -> None:
     """Call `trainer.train` as its argument `resume_from_checkpoint` asks, which may be "auto". Collective.
 
     Raises:
+        ConfigError: On every rank, if the hosts' jobs differ, or "auto" or "true" finds another job's checkpoint.
         SystemExit: On every rank, after saving a checkpoint, if any rank has received SIGTERM.
     """
     choose_checkpoint(trainer.args)
-    checkpoint = trainer.args.resume_from_checkpoint
-    if checkpoint is True and not hasattr(trainer, "decent"):  # The plain Trainer would take an incomplete one.
-        found = _checkpoints(trainer.args)
-        steps = gather_object([step for step in found if (found[step] / "trainer_state.json").exists()])
-        checkpoint = str(Path(trainer.args.output_dir, f"checkpoint-{max(steps)}")) if steps else None
     trainer.add_callback(_KeepProgress(trainer))
-    with nullcontext() if trainer.args.save_strategy == "no" else saving_on_notice(trainer):
-        trainer.train(resume_from_checkpoint=checkpoint)
+    asked = trainer.args.resume_from_checkpoint
+    with same_job(trainer, asked, is_recipe=True, export=_earlier_export(trainer)) as checkpoint:
+        if checkpoint is True and not hasattr(trainer, "decent"):  # The plain Trainer would take an incomplete one.
+            found = _checkpoints(trainer.args)
+            steps = gather_object([step for step in found if (found[step] / "trainer_state.json").exists()])
+            checkpoint = str(Path(trainer.args.output_dir, f"checkpoint-{max(steps)}")) if steps else None
+        with nullcontext() if trainer.args.save_strategy == "no" else saving_on_notice(trainer):
+            trainer.train(resume_from_checkpoint=checkpoint)
 
 
 def choose_checkpoint(arguments: Any) -> None:
@@ -53,7 +59,7 @@ def choose_checkpoint(arguments: Any) -> None:
 
 
 class _KeepProgress(TrainerCallback):
-    """Keep the Trainer from changing a finished run, and from replacing checkpoints that are ahead of this one."""
+    """Keep the Trainer from changing a finished run."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -69,28 +75,13 @@ class _KeepProgress(TrainerCallback):
             self._trainer.get_batch_samples = lambda *_: ([], None)
             control.should_training_stop = True
             args.save_strategy = SaveStrategy.NO
-        if args.resume_from_checkpoint is not True and args.save_strategy != "no":
-            _set_aside(args, state.global_step)
 
 
-def _set_aside(arguments: Any, start: int) -> None:
-    """Move the checkpoints after step `start` to a subfolder that has the same name on all hosts. Collective."""
-    ahead = [path for step, path in _checkpoints(arguments).items() if step > start]
-    # push_to_hub skips names that start with an underscore.
-    if names := gather_object([time.strftime("_before_%Y-%m-%d_%H-%M-%S")] if ahead else []):
-        folder = Path(arguments.output_dir, names[0])
-        with one_first():
-            for path in ahead:
-                folder.mkdir(exist_ok=True)
-                with suppress(FileNotFoundError):  # Another rank shares this disk.
-                    path.rename(folder / path.name)
-        if arguments.local_process_index == 0:
-            logger.warning(
-                "Training starts from step %d, so later checkpoints were moved to %s. To continue from them instead, "
-                "move them back on each host and pass --resume_from_checkpoint auto.",
-                start,
-                folder,
-            )
+def _earlier_export(trainer: Any) -> list[str]:
+    """Return the files of the model that an earlier launch has saved in this host's output folder."""
+    folder = Path(trainer.args.output_dir)
+    weights = [path.name for pattern in _WEIGHTS.split() for path in folder.glob(pattern)]
+    return [*weights, *(name for name in _BESIDE_WEIGHTS.split() if (folder / name).exists())] if weights else []
 
 
 def _checkpoints(arguments: Any) -> dict[int, Path]:

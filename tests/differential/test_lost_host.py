@@ -84,6 +84,17 @@ def test_a_job_continues_from_one_disk(tmp_path, config, exact, inexact, hosts):
 
 
 @long
+@pytest.mark.parametrize("hosts", [(1, 1), (2,)], ids=["two-disks", "one-disk"])
+def test_adapters_resume_with_their_frozen_weights_and_only_in_their_job(tmp_path, hosts):
+    jobs = Jobs(tmp_path, ["ddp+", "zero2+", "zero3+", "fsdp2+", "fsdp2full+"], RECOVERY, hosts)
+    run = jobs.resume(dict.fromkeys(["same", "changed_rate", "changed_base"], lambda job: None))
+    for engine, whole in jobs.whole.items():
+        assert run.results[f"{engine}-same"][0]["losses"] == {step: whole[0]["losses"][step] for step in (5, 6)}, engine
+        assert all("learning_rate" in own["error"] for own in run.results[f"{engine}-changed_rate"])
+        assert all("the base model's weights" in own["error"] for own in run.results[f"{engine}-changed_base"])
+
+
+@long
 def test_the_checkpoints_serve_other_jobs(tmp_path):
     from transformers import LlamaForCausalLM
 

@@ -201,6 +201,16 @@ def test_sharded_configs(method: str | None, layout: str, lora: int, model: str,
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize("layout", ["fsdp2", "zero3"])
+def test_the_export_has_frozen_adapter_weights(layout: str, model: str, tmp_path: Path) -> None:
+    run_sharded(layout, tmp_path, sharded_flags(layout, model, tmp_path, lora=4, freeze_lora_a=True, max_steps=2))
+    saved = load_file(tmp_path / "out" / "adapter_model.safetensors")
+    assert sum("lora_A" in name for name in saved) == sum("lora_B" in name for name in saved) > 0
+    assert all(matrix.any() for matrix in saved.values())
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
 def test_the_flag_overrides_the_block_in_deepspeeds_config(model: str, tmp_path: Path) -> None:
     *given, shipped = sharded_flags("zero3", model, tmp_path, max_steps=2, decent_opt="allreduce")
     config = json.loads(Path(shipped).read_text("utf-8")) | {"decent_opt": {"algorithm": "onebit"}}

@@ -13,12 +13,10 @@ or else from the copy. If neither is intact, it tries the checkpoint before.
 from __future__ import annotations
 
 import json
-import secrets
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
@@ -34,7 +32,13 @@ from decent_opt.communication.hosts import find_hosts
 from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.hugging_face.layout import has_own_parallelism, is_fsdp1, load_options
-from decent_opt.integrations._internal.hugging_face.recovery_copy import COPY, load_schedule, load_weights, save_copy
+from decent_opt.integrations._internal.hugging_face.recovery_copy import (
+    COPY,
+    frozen_adapters,
+    load_schedule,
+    load_weights,
+    save_copy,
+)
 from decent_opt.integrations._internal.hugging_face.resume_check import (
     PARTS,
     PREFIX,
@@ -44,38 +48,20 @@ from decent_opt.integrations._internal.hugging_face.resume_check import (
     is_complete,
     step_of,
 )
-from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
+from decent_opt.integrations._internal.hugging_face.resume_plan import SHARDS, ResumePlan, matching, plan_resume
+from decent_opt.integrations._internal.hugging_face.same_job import RECORD
 from decent_opt.integrations._internal.hugging_face.saving import Saving
 from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.process import process
 from decent_opt.state.saved_options import saved_method
 
-# The files that a resume reads. It can do without all others, such as a tokenizer or a lost rank's random state.
-_SHARDS = (
-    "*global_step*/*_states.pt",
-    "*/decent_rank_*.pt",
-    "*/offloaded_tensors/*",
-    "pytorch_model_fsdp*",
-    "optimizer.bin",
-    "optimizer_*/*",
-)
-_WEIGHTS = ("*model*.safetensors*", "pytorch_model.bin*", "pytorch_model-*.bin")  # only without shards
-_BESIDE_COPY = (STATE_FILE, RUN_FILE, "scaler.pt")
-_STATE = (*_BESIDE_COPY, "optimizer.pt", "scheduler.pt", "latest", f"{PARTS}/*")
-
 
 class _Usable(NamedTuple):
-    """A checkpoint whose files are now where they are needed.
-
-    Attributes:
-        loss: Why it cannot be resumed exactly, if so.
-        uses_copy: Whether the weights come from the copy instead of the framework's files.
-    """
+    """A checkpoint whose files are now where they are needed."""
 
     folder: Path
     manifest: Manifest
-    loss: str | None
-    uses_copy: bool
+    plan: ResumePlan
 
 
 class _Unusable(ConfigError):
@@ -91,15 +77,17 @@ def recovery_for(trainer: Any) -> Recovery | None:
             if is_on:
                 _check_supported(trainer)
         process.has_recovery |= is_on
-        return Recovery(trainer, run=str(transport.gather(secrets.token_hex(8))[0])) if is_on else None
+        return Recovery(trainer) if is_on else None
 
 
 class Recovery:
     """The saves and the resume of one call of `train`. All public methods are collective."""
 
-    def __init__(self, trainer: Any, run: str) -> None:
+    def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._run = run
+        # The checkpoints of DeepSpeed and FSDP omit the frozen weights of adapters, like those of the base model.
+        has_engine = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
+        self._needs_copy = bool(has_engine and frozen_adapters(trainer.model))
         self._resumed: _Usable | None = None
         self._best: _Usable | None = None  # at the time of the resume
         self._complete: Path | None = None  # the checkpoint that this run has last saved or resumed from
@@ -141,11 +129,11 @@ class Recovery:
         resumed = self._resumed
         with ExitStack() as stack:
             methods: dict[str, Any] = {"_load_best_model": partial(self._load_best_model, trainer._load_best_model)}
-            if resumed is not None and resumed.loss is not None:
+            if resumed is not None:
                 load_optimizer = trainer._load_optimizer_and_scheduler
-                methods["_load_optimizer_and_scheduler"] = partial(self._load_inexactly, resumed, load_optimizer, stack)
+                methods["_load_optimizer_and_scheduler"] = partial(self._load_state, resumed, load_optimizer, stack)
             with replaced(trainer, **methods), replaced(trainer.decent, recovery=self):
-                if resumed is not None and resumed.uses_copy:
+                if resumed is not None and resumed.plan.uses_copy:
                     stack.enter_context(replaced(trainer, _load_from_checkpoint=lambda *_: None))
                     stack.enter_context(replaced(transformers.trainer, deepspeed_load_checkpoint=lambda *_, **__: None))
                 yield
@@ -173,66 +161,61 @@ class Recovery:
                 f"exist: {listed(damaged)}."
             )
 
-        lost = manifest.names.difference(*cast("list[set[str]]", transport.gather(intact)))
-        copy = _matching(manifest.names, f"{COPY}/*")
-        unused = copy | _matching(manifest.names, *_WEIGHTS) if _matching(manifest.names, *_SHARDS) else set()
-        optional = manifest.names - copy - _matching(manifest.names, *_SHARDS, *_WEIGHTS, *_STATE)
-        loss = f"no host has {listed(names)}" if (names := lost - unused - optional) else None
-        if loss is None and copy and manifest.ranks != transport.size and not _can_reshard(self._trainer):
-            loss = f"its shards are for {manifest.ranks} ranks"
-        if loss is None:
-            needed = (manifest.names_of(transport.rank) - unused) | (copy - lost)  # The next loss may need the copy.
-        elif copy:
-            needed = copy | _matching(manifest.names, RANDOM_STATES, *_BESIDE_COPY)
-        else:  # With local steps under DDP, the Trainer's own files hold the average.
-            needed = manifest.names - _matching(manifest.names, f"{PARTS}/*")
-        if names := (needed & lost) - optional:
-            raise _Unusable(f"{folder} must be intact on some host, but none has an undamaged {listed(names)}.")
+        surviving = set[str]().union(*cast("list[set[str]]", transport.gather(intact)))
+        can_reshard = _can_reshard(self._trainer)
+        plan = plan_resume(
+            manifest, surviving, transport.rank, transport.size, can_reshard=can_reshard, needs_copy=self._needs_copy
+        )
+        if plan.missing:
+            raise _Unusable(f"{folder} must be intact on some host, but none has an undamaged {listed(plan.missing)}.")
 
         with agreement(transport):  # First, so that a half-filled folder is never taken for a complete one.
             if transport.rank == sharing[0]:
                 folder.mkdir(exist_ok=True)
                 if own != manifest:
                     manifest.write(folder)
-                for name in optional & lost & checksums.keys():  # Their loaders cope with a missing file.
+                for name in plan.dispensable & checksums.keys():
                     (folder / name).rename(folder / f"{name}.damaged")
-        fetch_files(folder, needed - lost, transport, unusable=manifest.names - intact)
-        return _Usable(folder, manifest, loss, uses_copy=bool(loss and copy))
+        fetch_files(folder, plan.needed, transport, unusable=manifest.names - intact)
+        return _Usable(folder, manifest, plan)
 
     def _continue_run(self, resumed: _Usable) -> str:
         hooks = self._trainer.decent
-        self._run = resumed.manifest.run
         self._complete = resumed.folder
-        if resumed.loss is None:
+        if resumed.plan.why_inexact is None:
             self._tell(f"all ranks resume from {resumed.folder}, with its weights and optimizer state.")
         else:
             origin = "the copy of its weights, with a new optimizer state"
-            if not resumed.uses_copy:
+            if not resumed.plan.uses_copy:
                 origin = "the workers' average, without each worker's own optimizer state"
             self._tell(
-                f"{resumed.folder} cannot be resumed exactly, because {resumed.loss}. Training continues from "
-                f"{origin}. The step, the schedule and the position in the data are restored."
+                f"{resumed.folder} cannot be resumed exactly, because {resumed.plan.why_inexact}. Training continues "
+                f"from {origin}. The step, the schedule and the position in the data are restored."
             )
-        if resumed.uses_copy and resumed.manifest.options:  # Local steps otherwise find them in the optimizer's state.
+        # Local steps otherwise find their options in the optimizer's state.
+        if resumed.plan.uses_copy and resumed.manifest.options:
             requested = load_options(hooks.config, self._trainer.accelerator.state.deepspeed_plugin)
             hooks.config = resolve_method(requested, saved=SavedMethod(resumed.manifest.options)).config
         return str(resumed.folder)
 
-    def _load_inexactly(
+    def _load_state(
         self, resumed: _Usable, load_optimizer: Callable[[str], None], disabled_loaders: ExitStack, checkpoint: str
     ) -> None:
         trainer = self._trainer
         disabled_loaders.close()
-        if resumed.uses_copy:
+        if resumed.plan.uses_copy:
             step = json.loads((resumed.folder / STATE_FILE).read_bytes())["global_step"]
             load_weights(trainer, resumed.folder, seed=step)
             load_schedule(trainer, resumed.folder)
             if trainer.is_deepspeed_enabled:
                 trainer.deepspeed.global_steps = step
         else:
+            if self._needs_copy and matching(resumed.manifest.names, f"{COPY}/*"):
+                load_weights(trainer, resumed.folder, seed=None, only_frozen=True)
             load_optimizer(checkpoint)
-        trainer.decent.resumed_from = checkpoint
-        trainer.decent.resume_without_state()
+        if resumed.plan.why_inexact is not None:
+            trainer.decent.resumed_from = checkpoint
+            trainer.decent.resume_without_state()
 
     def fetch_best(self, folder: Path, transport: Transport) -> bool:
         """Bring the best checkpoint to new hosts too, and return whether it is usable."""
@@ -251,7 +234,7 @@ class Recovery:
         best = self._best
         if (
             best is None
-            or not best.uses_copy
+            or not best.plan.uses_copy
             or best.folder.name != Path(self._trainer.state.best_model_checkpoint).name
         ):
             load()
@@ -267,7 +250,7 @@ class Recovery:
         best = state.best_model_checkpoint
         with self._connect() as transport:
             sharing = ranks_on_disk(folder.parent, transport)
-            if len(sharing) == transport.size:
+            if len(sharing) == transport.size and not self._needs_copy:
                 return False
             if any(transport.gather(folder == self._complete)):  # Overwriting it would leave no checkpoint for a while.
                 return True
@@ -298,10 +281,10 @@ class Recovery:
             fetch_matching(folder, [RANDOM_STATES], transport)
 
         # 2.
-        if shards := _matching(_files_in(folder), *_SHARDS):
-            shards |= _matching(_files_in(folder), f"{PARTS}/*")  # With local steps, these have FSDP2's optimizer.
+        if shards := matching(_files_in(folder), *SHARDS):
+            shards |= matching(_files_in(folder), f"{PARTS}/*")  # With local steps, these have FSDP2's optimizer.
         with saving.step():
-            if any(other != shards for other in transport.gather(shards)):
+            if self._needs_copy or any(other != shards for other in transport.gather(shards)):
                 save_copy(trainer, folder, writes)
 
         # 3.
@@ -324,7 +307,8 @@ class Recovery:
         method = saved_method(hooks.rounds.group) if hooks.apart else None
         options = {} if method is None else dict(method.options)
         now = cast(float, transport.gather(time.time())[0])
-        return Manifest(run=self._run, time=now, options=options, disks=[disk for disk in disks if disk])
+        run = self._trainer.state.stateful_callbacks[RECORD]["run"]
+        return Manifest(run=run, time=now, options=options, disks=[disk for disk in disks if disk])
 
     def _connect(self) -> closing[Transport]:
         return closing(connect(None, self._trainer.args.ddp_timeout, cpu_only=True))
@@ -404,10 +388,6 @@ def _writing_on_each_disk(trainer: Any, writes: bool) -> Iterator[list[Callable[
 def _files_in(folder: Path) -> set[str]:
     files = (path for path in folder.rglob("*") if path.is_file() and not path.name.startswith((".decent_", ".seen-")))
     return {str(path.relative_to(folder)) for path in files} - {MANIFEST}
-
-
-def _matching(names: Iterable[str], *patterns: str) -> set[str]:
-    return {name for name in names if any(fnmatchcase(name, pattern) for pattern in patterns)}
 
 
 def _remove(folder: Path) -> None:

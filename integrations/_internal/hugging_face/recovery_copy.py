@@ -30,6 +30,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
+from decent_opt.monitoring.announcements import say
 from decent_opt.state.buffer_rules import persistent_buffers
 
 COPY = "recovery"
@@ -53,23 +54,32 @@ def save_copy(trainer: Any, folder: Path, writes: bool) -> None:
 
 
 @torch.no_grad()
-def load_weights(trainer: Any, folder: Path, seed: int | None) -> None:
+def load_weights(trainer: Any, folder: Path, seed: int | None, only_frozen: bool = False) -> None:
     """Load the copy into a prepared model and its master weights. Collective.
 
     Args:
         seed: That of the dithering, or None to leave it out. All ranks pass the same, so that replicas stay equal.
+        only_frozen: Whether to load only the frozen weights of adapters.
     """
-    engine = trainer.deepspeed if trainer.is_deepspeed_enabled else None
+    engine = trainer.deepspeed if trainer.is_deepspeed_enabled and not only_frozen else None
     generator = None if seed is None else torch.Generator().manual_seed(seed)
-    targets = _saved_tensors(trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False))
+    model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+    targets = _saved_tensors(model)
+    frozen = frozen_adapters(model)
     with raise_on_all_ranks():
         files: list[Any] = [safe_open(path, "pt") for path in (folder / COPY / "model").glob("weights-*.safetensors")]
         sources = {name: file for file in files for name in file.keys()}  # noqa: SIM118
+        absent = frozen.keys() - sources.keys()  # Version 0.5.0 did not save them.
+        targets = {name: target for name, target in targets.items() if name not in absent}
         saved = {(name, tuple(file.get_slice(name).get_shape())) for name, file in sources.items()}
         own = {(name, tuple(getattr(target, "ds_shape", target.shape))) for name, target in targets.items()}
         for name, shape in sorted(saved ^ own):
             raise ConfigError(f"The model must match {str(folder)!r}, but only one has {name} with the shape {shape}.")
+    if absent and trainer.args.process_index == 0:
+        say(f"{folder / COPY} lacks the frozen {min(absent)}, so your script must create the same values as before.")
     for name, target in targets.items():
+        if only_frozen and name not in frozen:
+            continue
         weight = sources[name].get_tensor(name)
         with _gathered([target], modifier_rank=0):
             local = _local(target)
@@ -106,20 +116,29 @@ def dither_(master: Tensor, dtype: torch.dtype, generator: torch.Generator) -> N
         values.view(torch.int32).add_(offsets.to(values.device) * was_rounded)
 
 
+def frozen_adapters(model: nn.Module) -> dict[str, Tensor]:
+    """Return the frozen weights of PEFT's adapters, which may be random, unlike those of the base model."""
+    adapters = set(getattr(model, "peft_config", ()))
+    frozen = {name: parameter for name, parameter in model.named_parameters() if not parameter.requires_grad}
+    return {unwrapped_name(name): parameter for name, parameter in frozen.items() if adapters & set(name.split("."))}
+
+
+def unwrapped_name(name: str) -> str:
+    """Return a tensor's name without the wrappers of `torch.compile` and activation checkpointing."""
+    return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
+
+
 def _saved_tensors(model: nn.Module) -> dict[str, Tensor]:
     """Return the tensors of the copy. A tied weight appears once, and PEFT's frozen base model not at all."""
     free_gathered(model)
     has_adapters = is_peft_model(model)
     parameters = {name: p for name, p in model.named_parameters() if p.requires_grad or not has_adapters}
-    return {_unwrapped(name): tensor for name, tensor in (parameters | persistent_buffers(model)).items()}
+    tensors = {unwrapped_name(name): tensor for name, tensor in (parameters | persistent_buffers(model)).items()}
+    return tensors | frozen_adapters(model)
 
 
 def _local(tensor: Tensor) -> Tensor:
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
-
-
-def _unwrapped(name: str) -> str:
-    return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")
 
 
 def _whole_weights(model: nn.Module, uses_fsdp: bool) -> Iterator[tuple[str, Tensor]]:
@@ -128,7 +147,9 @@ def _whole_weights(model: nn.Module, uses_fsdp: bool) -> Iterator[tuple[str, Ten
     if uses_fsdp:
         from decent_opt.integrations._internal.fsdp.export import export_weights
 
-        yield from ((_unwrapped(name), weight) for name, weight in export_weights(model) if _unwrapped(name) in tensors)
+        yield from (
+            (unwrapped_name(name), weight) for name, weight in export_weights(model) if unwrapped_name(name) in tensors
+        )
         return
     for batch in batched(tensors.items(), lambda item: getattr(item[1], "ds_numel", 0), _GATHER_ELEMENTS):
         # Leaving the context would release the parameters that ZeRO-3 keeps gathered.
@@ -161,7 +182,7 @@ def _write_model(model: Any, weights: Iterator[tuple[str, Tensor]], folder: Path
     if adapters:  # PEFT's own file has other names, and needs all names of a tied weight.
         by_id = {id(tensor): adapters[name] for name, tensor in _saved_tensors(model).items()}
         named = model.named_parameters(remove_duplicate=False)
-        adapters |= {_unwrapped(name): by_id[id(parameter)] for name, parameter in named if id(parameter) in by_id}
+        adapters |= {unwrapped_name(name): by_id[id(parameter)] for name, parameter in named if id(parameter) in by_id}
         options = {"selected_adapters": model.active_adapters, "save_embedding_layers": False}
         model.save_pretrained(folder, state_dict=adapters, **options)
         return

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import torch
 import transformers.trainer
+from accelerate import Accelerator
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -207,7 +208,8 @@ class TrainerHooks:
             return get_state_dict(model, **options)
 
         with ExitStack() as stack:
-            if accelerator.is_fsdp2:
+            # A script's own `get_state_dict` decides what is saved.
+            if accelerator.is_fsdp2 and getattr(get_state_dict, "__func__", None) is Accelerator.get_state_dict:
                 stack.enter_context(replaced(accelerator, get_state_dict=gather))
             if args.save_on_each_node and not is_fsdp1(accelerator):  # With FSDP1, only global rank 0 has the weights.
                 stack.enter_context(written_where_asked(accelerator.unwrap_model(self.model, keep_torch_compile=False)))

@@ -1,7 +1,8 @@
 """Train on hosts that have their own disks, and continue from the last checkpoint that each host sees.
 
 A scenario is ENGINE-LABEL, and its files are in SCENARIO/diskN. With a + after the engine it trains LoRA adapters, with
-++ also the embeddings, and with a ! it runs an Accelerate loop instead of the Trainer.
+++ also the embeddings, and with a ! it runs an Accelerate loop instead of the Trainer. The adapters have one frozen
+matrix, which differs in every launch. The label `changed_rate` or `changed_base` changes the job.
 The variable OPTIONS has further training arguments.
 """
 
@@ -113,15 +114,19 @@ def train(scenario, disk, resumes):
     options |= {"learning_rate": 1e-3, "report_to": "none", "disable_tqdm": True, "dataloader_pin_memory": False}
     fsdp = {"cpu_ram_efficient_loading": False} | ({"state_dict_type": "FULL_STATE_DICT"} if "full" in engine else {})
     options |= pretrained.engine_options(engine.rstrip("+!").removesuffix("full"), **fsdp)
+    label = scenario.name.partition("-")[2].rstrip("01")
+    options |= {"alone": {"gradient_accumulation_steps": 2}, "changed_rate": {"learning_rate": 1}}.get(label, {})
     arguments = transformers.TrainingArguments(str(disk), **options | json.loads(os.environ.get("OPTIONS", "{}")))
-    torch.manual_seed(0)
+    torch.manual_seed(int(label == "changed_base"))
     config = transformers.LlamaConfig(**SHAPE, tie_word_embeddings=True, attention_dropout=0.1)
     model = transformers.LlamaForCausalLM(config)
     if "+" in engine:
         import peft
 
         tied = {"modules_to_save": ["embed_tokens", "lm_head"], "ensure_weight_tying": True} if "++" in engine else {}
+        torch.manual_seed(int(resumes))
         model = peft.get_peft_model(model, peft.LoraConfig(r=2, **tied))
+        model.get_decoder().layers[0].self_attn.v_proj.lora_A.requires_grad_(False)
     frozen = model.get_decoder().layers[0].mlp.up_proj.requires_grad_(False)
     watch = Watch(scenario)
     data = [{"input_ids": row, "labels": row} for row in ROWS]
@@ -134,7 +139,6 @@ def train(scenario, disk, resumes):
         Path("archive").symlink_to(disk)
         forbid_writes("archive/")
         named = {"always": True, "readonly": "archive/checkpoint-4", "typo": str(disk / "checkpoint-40")}
-        label = scenario.name.partition("-")[2].rstrip("01")
         trainer.train(resume_from_checkpoint=named.get(label, get_last_checkpoint(disk)))
     except CheckpointException as error:
         return {"error": str(error)}
