@@ -130,6 +130,10 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
             "Register the hooks without gathering the model.",
         ),
     ],
+    "With TRL's precompute_ref_log_probs": [
+        ("trl.trainer.dpo_trainer.DPOTrainer", "_precompute_ref_logps", "Copy the result to every host's cache."),
+        ("trl.trainer.kto_trainer.KTOTrainer", "_precompute_ref_logps", "Do the same for KTO."),
+    ],
     "When a sharded model needs them": [
         (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_reduce", "Quantize the reduce-scatter and HSDP's all-reduce."),
         (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_all_gather", "Gather weights through the cache."),

@@ -40,6 +40,7 @@ EXEMPT = {
     *("_can_copy_back_from_cpu_adam", "_opt_called", "_reset_iter_state"),
     *("_foreach_supported_types", "_is_accelerate_prepared", "_load_pretrained_model", "_orig_mod"),
     *("_host_emptyCache", "_post_init_method", "_profiler_enabled", "_step_supports_amp_scaling"),
+    *("_fingerprint", "_get_cache_file_path", "_precompute_ref_logps"),
     # No integration uses these: `decent-opt plan` and a recipe read them as they build their model.
     *("_compatible_flash_implementations", "_from_config", "_no_split_modules"),
 }

@@ -17,6 +17,7 @@ from trl.chat_template_utils import get_training_chat_template
 
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.reference_cache import share_reference_cache
 from decent_opt.recipes.support.chat_fields import Fields
 from decent_opt.recipes.support.chat_formats import CONVERSATIONS, Chat, to_chat, to_text
 from decent_opt.recipes.support.chat_tables import rows_in
@@ -49,6 +50,7 @@ def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) ->
         ConfigError: On every rank, if an input is missing or invalid on any host.
     """
     choose_checkpoint(arguments)
+    share_reference_cache(arguments)  # With `--decent_opt off`, no mixin does this.
     with one_first():
         if arguments.decent_opt != "off":
             DecentConfig.load(arguments.decent_opt)
