@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
 
+from decent_opt.recipes.support.rows import SpelledFloat
 from decent_opt.recipes.support.tables import cell_text
 
 TEXT_PARTS = ("text", "input_text", "output_text")
@@ -83,7 +84,7 @@ class Fields(dict[str, Any]):
 def decoded(value: Any, key: str) -> Any:
     """Parse nested JSON that was stored as a string, as exports from tables and OpenAI's `arguments` have it."""
     try:
-        return json.loads(value) if isinstance(value, str) else value
+        return json.loads(value, parse_float=SpelledFloat) if isinstance(value, str) else value
     except json.JSONDecodeError:
         raise ValueError(f"{key!r} must be JSON, got the text {value!r:.60}") from None
 

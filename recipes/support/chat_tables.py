@@ -7,17 +7,18 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.support.chat_formats import ANSWERS, CONVERSATIONS, PROMPTS
 from decent_opt.recipes.support.chat_messages import ROLES
-from decent_opt.recipes.support.files import ending, find, text_of
+from decent_opt.recipes.support.files import ending, find, is_plain, text_of
 from decent_opt.recipes.support.preferences import SIDES
-from decent_opt.recipes.support.rows import HEADER_WITHIN, Row, csv_rows
-from decent_opt.recipes.support.tables import each_object
+from decent_opt.recipes.support.rows import HEADER_WITHIN, Row, SpelledFloat, csv_lines
+from decent_opt.recipes.support.tables import each_object, plain_lines
 
 CSV = (".csv", ".tsv", ".tab")
 KNOWN_COLUMNS = {*CONVERSATIONS, *PROMPTS, *ANSWERS, "text"}.union(*SIDES)
@@ -44,8 +45,10 @@ def rows_in(data: Sequence[str]) -> Iterator[Row]:
 def _csv_objects(file: Path, encoding: str) -> Iterator[Row]:
     has_rows = False
     try:
-        text = text_of(file, encoding).replace("\r\n", "\n")
-        for place, cells in csv_rows(text, _column_names(text)):
+        read = partial(plain_lines, file)
+        if encoding or not is_plain(file):
+            read = partial(io.StringIO, text_of(file, encoding), newline=None)
+        for place, cells in csv_lines(read, _column_names(read())):
             has_rows = True
             yield f"{place} of {file}", {name: _cell_value(place, name, cell) for name, cell in cells.items()}
     except ConfigError:
@@ -56,9 +59,9 @@ def _csv_objects(file: Path, encoding: str) -> Iterator[Row]:
         raise ConfigError(f"{file} has no rows")
 
 
-def _column_names(text: str) -> list[str]:
+def _column_names(lines: Iterator[str]) -> list[str]:
     """Return the header, which is the first row with the most known names, under any delimiter."""
-    top = text[: csv.field_size_limit()][: 2**20]
+    top = "".join(islice(chain.from_iterable(lines), min(csv.field_size_limit(), 2**20)))
     candidates: list[list[str]] = []
     for delimiter in ",;\t|":
         reader = csv.reader(io.StringIO(top, newline=""), delimiter=delimiter, skipinitialspace=True)
@@ -75,7 +78,7 @@ def _cell_value(place: str, column: str, cell: str) -> Any:
     if not _MESSAGES.match(cell):
         return cell
     with suppress(ValueError, RecursionError):
-        return json.loads(cell)
+        return json.loads(cell, parse_float=SpelledFloat)
     with suppress(SyntaxError, TypeError, ValueError):
         return ast.literal_eval(cell)
     raise ValueError(f"{place} must have its messages in {column!r} as JSON, got {cell!r:.60}")

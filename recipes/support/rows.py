@@ -20,6 +20,17 @@ Row = tuple[str, dict[str, Any]]  # "line 7", and its cells by column
 HEADER_WITHIN = 50  # rows to search for the header, which may follow a title and notes
 _WHOLE = re.compile(r"^([+-]?\d+)\.0+$")  # pandas writes 1.0 for 1 if a column has missing values
 _QUOTED = re.compile(r'"(?:[^"]|"")*"')
+_LIST_PER_LINE = re.compile(r"\s*\[.*\][ \t\r]*\n\s*[\[{]")  # A single list would have a comma between the lines.
+
+
+class SpelledFloat(float):
+    """A JSON number whose `str` is its spelling in the file, such as 1.50. In a tool call, it is still a number."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __str__(self) -> str:
+        return self._text
 
 
 def csv_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
@@ -73,7 +84,7 @@ def json_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
 
     Only `columns` are returned, with numbers as they are spelled. Without columns, objects are returned unchanged.
     """
-    if text.lstrip().startswith("["):
+    if text.lstrip().startswith("[") and not _LIST_PER_LINE.match(text):
         entries: Iterable[tuple[str, Any]] = (
             (f"entry {number}", entry) for number, entry in enumerate(_parse("the list", text, columns), 1)
         )
@@ -99,6 +110,8 @@ def json_lines(lines: Iterable[str], columns: Sequence[str]) -> Iterator[Row]:
 
 def _objects(entries: Iterable[tuple[str, Any]], columns: Sequence[str]) -> Iterator[Row]:
     for place, entry in entries:
+        if isinstance(entry, list) and not columns:
+            raise ValueError(f'{place} must be a JSON object, got a list. Wrap each chat as {{"messages": [...]}}.')
         if not isinstance(entry, dict):
             raise ValueError(f"{place} must be a JSON object" + (f" with {' and '.join(columns)}" if columns else ""))
         names = columns_of(list(entry), columns)
@@ -242,10 +255,11 @@ def _quotes_are_text(lines: Iterable[str], header_line: int, separators: int) ->
 
 
 def _parse(place: str, text: str, columns: Sequence[str]) -> Any:
-    number = str if columns else None
+    integer = str if columns else None
+    decimal = str if columns else SpelledFloat
     try:
         return json.loads(
-            text, parse_int=number, parse_float=number, parse_constant=lambda _: None, object_pairs_hook=_once
+            text, parse_int=integer, parse_float=decimal, parse_constant=lambda _: None, object_pairs_hook=_once
         )
     except json.JSONDecodeError as error:
         reason = f"{error.msg} in line {error.lineno}" if place == "the list" else error.msg

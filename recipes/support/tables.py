@@ -4,7 +4,7 @@ import unicodedata
 import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain, islice
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -148,26 +148,24 @@ def _file(file: Path, detail: str, columns: Sequence[str], whole: bool) -> Itera
         return workbook_rows(file, columns, detail)
     is_json = ending(file) in JSON or not columns
     if not whole and not detail and is_plain(file):
-        return _plain_json(file, columns) if is_json else csv_lines(lambda: _lines(file), columns)
+        return _plain_json(file, columns) if is_json else csv_lines(lambda: plain_lines(file), columns)
     text = text_of(file, detail)
     return json_rows(text, columns) if is_json else csv_rows(text, columns)
 
 
-def _lines(file: Path) -> Iterator[str]:
+def plain_lines(file: Path) -> Iterator[str]:
+    """Stream the lines of a file for which `is_plain` is true."""
     with open_plain(file) as stream:
         yield from (line.replace("\ufeff", "") for line in stream)  # as `text_of` does
 
 
 def _plain_json(file: Path, columns: Sequence[str]) -> Iterator[Row]:
     with open_plain(file) as stream:
-        if stream.read(1) == "{":
-            stream.seek(0)
-            lines = (line.replace("\ufeff", "") for line in stream)
-            top = list(islice(lines, 2))
-            if len(top) == 2 and top[0].rstrip().endswith("}") and top[1].startswith("{"):
-                yield from json_lines(chain(top, lines), columns)
-                return
-    yield from json_rows(text_of(file), columns)
+        if stream.read(1024).lstrip().startswith("{"):  # A list may be one huge line.
+            top = list(islice(filter(None, map(str.strip, plain_lines(file))), 2))
+            if len(top) == 2 and top[0].endswith("}") and top[1].startswith("{"):
+                return json_lines(plain_lines(file), columns)
+    return json_rows(text_of(file), columns)
 
 
 def _arrow(file: Path) -> str | None:
@@ -221,7 +219,7 @@ def cell_text(where: str, column: str, cell: Any) -> str:
     if not isinstance(cell, str | int | float) or cell in _FAILED:
         what = cell if isinstance(cell, str) else f"a {type(cell).__name__}"
         raise ValueError(f"{where} must have a string as its {column}, got {what}")
-    text = str(cell)
+    text = str(cell).lower() if isinstance(cell, bool) else str(cell)  # as JSON spells it
     if not text.isascii() and any("\ud800" <= letter <= "\udfff" for letter in text):
         raise ValueError(f"{where} has an unpaired Unicode surrogate in its {column}. The text was probably truncated.")
     if "\r" in text:  # normalize line endings, so that a table saved on Windows reads the same

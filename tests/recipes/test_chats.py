@@ -217,3 +217,57 @@ def test_a_tool_call_needs_no_arguments() -> None:
     answer = ASSISTANT | {"tool_calls": [{"name": "now", "call_id": "1"}], "tool_call_ids": ["1"]}
     (call,) = to_chat({"messages": [USER, answer]}).messages[1]["tool_calls"]
     assert call["function"] == {"name": "now", "arguments": {}}
+
+
+MESSAGES = '[{"role": "user", "content": "Price?"}, {"role": "assistant", "content": VALUE}]'
+
+
+@pytest.mark.parametrize("value", ["1.50", "1e3", "0.12345678901234567890", "12", "true", "false"])
+def test_numbers_and_booleans_stay_as_typed(tmp_path: Path, value: str) -> None:
+    files = {
+        "prompt.jsonl": '{"prompt": "Price?", "completion": VALUE}\n' * 2,
+        "list.json": '[{"instruction": "Price?", "output": VALUE}]',
+        "messages.jsonl": f'{{"messages": {MESSAGES}}}',
+        "encoded.jsonl": json.dumps({"messages": MESSAGES}),
+        "messages.csv": 'messages\n"' + MESSAGES.replace('"', '""') + '"',
+    }
+    for name, text in files.items():
+        (tmp_path / name).write_text(text.replace("VALUE", value), "utf-8")
+        assert chats_of(tmp_path / name)[0].messages[-1]["content"] == value, name
+
+
+@pytest.mark.parametrize("extra", [{"score": 0.5, "final": True}, {"tool_calls": [CALL]}])
+def test_numbers_outside_of_texts_stay_numbers(tmp_path: Path, extra: dict[str, Any]) -> None:
+    file = write_lines(tmp_path / "a.jsonl", [{"messages": [USER, ASSISTANT | extra]}])
+    assert load_chats([str(file)])[0][0]["messages"][-1] == ASSISTANT | extra
+
+
+@pytest.mark.parametrize(
+    ("text", "place"),
+    [
+        ("LIST\nLIST\n", "line 1"),
+        ("\r\nLIST \r\n\r\nLIST", "line 2"),
+        ('LIST\n{"messages": LIST}', "line 1"),
+        ('{"messages": LIST}\nLIST', "line 2"),
+        ("[LIST,\nLIST]", "entry 1"),
+    ],
+)
+def test_a_bare_list_of_messages_is_told_its_key(tmp_path: Path, text: str, place: str) -> None:
+    (tmp_path / "a.jsonl").write_text(text.replace("LIST", json.dumps([USER, ASSISTANT])), "utf-8")
+    with pytest.raises(ConfigError, match=f'{place} must be a JSON object, got a list. Wrap each chat as ."messages"'):
+        chats_of(tmp_path / "a.jsonl")
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.csv", 'prompt,completion\na,"b\nc"\nd,e'),
+        ("a.csv.gz", '\ufeffprompt;completion\r\na;"b\r\nc"\r\nd;e'),
+        ("a.tsv", 'prompt\tcompletion\na\t"b\nc"\nd\te'),
+        ("a.jsonl", '\n{"prompt": "a", "completion": "b\\nc"}\n\n {"prompt": "d", "completion": "e"}'),
+    ],
+)
+def test_chat_files_are_streamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, text: str) -> None:
+    monkeypatch.setattr("decent_opt.recipes.support.files.LARGEST", 1)  # No file may be read whole.
+    (tmp_path / name).write_bytes(gzip.compress(text.encode()) if name.endswith(".gz") else text.encode())
+    assert [chat.messages[-1]["content"] for chat in chats_of(tmp_path / name)] == ["b\nc", "e"]
