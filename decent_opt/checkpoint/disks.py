@@ -31,6 +31,7 @@ _SAVE_ID = ".decent_save"
 _COPIES = ".decent_copies"
 _LONG_BYTES = 10**8  # 8 s at 100 Mbit/s
 _LISTED = 8  # names in a message
+_START_OVER = "To start over, use a new output folder, or delete the old one on every host."
 
 
 class _File(NamedTuple):
@@ -126,8 +127,8 @@ def lost_files(folder: Path, names: Collection[str]) -> ConfigError:
     """Return the error for files that no host has."""
     return ConfigError(
         f"The checkpoint in {str(folder)!r} must be complete on the hosts' disks together, but none has "
-        f"{listed(names)}. Bring back the disk with these files. A Trainer survives a lost disk if it saves and "
-        'resumes with {"recovery": true}.'
+        f"{listed(names)}. Bring back the disk with these files. {_START_OVER} A Trainer survives a lost disk if it "
+        'saves and resumes with {"recovery": true}.'
     )
 
 
@@ -147,7 +148,7 @@ def _usable_files(folder: Path, names: set[str], transport: Transport) -> list[d
     if len(ranks := {other: rank for rank, (other, _) in enumerate(answers) if other}) > 1:
         raise Disagreement(
             f"The checkpoint in {str(folder)!r} must come from one save, got different ones on ranks "
-            f"{sorted(ranks.values())}. Resume from a checkpoint that these hosts have saved together."
+            f"{sorted(ranks.values())}. Resume from a checkpoint that these hosts have saved together. {_START_OVER}"
         )
     shared = [(file.mtime_ns, name) for _, files in answers for name, file in files.items() if file.copied_mtime_ns]
     newest = {name: mtime_ns for mtime_ns, name in sorted(shared)}

@@ -8,7 +8,7 @@ import pytest
 
 from decent_opt.checkpoint import copying, disks
 from decent_opt.communication import connect
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.testing import run_ranks
 
 pytestmark = pytest.mark.timeout(60)
@@ -78,3 +78,16 @@ def test_a_chunk_that_is_damaged_on_its_way_leaves_no_file(tmp_path, monkeypatch
     write(tmp_path, {"a/model": "0123456789"})
     assert all("model arrived damaged" in error for error in fetch(tmp_path, ("a", []), ("b", ["model"])))
     assert [path.name for path in (tmp_path / "b").iterdir()] == [".decent_copies"]
+
+
+def test_an_unusable_checkpoint_says_how_to_start_over(tmp_path):
+    advice = "To start over, .* on every host"
+    with pytest.raises(ConfigError, match=advice):
+        raise disks.lost_files(tmp_path, ["model"])
+
+    def run(rank):
+        with pytest.raises(Disagreement, match=advice):
+            disks.fetch_files(tmp_path / str(rank), [], connect())
+
+    write(tmp_path, {"0/.decent_save": "one", "1/.decent_save": "another"})
+    run_ranks(run, 2, "loopback")

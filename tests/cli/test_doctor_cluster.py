@@ -126,3 +126,21 @@ def test_the_bandwidth_is_that_of_the_link(tmp_path: Path) -> None:
     rates = re.findall(r"([0-9.]+) Mbit/s per host", said)
     assert len(rates) == 2 and all(25 < float(rate) < 55 for rate in rates), said
     assert "Verdict: the network is slow" in said
+
+
+@pytest.mark.parametrize(
+    ("bandwidth", "link_bits", "has_nccl", "expected"),
+    [
+        (Bandwidth(327e6), 5.44e9, False, "only 327 Mbit/s per rank, but send and receive 5.44 Gbit/s"),
+        (Bandwidth(3e9), 20e9, False, "busy CPUs"),
+        (Bandwidth(1e9), 10e9, True, "NCCL_SOCKET_IFNAME"),
+        (Bandwidth(UNCERTAIN_BITS_PER_GPU), 25e9, True, "NCCL_SOCKET_IFNAME"),
+        (Bandwidth(1e9), 2e9, False, "the network is slow"),
+        (Bandwidth(2e7), 1e8, False, "the network is slow"),  # by either measurement
+        (Bandwidth(1e9, is_lower_bound=True), 10e9, False, "the gain depends"),
+    ],
+)
+def test_verdict_names_a_gap_between_its_measurements(
+    bandwidth: Bandwidth, link_bits: float, has_nccl: bool, expected: str
+) -> None:
+    assert expected in cluster_checks.verdict(bandwidth, has_nccl, False, [], link_bits)

@@ -40,6 +40,7 @@ from decent_opt.topology import make_topology
 
 # A rule of thumb: eight GPUs that share 10 Gbit/s are below it, and eight that share 25 Gbit/s are above.
 SLOW_BITS_PER_GPU = 2e9
+_LARGE_GAP = 3  # A rule of thumb: a collective's own overhead costs less than this factor of a link's bandwidth.
 _ONE_WAIT = 120.0  # seconds that a rank waits for another, which may still be importing torch
 _ALL_IN_ALL = 300.0
 _MAX_NAMED = 4  # hosts in one list
@@ -91,18 +92,22 @@ def report(device: torch.device) -> bool:
         if problems:
             _print(transport, f"\nVerdict: these hosts cannot train together. {' '.join(problems)}")
         else:
-            bandwidth = _measure(transport, list(hosts.values()), device) if len(hosts) > 1 else None
-            _print(transport, f"\nVerdict: {verdict(bandwidth, has_nccl, any(unused_rdma.values()), different)}")
+            bandwidth, link_bits = _measure(transport, list(hosts.values()), device) if len(hosts) > 1 else (None, 0.0)
+            text = verdict(bandwidth, has_nccl, any(unused_rdma.values()), different, link_bits)
+            _print(transport, f"\nVerdict: {text}")
         transport.gather(None)  # torchrun would end rank 0 as soon as another one fails.
     return not problems
 
 
-def verdict(bandwidth: Bandwidth | None, has_nccl: bool, has_unused_rdma: bool, different: Sequence[str]) -> str:
+def verdict(
+    bandwidth: Bandwidth | None, has_nccl: bool, has_unused_rdma: bool, different: Sequence[str], link_bits: float = 0.0
+) -> str:
     """Return what to do next.
 
     Args:
         bandwidth: The bandwidth between hosts, or None if there is only one.
         different: The software whose versions differ between hosts.
+        link_bits: The bits per second and rank that send and receive have reached, or 0 if unknown.
     """
     if bandwidth is None:
         return "all ranks are on one host, so no network was measured. Start this command on all hosts at once."
@@ -120,6 +125,12 @@ def verdict(bandwidth: Bandwidth | None, has_nccl: bool, has_unused_rdma: bool, 
             f"fix RDMA first, as described at the top, and run this check again. The network gives {measured} "
             f"now, and RDMA beats any compression. If you cannot fix it, try {_COMPARE}."
         )
+    elif link_bits >= max(_LARGE_GAP * bits_per_gpu, SLOW_BITS_PER_GPU) and not is_lower_bound:
+        cause = "busy hosts or a wrong NCCL_SOCKET_IFNAME" if has_nccl else "busy CPUs"
+        text = (
+            f"the all-gather reached only {measured}, but send and receive {_rate(link_bits)}, so the limit may be "
+            f"{cause} rather than the network. Repeat this check on idle hosts; {_COMPARE} measures the gain."
+        )
     elif has_nccl and bits_per_gpu >= UNCERTAIN_BITS_PER_GPU:
         text = (
             f"with {measured}, the gain depends on your model and batch size. From {_rate(UNCERTAIN_BITS_PER_GPU)} to "
@@ -135,8 +146,8 @@ def verdict(bandwidth: Bandwidth | None, has_nccl: bool, has_unused_rdma: bool, 
     return text
 
 
-def _measure(transport: Transport, hosts: list[list[int]], device: torch.device) -> Bandwidth:
-    """Print the measurements between hosts, and return the bandwidth that the launcher would find."""
+def _measure(transport: Transport, hosts: list[list[int]], device: torch.device) -> tuple[Bandwidth, float]:
+    """Print the measurements, and return the bandwidth that the launcher would find and `verdict`'s `link_bits`."""
 
     def max_over_ranks(values: list[float]) -> list[float]:
         return [max(column) for column in zip(*cast("list[list[float]]", transport.gather(values)), strict=True)]
@@ -154,7 +165,8 @@ def _measure(transport: Transport, hosts: list[list[int]], device: torch.device)
         _row(transport, "latency", f"{rounded(1e3 * link.latency)} ms")
         if size > 1:
             _row(transport, "inside a host", f"{_rate(8 * link.inside)} in an all-reduce")
-    return bandwidth
+        return bandwidth, 8 * link.rate / size
+    return bandwidth, 0.0
 
 
 def _compared(transport: Transport, hosts: Mapping[str, list[int]], own: Mapping[str, str]) -> dict[str, ByHost]:

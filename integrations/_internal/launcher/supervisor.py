@@ -87,7 +87,11 @@ def report_if_inactive(marker: str, command: Sequence[str], code: int | None = N
         return
     if "active" in events or ("rank" not in events and _may_be_remote(command)):
         return
-    if not code:
+    if not code and "rank" in events:  # The ranks have loaded decent-opt, so PYTHONPATH is not the cause.
+        cause = "The command" if code == 0 else "If the command failed, read its own error. Otherwise, it"
+        advice = f"{cause} trained no model on several processes with a supported engine."
+        print(f"decent-opt: never became active on this host, although it was loaded. {advice}", file=sys.stderr)
+    elif not code:
         advice = ADVICE if code == 0 else f"If the command failed, read its own error first. {ADVICE}"
         print(f"decent-opt: never became active on this host, so nothing was compressed. {advice}", file=sys.stderr)
     elif "rank" in events:

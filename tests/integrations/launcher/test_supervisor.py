@@ -144,7 +144,7 @@ def test_exits_with_signal_of_command(tmp_path: Path, number: signal.Signals) ->
     ("command", "events", "messages"),
     [
         (["true"], "", "decent-opt: never became active on this host"),
-        (["false"], "rank\n", "decent-opt: never became active on this host, so nothing was compressed. If the"),
+        (["false"], "rank\n", "decent-opt: never became active on this host, although it was loaded. If the"),
         (["false"], "rank\nmissing:2,3\n", "decent-opt: the job failed because ranks [2, 3] did not start under"),
         (["false"], "rank\nmissing:2,3\nmissing:\nactive\n", ""),  # They were only late.
         (["true"], "rank\nactive\nrank\n", ""),
@@ -185,3 +185,12 @@ def test_accelerate_cleans_deepspeeds_file_even_without_a_watcher(tmp_path: Path
     environment = os.environ | {"PYTHONPATH": BOOTSTRAP, MARKER: os.devnull}
     subprocess.run([sys.executable, "accelerate", "launch"], cwd=tmp_path, env=environment, check=True, timeout=60)
     assert (tmp_path / ".deepspeed_env").read_text("utf-8") == "A=1\n"
+
+
+@pytest.mark.parametrize(("events", "code"), [("rank", None), ("rank", 0), ("rank", 1), ("", None), ("", 0)])
+def test_pythonpath_is_blamed_only_if_no_rank_has_loaded_us(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], events: str, code: int | None
+) -> None:
+    (tmp_path / "marker").write_text(events, "ascii")
+    supervisor.report_if_inactive(str(tmp_path / "marker"), ["torchrun"], code)
+    assert ("PYTHONPATH" in capsys.readouterr().err) == (not events)
