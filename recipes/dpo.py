@@ -64,7 +64,8 @@ def train(settings: Settings, arguments: Arguments) -> None:
         freeze_random_factors(trainer.model.named_parameters())  # (*)
     if len(trainer.train_dataset) == 0:
         raise ConfigError(f"--max_length must leave room for an answer, got {arguments.max_length}. Increase it.")
-    trainer.accelerator.print(f"Training on {len(trainer.train_dataset)} pairs.")
+    noun = "pair" if len(trainer.train_dataset) == 1 else "pairs"
+    trainer.accelerator.print(f"Training on {len(trainer.train_dataset)} {noun}.")
 
     train_resumably(trainer)  # calls `trainer.train`; on SIGTERM, it saves a checkpoint and exits
     if test_set is not None:

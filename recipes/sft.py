@@ -65,7 +65,8 @@ def train(settings: Settings, arguments: Arguments) -> None:
     if len(trainer.train_dataset) == 0:
         raise ConfigError(f"--max_length must leave room for an answer, got {arguments.max_length}. Increase it.")
     kind = "texts" if is_raw(train_set) else "chats"
-    trainer.accelerator.print(f"Training on {len(train_set)} {kind}. The loss covers {loss_covers(trainer, kind)}.")
+    noun = kind.removesuffix("s") if len(train_set) == 1 else kind
+    trainer.accelerator.print(f"Training on {len(train_set)} {noun}. The loss covers {loss_covers(trainer, kind)}.")
 
     train_resumably(trainer)  # calls `trainer.train`; on SIGTERM, it saves a checkpoint and exits
     if test_set is not None:

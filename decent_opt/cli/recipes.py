@@ -47,19 +47,21 @@ def copy(
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None
-    for path in written:
-        typer.echo(f"{path}")
+    entries = dict.fromkeys("".join(path.relative_to(folder).as_posix().partition("/")[:2]) for path in written)
+    typer.echo(f"Copied {', '.join(entries)} to {folder.resolve()}.")
     recipe = catalogue.RECIPES[name]
-    typer.echo("\nIt requires decent-opt[recipes]" + "".join(f", {need}" for need in recipe.needs) + ". Run it with:\n")
+    typer.echo("It requires decent-opt[recipes]" + "".join(f", {need}" for need in recipe.needs) + ". Run it with:\n")
     if folder != Path():
         typer.echo(f"    cd {folder}")
-    _print_commands(recipe)
+    _print_commands(recipe, max_jobs=1)
+    if len(recipe.jobs) > 1:
+        typer.echo("\n`decent-opt recipes` lists the other jobs.")
     if absent := catalogue.missing(name):
         typer.echo(f"\nNot installed here: {', '.join(absent)}")
 
 
-def _print_commands(recipe: Recipe) -> None:
-    for job in recipe.jobs:
+def _print_commands(recipe: Recipe, max_jobs: int | None = None) -> None:
+    for job in recipe.jobs[:max_jobs]:
         typer.echo(f"  {job.about}\n  ({job.cluster}):")
         *starts, _plan = job.commands
         typer.echo("    " + "\n      or\n    ".join(starts))

@@ -19,7 +19,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from decent_opt.config.fields import DecentConfig
-from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES, options_to_save
+from decent_opt.config.method import LAUNCHER_DEFAULT, REQUESTED, TITLES, options_to_save
 from decent_opt.config.method_rules import SHARDING_OPTIONS, SPARSE
 from decent_opt.monitoring import announcements, job_sinks, job_times
 from decent_opt.monitoring.advice import VERY_SLOW, advice_for_run, foreign_traffic_notice, remedies_for_waiting
@@ -428,17 +428,17 @@ class RunReport:
         return self._method
 
     def _announce(self, method: Method) -> None:
-        """Print the method and the reason, below the launcher's line if it has one for this model."""
+        """Print the method and the reason for an automatic choice, below the launcher's line for this model, if any."""
         network = self._network
-        reason = f"chosen because {method.reason}"
+        reasons = [] if method.reason == REQUESTED else [f"chosen because {method.reason}"]
         run = describe_run(method, network, self.is_sharded, self._emulates_hosts)
         lines = announcements.take_lines(self, method.algorithm)
         if self._prints and lines:
-            lines[-1] = with_details(lines[-1], f"this method was {reason}", run)
+            lines[-1] = with_details(lines[-1], *(f"this method was {reason}" for reason in reasons), run)
         elif self._prints:
             is_exact = method.is_lossless and method.weight_share == 1
             title = "lossless all-reduce" if is_exact else TITLES[method.algorithm]
-            lines = [with_details(f"{title}, {reason}", run)]
+            lines = [with_details(", ".join([title, *reasons]), run)]
         for line in lines:
             announcements.say(line)
         values = {"algorithm": method.algorithm, "bits": None if method.is_lossless else method.bits}

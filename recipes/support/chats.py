@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from decent_opt.errors import ConfigError
+from decent_opt.monitoring.wording import format_count
 from decent_opt.recipes.support.bad_answers import BadAnswers
 from decent_opt.recipes.support.chat_formats import Chat, RawText, to_chat
 from decent_opt.recipes.support.chat_tables import rows_in
@@ -175,9 +176,11 @@ class _Report:
         if world()[0] != 0:
             return
         if self.raw_rows:
-            print(f"Read {self.raw_rows} rows as raw text, without adding a chat template (see --text_format).")
+            rows = format_count(self.raw_rows, "row")
+            print(f"Read {rows} as raw text, without adding a chat template (see --text_format).")
         if self.wrapped_rows:
-            print(f"Read {self.wrapped_rows} rows of strings as chats. For no chat template, pass --text_format raw.")
+            rows = format_count(self.wrapped_rows, "row")
+            print(f"Read {rows} of strings as chats. For no chat template, pass --text_format raw.")
 
 
 def _readings(

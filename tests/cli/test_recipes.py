@@ -34,7 +34,8 @@ def test_copy_prints_files_and_launch_command(name: str, tmp_path: Path) -> None
     result = runner.invoke(app, ["recipes", "copy", name, "--to", str(tmp_path / "new")])
     assert result.exit_code == 0, result.output
     lines = result.output.splitlines()
-    assert lines[: len(files_of(name))] == [str(tmp_path / "new" / file) for file in files_of(name)]
+    assert all(entry.name in lines[0] for entry in (tmp_path / "new").iterdir())
+    assert len(lines) <= 15
     assert all((tmp_path / "new" / file).is_file() for file in files_of(name))
     assert f"cd {tmp_path / 'new'}" in result.output
     for text in (*RECIPES[name].launches, *RECIPES[name].needs):

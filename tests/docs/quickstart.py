@@ -29,7 +29,7 @@ def check_command(line: str, folder: Path, run: Callable[[list[str]], str]) -> N
     loss = r"step 40: loss (\S+)"
     assert _numbers(loss, printed) == pytest.approx(_numbers(loss, OUTPUT), abs=0.003)
     if line == LAUNCHED:
-        assert "because the options ask for it" in printed
+        assert "chosen because" not in printed
         assert "shards on 2 hosts, emulated on one machine" in printed
         sizes = r"40 steps in total: sent (\S+) MB where plain FSDP2 sends (\S+) MB"
         assert _numbers(sizes, printed) == pytest.approx(_numbers(sizes, OUTPUT), rel=0.03)

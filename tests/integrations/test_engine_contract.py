@@ -20,6 +20,7 @@ from tests.helpers.reports import messages
 from tests.integrations import engine_scripts as scripts
 from tests.integrations.engine_scripts import TRAINING, launched, plain, play, sent_messages
 from tests.integrations.engines import DRIVERS, LR, Megatron, Toy, Zero, launcher
+from tests.integrations.launcher.commands import RUN_LINE
 
 
 @pytest.fixture(scope="module")
@@ -59,8 +60,8 @@ def test_four_bits_train_alike_on_identical_replicas_and_are_announced_once(on_r
     weights, errors, (printed, *others) = zip(*on_ranks(quantized), strict=True)
     assert all(torch.equal(weights[0], other) for other in weights)
     assert 0.01 < errors[0] < 0.15  # The codec's error is 0.1.
-    (announcement,) = [text for text in messages(printed) if "4-bit all-reduce" in text or "chosen because" in text]
-    assert "4-bit all-reduce" in announcement and "chosen because" in announcement
+    (announcement,) = [text for text in messages(printed) if "4-bit all-reduce" in text or RUN_LINE.search(text)]
+    assert "4-bit all-reduce" in announcement and RUN_LINE.search(announcement)
     assert "2 steps in total" in printed
     assert f"where plain {driver.name} sends" in printed
     assert not any("decent-opt" in text for text in others)

@@ -70,10 +70,7 @@ def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest
     # DDP would take 0.3 s, and 0.8 s for its messages, of which 0.2 s overlap: 0.9 s against 0.4 s.
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
     start, early, report_text, end = lines(capsys)
-    assert start == (
-        "quantized all-reduce, chosen because the options ask for it\n"
-        "  2 workers on 2 hosts; about 4 bits per parameter and step"
-    )
+    assert start == ("quantized all-reduce\n  2 workers on 2 hosts; about 4 bits per parameter and step")
     assert early.startswith(
         "50 steps so far: sent 50 MB where plain DDP sends 400 MB, per rank\n"
         "  only decent-opt's own messages are counted\n"
@@ -410,10 +407,7 @@ def test_only_a_method_that_has_run_is_announced(capsys: pytest.CaptureFixture[s
     announcements.announce_when_counted("trained", "allreduce", run.report)
     assert not lines(capsys)
     run.train(2, compute=0.1, wait=0.1)
-    assert lines(capsys) == [
-        "trained\n  this method was chosen because the options ask for it\n"
-        "  2 workers on 2 hosts; about 4 bits per parameter and step"
-    ]
+    assert lines(capsys) == ["trained\n  2 workers on 2 hosts; about 4 bits per parameter and step"]
 
 
 @pytest.mark.parametrize(("variables", "name"), [({}, "decent-opt run"), ({ENABLED: ""}, "decent_opt.enable()")])
@@ -556,10 +550,10 @@ def report_text(
         ("AdamW", {}, "1-bit sync, chosen because it is the default for AdamW", "1.1 bits"),
         ("resumed", {}, "1-bit sync, chosen because the resumed run was saved with it", "1.1 bits"),
         ("Adagrad", {}, "quantized all-reduce, chosen because the 1-bit sync does not suit Adagrad", "4 bits"),
-        ("AdamW", {"bits": 2}, "quantized all-reduce, chosen because the options ask for it", "2 bits"),
-        ("hook", {"bits": 3}, "quantized all-reduce, chosen because the options ask for it", "3 bits"),
-        ("AdamW", {"algorithm": "pd", "period": 4}, "PD-SGDM, chosen because the options ask for it", "8 bits"),
-        ("AdamW", {"algorithm": "cpd", "period": 2}, "CPD-SGDM, chosen because the options ask for it", "0.5"),
+        ("AdamW", {"bits": 2}, "quantized all-reduce", "2 bits"),
+        ("hook", {"bits": 3}, "quantized all-reduce", "3 bits"),
+        ("AdamW", {"algorithm": "pd", "period": 4}, "PD-SGDM", "8 bits"),
+        ("AdamW", {"algorithm": "cpd", "period": 2}, "CPD-SGDM", "0.5"),
     ],
 )
 def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], start: str, bits: str) -> None:
@@ -574,9 +568,9 @@ def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], sta
     ("saved", "resumed", "start"),
     [
         ({"algorithm": "cpd", "period": 2}, {}, "CPD-SGDM, chosen because the resumed run was saved with it"),
-        ({}, {"period": 4}, "PD-SGDM, chosen because the options ask for it"),
-        ({}, {"compressor": "int8"}, "CPD-SGDM, chosen because the options ask for it"),
-        ({"algorithm": "pd"}, {"algorithm": "onebit"}, "1-bit sync, chosen because the options ask for it"),
+        ({}, {"period": 4}, "PD-SGDM"),
+        ({}, {"compressor": "int8"}, "CPD-SGDM"),
+        ({"algorithm": "pd"}, {"algorithm": "onebit"}, "1-bit sync"),
     ],
     ids=str,
 )

@@ -20,12 +20,12 @@ class RoundMetrics:
 
         decent/bytes_sent            bytes sent by all ranks of this worker since the start of the run
         decent/compression_ratio     bytes that a ring all-reduce at every step would have sent, over bytes sent
-        decent/consensus_distance    estimated distance to the mean before the last round (see `RoundRecord`)
+        decent/consensus_distance    with local steps, the estimated distance to the mean before the last round
         decent/wait_share            the share of time spent waiting for the network, as in the run's report
         decent/host_share            the share of time in which collectives ran inside the host
         decent/estimated_speedup     the estimated speed relative to a plain all-reduce, as in the run's report
 
-    The counters are saved in checkpoints, so a resumed run continues from them.
+    With the all-reduce, each rank is a worker. The counters are saved in checkpoints for a resumed run.
 
     Attributes:
         report: The report of the monitor whose records these are.
@@ -88,13 +88,6 @@ class RoundMetrics:
         self._last = None
 
 
-class AllReduceMetrics(RoundMetrics):
-    """The same metrics for the quantized all-reduce, whose replicas are identical. Bytes are this rank's own."""
-
-    def values(self) -> dict[str, float]:
-        return {**super().values(), "decent/consensus_distance": 0.0}
-
-
 def report_rounds(accelerator: Accelerator, optimizer: Decentralized) -> RoundMetrics:
     """Log the main process's metrics after every round of a method with local steps."""
     metrics = RoundMetrics()
@@ -109,7 +102,7 @@ def report_rounds(accelerator: Accelerator, optimizer: Decentralized) -> RoundMe
 
 def report_allreduce(accelerator: Accelerator, monitor: Monitor) -> RoundMetrics:
     """Log the main process's metrics after every exchange of the quantized all-reduce."""
-    metrics = AllReduceMetrics()
+    metrics = RoundMetrics()
     # The accelerator holds the model, whose C++ reducer holds this sink. Python cannot collect such a cycle.
     reference = weakref.ref(accelerator)
 

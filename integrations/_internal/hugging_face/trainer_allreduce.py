@@ -19,7 +19,6 @@ from decent_opt.integrations._internal.block_files import load_blocks, save_bloc
 from decent_opt.integrations._internal.fsdp1.adapter import compress_other_models
 from decent_opt.integrations._internal.hugging_face.allreduce import AttachedModel, attach_allreduce, unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, keeps_sharding, load_options
-from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
 from decent_opt.integrations._internal.hugging_face.run_file import (
     restore_metrics,
     saved_method,
@@ -41,8 +40,6 @@ class AllReduceHooks(TrainerHooks):
     Attributes:
         options: The options in force, including those taken from the checkpoint.
     """
-
-    metrics_class = AllReduceMetrics
 
     def __init__(self, trainer: Trainer, config: Source, options: DecentConfig) -> None:
         super().__init__(trainer, config)

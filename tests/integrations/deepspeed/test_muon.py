@@ -57,7 +57,7 @@ def reported(rank, settings):
 def test_the_report_names_muons_traffic(deepspeed_ranks, settings, bits):
     printed = deepspeed_ranks.run(reported, 2, (settings,))[0]
     before, after = printed.split(f"cross hosts uncompressed, at about {bits} more bits per parameter and step\n")
-    assert "chosen because" in before
+    assert "gradients take" in before
     assert "where plain ZeRO-3 sends at least" in after
 
 

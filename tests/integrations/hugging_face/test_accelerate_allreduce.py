@@ -89,7 +89,6 @@ def test_matches_plain_accelerate_with_hook_and_shares_its_checkpoints(ranks: Ra
     assert first["logs"][4] == {
         "decent/bytes_sent": sent,
         "decent/compression_ratio": ratio,
-        "decent/consensus_distance": 0,
     }
 
     for by_hand, resume in [(True, None), (True, ours), (False, plain), (False, ours)]:

@@ -100,7 +100,7 @@ def like_plain(rank: int, folder: str, streamed: bool, options: dict[str, Any]) 
         ratio = STEPS * flat(trainer.model).nbytes / total.bytes_sent
         assert logged(trainer, "decent/compression_ratio") == pytest.approx([ratio, ratio])
         assert ratio > 4
-        assert logged(trainer, "decent/consensus_distance") == [0, 0]
+        assert logged(trainer, "decent/consensus_distance") == []
         if rank == 0:  # None of these is collective.
             with trainer.consensus_model(), wrapper.averaged():
                 wrapper.consensus_()

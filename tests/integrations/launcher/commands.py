@@ -11,6 +11,7 @@ from tests.helpers.ports import reserve_port
 
 ROOT = Path(__file__).parents[3]
 ACCELERATE = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "accelerate_variants.py")
+RUN_LINE = re.compile(r"\n  .* on \d+ hosts?\b.*; ")  # The report prints it in the first step.
 BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
 
 
@@ -33,7 +34,7 @@ def launch(folder: Path, *words: str, module: str = "decent_opt.cli") -> tuple[s
 
 def check_active(printed: str, messages: str, bits: int) -> None:
     assert messages.count("decent-opt:") == 2, messages
-    assert "  this method was chosen because" in messages
+    assert RUN_LINE.search(messages)
     assert "steps in total: sent" in messages
     assert BANNER.format(bits) in messages
     (result,) = [json.loads(line) for line in printed.splitlines() if line.startswith('{"')]

@@ -31,6 +31,7 @@ from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.testing import RankPool
 from tests.helpers.ports import reserve_port
 from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
+from tests.integrations.launcher.commands import RUN_LINE
 from tests.recipes.launching import run
 
 NOTEBOOK = str(Path(__file__).parent / "scripts" / "notebook.py")
@@ -119,7 +120,7 @@ def test_after_the_imports_and_the_process_group(new_ranks: RankPool, framework:
         pytest.skip(f"{framework} is not installed")
     first, second = new_ranks.run(as_ray_worker, 2, (framework, tmp_path))
     assert first.count(BANNER.format(3)) == 1, first
-    assert "this method was chosen because" in first  # It follows the first step that was sent through us.
+    assert RUN_LINE.search(first)  # It follows the first step that was sent through us.
     assert "decent-opt:" not in second
 
 

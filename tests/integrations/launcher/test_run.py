@@ -28,6 +28,7 @@ from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.helpers.reports import forget_reports, messages
 from tests.integrations.hugging_face.environment import launched
+from tests.integrations.launcher.commands import RUN_LINE
 from tests.recipes.toys import texts, write_csv, write_encoder, write_language_model, write_text
 
 SCRIPTS = Path(__file__).with_name("scripts")
@@ -76,7 +77,7 @@ def history(folder: Path) -> list[dict[str, Any]]:
 def check_announced_once(notices: str) -> None:
     """Check that the launcher's message includes the start of the report, and is followed at most by a summary."""
     start, *rest = messages(notices)
-    assert "\n  this method was chosen because" in start
+    assert RUN_LINE.search(start)
     assert len(rest) <= 1 and all("steps in total: sent" in line for line in rest)
 
 
@@ -264,7 +265,7 @@ def test_script_that_calls_decent_opt_is_unchanged(ranks: RankPool, tmp_path: Pa
     (printed, notices), _ = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
     lines = [line for line in notices.splitlines() if "decent-opt:" in line]
     (start,) = [line for line in lines if "period=2 without an algorithm" not in line]  # the script's own report
-    assert ", chosen because" in start
+    assert start.startswith(("decent-opt: quantized all-reduce", "decent-opt: PD-SGDM"))
     assert json.loads(printed)["hooks"] == hooks
 
 
@@ -398,7 +399,7 @@ def test_bypassed_method_is_reported(ranks: RankPool, tmp_path: Path, kind: str,
 
 def test_local_steps_need_no_call_of_the_wrapper(ranks: RankPool, tmp_path: Path) -> None:
     (_, notices), _ = ranks.run(run, 2, ("bypassing.py", ["own_rounds"], str(tmp_path)))
-    assert "PD-SGDM, chosen because" in notices
+    assert "decent-opt: PD-SGDM\n" in notices
     assert "not compressed" not in notices
 
 
