@@ -36,6 +36,8 @@ def test_guide_leads_to_a_model_that_survives_a_lost_host(tmp_path):
         for script in SCRIPTS:
             run_on_both(hosts, script)
         assert len(re.findall("steps in total.*: sent", hosts.logs())) == "".join(SCRIPTS).count("decent-opt run")
+        assert all('"micro_batches": 4' in script for script in SCRIPTS if "train.py" in script)
+        assert "Training on 1 chat." in hosts.logs()
         assert "--compare: with plain FSDP2" in hosts.logs()
         assert (first / "runs/mine/model.safetensors").exists()
 
