@@ -5,7 +5,7 @@ import csv
 import io
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
@@ -45,7 +45,7 @@ def rows_in(data: Sequence[str]) -> Iterator[Row]:
 def _csv_objects(file: Path, encoding: str) -> Iterator[Row]:
     has_rows = False
     try:
-        read = partial(plain_lines, file)
+        read: Callable[[], Iterator[str]] = partial(plain_lines, file)
         if encoding or not is_plain(file):
             read = partial(io.StringIO, text_of(file, encoding), newline=None)
         for place, cells in csv_lines(read, _column_names(read())):
