@@ -238,9 +238,8 @@ class _SavedState:
             self.parts.save(folder, exact, in_files=False)
             return
         if exact:
-            average_replicas(
-                self.optimizer
-            )  # `weights` shares the model's storage, so the checkpoint stores the model only once.
+            # `weights` shares the model's storage, so the checkpoint stores the model only once.
+            average_replicas(self.optimizer)
         else:
             with self.optimizer.averaged():
                 place = models.index(self.model)

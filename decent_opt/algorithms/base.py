@@ -98,6 +98,7 @@ class Algorithm(ABC):
     Attributes:
         state_keys: the per-parameter entries that the algorithm keeps in the optimizer's state.
         uses_reducers: whether messages go to all workers through reducers, rather than to neighbors.
+        spread: how far the workers' estimates of their average may differ; see `CompressedAverage`.
         matrix: a digest of the mixing matrices in force.
         last_round: the parameters that the last round exchanged. During a round, it describes the previous one.
         no_exchange_before: a step number. After the loss of a peer, some workers are ahead of others, and nothing is
@@ -106,6 +107,7 @@ class Algorithm(ABC):
 
     state_keys: ClassVar[tuple[str, ...]] = ()
     uses_reducers: ClassVar[bool] = False
+    spread: float | None = None
 
     def __init__(
         self, replica: Replica, setup: AlgorithmSetup, monitor: Monitor, non_optimized: NonOptimizedTensors

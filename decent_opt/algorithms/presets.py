@@ -13,13 +13,15 @@ from decent_opt.algorithms.onebit.first_moment import corrected_groups
 from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import (
+    CPD_EXCHANGE,
     DEFAULT_EXCHANGE,
     DEFAULT_EXCHANGE_WITH_ADAM,
     DEFAULT_EXCHANGE_WITH_SGD,
     SPARSE_EXCHANGE,
+    is_cpd_preset,
     with_preset,
 )
-from decent_opt.config.method import takes_preset
+from decent_opt.config.method import names_only_cpd, takes_preset
 from decent_opt.state.param_groups import PRESET, STEP
 from decent_opt.state.replica import Replica
 
@@ -40,11 +42,15 @@ def preset_of(config: DecentConfig, replica: Replica) -> str | None:
     the default was PD-SGDM on a ring with a period of 8. It gets None, unless `algorithm="onebit"` asks for a preset.
     """
     group = replica.optimizer.param_groups[0]
+    if names_only_cpd(config):
+        if STEP in group:
+            return group[PRESET] if is_cpd_preset(group.get(PRESET)) else None
+        return None if PRESET in getattr(replica.optimizer, "defaults", ()) else json.dumps(dict(CPD_EXCHANGE))
     if not uses_presets(config, replica):
         return None
     if STEP in group:
         loaded: str | None = group.get(PRESET)
-        if loaded is None and config.algorithm == "onebit":
+        if (loaded is None or is_cpd_preset(loaded)) and config.algorithm == "onebit":
             return default_preset(config, replica)
         if not is_slow_link_preset(loaded) or leaves_moments_open(config):
             return loaded

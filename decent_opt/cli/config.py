@@ -12,8 +12,8 @@ import typer
 
 from decent_opt.cli.config_files import Job, PlainJob, read_job
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM, with_preset
-from decent_opt.config.method import TITLES, ResolvedMethod, takes_preset
+from decent_opt.config.default_exchange import CPD_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, with_preset
+from decent_opt.config.method import TITLES, ResolvedMethod, names_only_cpd, takes_preset
 from decent_opt.errors import ConfigError
 from decent_opt.topology import make_topology
 from decent_opt.topology.factory import check_names
@@ -81,6 +81,8 @@ def check(
         typer.echo(f"Warning: {warning}", err=True)
     if takes_preset(config):
         typer.echo("This assumes Adam or SGD with momentum. Other optimizers get CPD-SGDM.", err=True)
+    if names_only_cpd(config):
+        typer.echo(f"A new run uses the preset {json.dumps(CPD_EXCHANGE)}.", err=True)
     if job.is_sharded and not config.keeps_sharding and (size or job.workers) == 1:
         typer.echo("All ranks form one replica, so nothing is compressed. Add hosts or set shard_group_size.", err=True)
     if workers is None and config.has_rounds and "topology" in config.model_fields_set:
@@ -94,6 +96,8 @@ def _main_options(method: ResolvedMethod) -> dict[str, Any]:
     config = method.config
     if takes_preset(config):
         return {"algorithm": "onebit", **config.to_dict()}
+    if names_only_cpd(config):  # Spelling out its preset would make the options explicit.
+        return config.to_dict()
     names = config.model_fields_set | _MAIN_OPTIONS.get(method.name, set())
     options = {"algorithm": config.algorithm, **config.model_dump(mode="json", include=names, exclude_none=True)}
     if config.lossless:

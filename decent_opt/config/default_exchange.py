@@ -7,6 +7,7 @@ closest to the loss of plain DDP in the shortest time.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -52,6 +53,20 @@ DEFAULT_EXCHANGE_WITH_SGD: Mapping[str, Any] = {
 }
 """1-bit sync with the momentum correction of `algorithms/onebit/sgd_momentum.py`. Blocking in the first rounds did
 not lower the loss."""
+
+CPD_EXCHANGE: Mapping[str, Any] = {
+    "algorithm": "cpd",
+    "compressor": "sign",
+    "gamma": 0.8,
+    "period": 8,
+    "parts": 8,
+    "topology": "auto",
+}
+"""CPD-SGDM for a run that gives only its name: every step sends an eighth of the model.
+
+A fragment is mixed one step after it was sent, and not a whole period later, which allows the gamma of
+`DEFAULT_EXCHANGE`.
+"""
 
 SPARSE_EXCHANGE: Mapping[str, Any] = {
     "algorithm": "cpd",
@@ -109,6 +124,11 @@ def slow_exchange(workers: int, period: int) -> dict[str, Any]:
 def has_exchange_options(config: DecentConfig) -> bool:
     """Return whether the config replaces the default preset."""
     return config.algorithm != "onebit" and replaces_default(config.active_options(), config.period)
+
+
+def is_cpd_preset(preset: str | None) -> bool:
+    """Return whether a stored preset is that of `algorithm="cpd"`, the only one that has fragments."""
+    return preset is not None and "parts" in json.loads(preset)
 
 
 def with_preset(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:

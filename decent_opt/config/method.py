@@ -169,6 +169,12 @@ def takes_preset(config: DecentConfig) -> bool:
     return config.sync_init and not has_exchange_options(config)
 
 
+def names_only_cpd(config: DecentConfig) -> bool:
+    """Return whether the options name CPD-SGDM and set nothing else of the method, which selects its preset."""
+    is_bare = _selecting(config) - JOB_OPTIONS == {"algorithm"} and not config.model_fields_set & {"order", "parts"}
+    return config.algorithm == "cpd" and config.sync_init and is_bare
+
+
 def leaves_method_open(config: DecentConfig) -> bool:
     """Return whether the options neither select a method nor ask for something that only rounds provide."""
     return config.sync_init and not _selecting(config)

@@ -37,6 +37,9 @@ class Measurement:
     # These defaults serve older pickles too.
     assumptions: Assumptions = REPLICATED
     pending_plain_bytes = 0
+    averages = 0
+    average_bytes = 0
+    average_seconds = 0.0
     _plain_bytes_per_step = 0  # according to the last round
 
     def __init__(self, clock: Callable[[], float], network: Network) -> None:
@@ -129,6 +132,15 @@ class Measurement:
         self._covered_steps += 1
         self.total.include(Costs(steps=1, sent_bytes=nbytes, plain_bytes=nbytes))
 
+    def count_average(self, nbytes: int, seconds: float) -> None:
+        """Count an average of the replicas, which belongs to no step."""
+        self._count_for_host(Costs(sent_bytes=nbytes))
+        self.total.sent_bytes += nbytes * self.network.turns
+        self.averages += 1
+        self.average_bytes += nbytes * self.network.turns
+        self.average_seconds += seconds
+        self.skip_timing()
+
     def skip_timing(self) -> None:
         """Leave the step in progress out of the timed steps."""
         self._step_ended = None
@@ -205,6 +217,7 @@ class Summary:
         is_bandwidth_resolved: If not, latency or a slower peer may be part of both rates, which are then lower bounds.
         start_seconds: From the start of the process to the end of its first step.
         saves, save_seconds: The checkpoints that the process has saved, and their total time.
+        averages, average_bytes, average_seconds: The averages of the replicas between steps. `sent_bytes` has them too.
     """
 
     steps: int
@@ -221,6 +234,9 @@ class Summary:
     start_seconds: float | None = None
     saves: int = 0
     save_seconds: float = 0.0
+    averages: int = 0
+    average_bytes: int = 0
+    average_seconds: float = 0.0
 
 
 def summarize(measurement: Measurement, has_times: bool, knows_peers: bool) -> Summary:
@@ -237,7 +253,13 @@ def summarize(measurement: Measurement, has_times: bool, knows_peers: bool) -> S
     plain_bytes = total.plain_bytes + measurement.pending_plain_bytes
     summary = Summary(measurement.steps, total.sent_bytes, plain_bytes, timed.steps, step_seconds)
     summary = replace(
-        summary, start_seconds=process.start_seconds, saves=process.saves, save_seconds=process.save_seconds
+        summary,
+        start_seconds=process.start_seconds,
+        saves=process.saves,
+        save_seconds=process.save_seconds,
+        averages=measurement.averages,
+        average_bytes=measurement.average_bytes,
+        average_seconds=measurement.average_seconds,
     )
     if not has_times:
         return summary

@@ -216,6 +216,10 @@ class RunReport:
         """Count a step that ended before `connect`, in which the engine itself sent `nbytes`."""
         self._measurement.count_plain_step(round(nbytes * self.plain_scale))
 
+    def add_average(self, nbytes: int, seconds: float) -> None:
+        """Count an average of the replicas between two steps."""
+        (self._leader or self)._measurement.count_average(nbytes, seconds)
+
     def add_wait(self, seconds: float) -> None:
         """Count a wait for messages that are too small to say anything about the bandwidth."""
         self._include(Costs(wait_seconds=seconds))

@@ -92,10 +92,13 @@ def describe_times(measurement: Measurement, summary: Summary, baseline: str, *,
 
 
 def describe_job_times(summary: Summary) -> list[str]:
-    """Return the lines on the start and the saves, as far as they are known."""
+    """Return the lines on the start, the averages and the saves, as far as they are known."""
     lines = []
     if summary.start_seconds is not None:
         lines.append(f"the first step ended {format_duration(summary.start_seconds)} after the process started")
+    if summary.averages:
+        cost = f"{format_bytes(summary.average_bytes)} and {format_duration(summary.average_seconds)}"
+        lines.append(f"{format_count(summary.averages, 'average')} of the replicas took {cost}")
     if summary.saves:
         lines.append(describe_saves(summary.saves, summary.save_seconds))
     return lines

@@ -15,6 +15,7 @@ from torch.optim.optimizer import ParamsT
 
 from decent_opt.config import drop_none
 from decent_opt.optim.decentralized import Decentralized
+from decent_opt.state.param_groups import PRESET
 
 
 class PDSGDM(Decentralized):
@@ -51,4 +52,5 @@ class PDSGDM(Decentralized):
             nesterov=nesterov,
             dampening=dampening,
         )
+        base.defaults[PRESET] = None  # This class and `CPDSGDM` run the paper's algorithms, and never get a preset.
         super().__init__(base, **drop_none(period=period, topology=topology), **options)

@@ -43,7 +43,11 @@ class Checksums:
 
 def checksums(tensors: dict[str, Tensor]) -> dict[str, int]:
     """Return the checksum of each tensor by name, synchronizing with the device."""
-    return Checksums(tensors).read()
+    found: dict[str, int] = {}
+    for device in {tensor.device for tensor in tensors.values()}:
+        sums = {name: _checksum(tensor) for name, tensor in tensors.items() if tensor.device == device}
+        found.update(zip(sums, HostCopy(torch.stack(list(sums.values()))).read().tolist(), strict=True))
+    return {name: found[name] for name in tensors}
 
 
 class MemoryRanges:

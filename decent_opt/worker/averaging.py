@@ -1,39 +1,50 @@
-"""Average the workers' replicas exactly, either permanently or inside a block, and measure the consensus distance."""
+"""Average the workers' replicas, either permanently or inside a block, and measure the consensus distance."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from typing import cast
 
 import torch
 from torch import Tensor
 
 from decent_opt.algorithms.base import Algorithm
-from decent_opt.buckets.bucket import make_buckets
+from decent_opt.buckets.bucket import flatten, make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
 from decent_opt.state import outer_momentum
 from decent_opt.state.checksums import checksums
+from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
 from decent_opt.state.param_groups import ROUND
 from decent_opt.state.sharding import ShardedState
+from decent_opt.worker.compressed_average import CompressedAverage, Estimate
 from decent_opt.worker.peer_loss import Surviving
 
 Remainders = Sequence[Tensor | None]
 
+_SMALL_TENSOR = 256  # elements; it would mostly be padding
+_SMALL_MODEL = 2**14  # elements; it arrives before the round trips of a compressed average would end
+
 
 class Consensus:
-    """Computes exact averages of everything that the workers share. All methods are collective.
+    """Computes averages of everything that the workers share. All methods are collective.
 
     Args:
         surviving: returns the context that handles the loss of a peer (`Surviving` in `peer_loss.py`).
         sharded: with `shard_state`, a rank averages the parameters that it owns, and receives the rest from the other
             ranks of its host.
+
+    Attributes:
+        compresses: whether a method with compressed rounds also compresses its averages. Otherwise they are exact.
     """
 
     def __init__(self, algorithm: Algorithm, surviving: Surviving, sharded: ShardedState | None = None) -> None:
         self.algorithm = algorithm
         self._surviving = surviving
         self._sharded = sharded
+        self.compresses = False
 
     @torch.no_grad()
     def reach_(self) -> None:
@@ -78,6 +89,8 @@ class Consensus:
                     non_optimized = algorithm.non_optimized
                     transport = algorithm.transport
                     bucket_bytes = algorithm.bucket_bytes
+                    if self.compresses and algorithm.compressor is not None:
+                        algorithm.finish_round()
                     algorithm.replica.agree(transport, now=True)
                     non_optimized.agree(transport)
                     tensors, remainders = self._shared_tensors()
@@ -102,11 +115,48 @@ class Consensus:
 
     def _average_(self, tensors: list[Tensor], remainders: Remainders) -> None:
         """Average the tensors, unless their checksums show that all workers have the same."""
-        transport = self.algorithm.transport
+        algorithm = self.algorithm
+        transport = algorithm.transport
+        began = time.perf_counter()
         values = [tensor.detach() for tensor in (*tensors, *remainders) if tensor is not None and tensor.numel()]
+        estimates = self._estimates(tensors, remainders) if self.compresses else {}
         own = checksums({str(index): tensor for index, tensor in enumerate(values)})
-        if any(other != own for other in transport.gather(own)):
-            average_(transport, tensors, self.algorithm.bucket_bytes, remainders, shows_progress=True)
+        answers = cast("list[tuple[object, list[int]]]", transport.gather((own, list(estimates))))
+        if all(other == own for other, _ in answers):
+            return
+        if any(indices != list(estimates) for _, indices in answers):
+            estimates = {}
+
+        host = algorithm.transports.intra_node if algorithm.transports.each_holds_all else None
+        sent = CompressedAverage(transport, algorithm.spread, host).run_([*estimates.values()]) if estimates else 0
+        exact = [index for index in range(len(tensors)) if index not in estimates]
+        tensors = [tensors[index] for index in exact]
+        remainders = [remainders[index] for index in exact]
+        sent += average_(transport, tensors, algorithm.bucket_bytes, remainders, shows_progress=True).sent
+        if host is not None:
+            sent = sum(cast("list[int]", host.gather(sent))) // host.size
+        algorithm.monitor.report.add_average(sent, time.perf_counter() - began)
+
+    def _estimates(self, tensors: list[Tensor], remainders: Remainders) -> dict[int, Estimate]:
+        """Return, by index, the tensors whose average can be compressed."""
+        algorithm = self.algorithm
+        states = algorithm.optimizer.state if COPY in algorithm.state_keys else {}
+        estimates = {}
+        index_of = {tensor: index for index, tensor in enumerate(tensors)}
+        for index, (tensor, remainder) in enumerate(zip(tensors, remainders, strict=True)):
+            state = states.get(tensor, {})
+            if COPY not in state or tensor.numel() < _SMALL_TENSOR or flatten(tensor)[1]:
+                continue
+            copy = state[COPY]
+            if (copy.dtype, copy.device, copy.shape) == (torch.float32, tensor.device, tensor.shape):
+                term = None if algorithm.spread is None else state[CONSENSUS_TERM]
+                estimates[index] = Estimate(tensor, remainder, copy, term)
+                if (previous := state.get(outer_momentum.X_PREV)) in index_of:
+                    velocity = state[outer_momentum.VELOCITY]
+                    zeros = torch.zeros_like(velocity)
+                    estimates[index_of[previous]] = Estimate(previous, None, copy, term)
+                    estimates[index_of[velocity]] = Estimate(velocity, None, zeros, None if term is None else zeros)
+        return estimates if sum(tensors[index].numel() for index in estimates) >= _SMALL_MODEL else {}
 
     def _shared_tensors(self) -> tuple[list[Tensor], list[Tensor | None]]:
         """Return the tensors to average, and the remainder of each."""

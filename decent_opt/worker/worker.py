@@ -19,7 +19,7 @@ next round.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
@@ -40,7 +40,7 @@ from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.estimate import Method
+from decent_opt.monitoring.estimate import Costs, Method
 from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.initial_sync import digests
@@ -55,6 +55,7 @@ from decent_opt.worker.auto_period import AutoPeriod
 from decent_opt.worker.averaging import Consensus
 from decent_opt.worker.base import Wrapper
 from decent_opt.worker.clip_grad import clip_grad_norm_
+from decent_opt.worker.default_hosts import JOIN, DefaultHosts
 from decent_opt.worker.description import adapted, method_of
 from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_bare_period, warn_about_options
 from decent_opt.worker.local_step import Closure, LocalStep, Scaling, called, is_state_probe
@@ -83,6 +84,7 @@ class Worker:
         requested: the user's options, without those of a preset or of a loaded state.
         algorithm: runs the rounds. Loading a state, `period="auto"` and islands may replace it.
         non_optimized: the model's tensors that no optimizer updates.
+        hosts: groups the ranks into hosts where that is the default.
         sharded_state: None without the option `shard_state`.
         local_step: takes the base optimizer's step.
         data: tracks whether any worker still has batches.
@@ -126,7 +128,11 @@ class Worker:
         assert isinstance(config, DecentConfig) and isinstance(options, DecentConfig)
         self.requested = config
         self._options = options
-        network = survey(transport, intra_node)
+        self.hosts = DefaultHosts(self.replica, model, config, transports)
+        if (chosen := self.hosts.choose(setup.preset, transports)) != transports:
+            setup = make_setup(self.replica, options, chosen)
+            self.non_optimized.intra_node = chosen.intra_node
+        network = survey(chosen.inter_node, chosen.intra_node)
 
         # Create the algorithm.
         if isinstance(transport, DistributedTransport):
@@ -192,7 +198,7 @@ class Worker:
         finally:
             self._closed = True
             self.replica.release()
-            for part in (*self.transports, self.elastic):
+            for part in (*(self.hosts.connections or self.transports), self.elastic):
                 if part is not None:
                     part.close()
 
@@ -203,7 +209,7 @@ class Worker:
         for group in self.optimizer.param_groups:
             for key in group.keys() - param_groups.without_ours(group).keys():
                 del group[key]
-        return self.algorithm.transports
+        return self.hosts.choose(None, self.algorithm.transports)
 
     # -- one optimizer step --------------------------------------------------------------------------------------
 
@@ -212,6 +218,8 @@ class Worker:
         base = wrapper.base
         probe = is_state_probe(base, closure)
         self.before_step()
+        if not probe:
+            closure = self.average_within_host(scaling, closure)
         sharded = self.sharded_state
         if sharded is not None and closure is not None:
             closure = called(closure)  # evaluate it now, because it computes the gradients of all parameters
@@ -230,6 +238,8 @@ class Worker:
 
         wrapper.zero_grad()
         wrapper.step(empty_closure if needs_closure(wrapper.base) else None)
+        if self.hosts.is_active:
+            wrapper.zero_grad()  # The step has used the gradients of the host's other ranks.
 
     def join(self, wrappers: Sequence[Wrapper]) -> AbstractContextManager[None]:
         """Return a context after which this worker skips steps until all workers have run out of batches."""
@@ -238,6 +248,7 @@ class Worker:
             for wrapper in wrappers:
                 self.skip_step(wrapper)
 
+        self._check_hosts(JOIN, averages=True)
         return self.data.until_all_are_done(skip)
 
     def clip_grad_norm_(self, parameters: Any, *args: Any, **kwargs: Any) -> Tensor:
@@ -266,6 +277,27 @@ class Worker:
         self._state_created = True
         if not self.alone:
             self.algorithm.begin_step()
+
+    @untraced
+    def average_within_host(self, scaling: Scaling, closure: Closure | None) -> Closure | None:
+        """With default hosts, average the gradients now or in the returned closure. Call it after `before_step`."""
+        if self.hosts.is_active and self.hosts.is_check_due():
+            self._check_hosts(averages=True)
+        if self.hosts.is_active:
+            if closure is not None:
+                return self.hosts.averaging(closure)
+            self.hosts.average_gradients_(scaling)
+        return closure
+
+    def _check_hosts(self, obstacle: str | None = None, averages: bool = False) -> None:
+        """Continue with one worker per rank if default hosts have met an obstacle. Collective."""
+        if self.hosts.is_active and (obstacle := obstacle or self.hosts.find_obstacle()):
+            self.flush_state()
+            self.hosts.give_up(obstacle)
+            self.enter_loaded()
+            if averages:  # Otherwise the next round would restart the public copies with an uncompressed average.
+                with self.compressed_averages():
+                    self.consensus_()
 
     def hide_own_state(self) -> AbstractContextManager[None]:
         """Return a context for the base optimizer's step, in which it does not mistake our entries for its own."""
@@ -344,17 +376,33 @@ class Worker:
         """Record an exact average of gradients that an integration started at `began` and has just finished."""
         self.algorithm.record("gradient", -1, exact_average_stats(sent, began), gradients)
 
-    def report_plain_step(self) -> None:
-        """Add a step to the report that the engine's own all-reduce completed before this worker was created."""
+    def report_plain_step(self, sent: int | None = None, has_ended: bool = True) -> None:
+        """Report a step whose gradients were averaged before this worker existed: exactly, or with `sent` bytes."""
         nbytes = sum(p.nbytes for p in self.replica.parameters().values() if p.requires_grad)
-        self._monitor.report.add_plain_step(ring_all_reduce_bytes(nbytes, self.transport.size))
+        plain = ring_all_reduce_bytes(nbytes, self.transport.size)
+        if sent is not None:
+            self._monitor.report.add(Costs(sent_bytes=sent, plain_bytes=plain), None)
+            if has_ended:
+                self._monitor.report.end_step(self._method, is_steady=False)
+        elif has_ended:
+            self._monitor.report.add_plain_step(plain)
 
-    # -- exact averages; all are collective ----------------------------------------------------------------------
+    # -- averages; all are collective ----------------------------------------------------------------------------
+
+    @contextmanager
+    def compressed_averages(self) -> Iterator[None]:
+        """Compress the averages that begin in this block, as integrations do with those that they insert."""
+        self._consensus.compresses = True
+        try:
+            yield
+        finally:
+            self._consensus.compresses = False
 
     def consensus_(self) -> None:
         """Replace every worker's parameters and buffers by their average, after completing the round in flight."""
         if not self.alone:
             with self.as_trained():
+                self._check_hosts()
                 self._consensus.reach_()
 
     @contextmanager
@@ -365,8 +413,17 @@ class Worker:
             return
         with ExitStack() as block:
             with self.as_trained():
+                self._check_hosts()
                 block.enter_context(self._consensus.held())
             block.callback(follow_aliases, self.optimizer)  # The script may move its model inside the block.
+            yield
+
+    @contextmanager
+    def compressed(self, averaged: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
+        """Enter a wrapper's `averaged()` with compression. Averages that the script takes inside it are exact."""
+        with ExitStack() as block:
+            with self.compressed_averages():
+                block.enter_context(averaged())
             yield
 
     def consensus_distance(self) -> float:
@@ -398,8 +455,14 @@ class Worker:
         if self.sharded_state is not None:
             self.sharded_state.take_own()
         options = resolve_method(self.requested, saved=saved_method(self.optimizer.param_groups[0])).config
-        if options != self._options or preset_of(options, self.replica) != self._preset:
-            self._replace_algorithm(make_setup(self.replica, options, self.algorithm.transports))
+        preset = preset_of(options, self.replica)
+        transports = self.hosts.choose(preset, self.algorithm.transports)
+        is_regrouped = transports != self.algorithm.transports
+        if options != self._options or preset != self._preset or is_regrouped:
+            self._replace_algorithm(make_setup(self.replica, options, transports))
+        if is_regrouped:
+            self.non_optimized.intra_node = transports.intra_node
+            self._monitor.report.connect(adapted(survey(self.transport, transports.intra_node), self.algorithm))
         if options != self._options:
             self._options = options
             self._auto_period = AutoPeriod.of(self.config, options)

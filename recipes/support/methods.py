@@ -19,7 +19,8 @@ from torch import Tensor
 
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
-from decent_opt.config.method import running_name
+from decent_opt.config.default_exchange import CPD_EXCHANGE, with_preset
+from decent_opt.config.method import names_only_cpd, running_name
 from decent_opt.integrations.ddp import all_reduced
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.recipes.support.flags import flag
@@ -32,7 +33,7 @@ ALGORITHMS = {
     "sparse": "half of each gradient per step, at 2 bits",
     "onebit": "1-bit sync",
     "pd": "PD-SGDM, periodic gossip of parameters",
-    "cpd": "CPD-SGDM, compressed gossip",
+    "cpd": "CPD-SGDM, compressed gossip; without its other flags, a preset replaces their defaults",
     "blocks": "m/n blocks of each gradient",
 }
 GOSSIP = ("pd", "cpd")
@@ -85,7 +86,7 @@ def options_of(settings: Any) -> dict[str, Any]:
             del options[name]
             if world()[0] == 0:
                 logger.warning("--%s has no effect, because the method is pd. Add --algorithm cpd.", name)
-    if method in GOSSIP:
+    if method == "pd" or (method == "cpd" and options):  # The name cpd alone selects its preset.
         defaults = _GOSSIP_FLAGS | (_COMPRESSION_FLAGS if method == "cpd" else {})
         options = {name: value for name, value in defaults.items() if value} | options
     if settings.method != "auto":
@@ -99,7 +100,8 @@ def name_of(settings: Any, optimizer: Any = None) -> str:
         return describe(optimizer.rounds.config)
     method = method_of(settings)
     if method in GOSSIP:
-        return describe(DecentConfig(**options_of(settings)))
+        config = DecentConfig(**options_of(settings))
+        return describe(with_preset(config, CPD_EXCHANGE) if names_only_cpd(config) else config)
     return (BASELINES | ALGORITHMS).get(method, method)
 
 

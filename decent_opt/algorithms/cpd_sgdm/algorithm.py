@@ -23,7 +23,7 @@ from torch import Tensor
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
 from decent_opt.algorithms.cpd_sgdm.gamma import GammaTuner
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
-from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma
+from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma, spread_of
 from decent_opt.algorithms.reference_copies import (
     ErrorMonitor,
     ModelBuckets,
@@ -38,14 +38,17 @@ from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
+from decent_opt.config.default_exchange import is_cpd_preset
 from decent_opt.monitoring import Monitor
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
-from decent_opt.state.param_groups import GAMMA, OUTER
+from decent_opt.state.param_groups import GAMMA, OUTER, period_now
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
 from decent_opt.topology import Peers, Topology
+
+MAX_PARTS = 64  # Scripts set huge periods to pause the rounds.
 
 
 class CPDSGDMAlgorithm(Algorithm):
@@ -58,6 +61,7 @@ class CPDSGDMAlgorithm(Algorithm):
         self, replica: Replica, setup: AlgorithmSetup, monitor: Monitor, non_optimized: NonOptimizedTensors
     ) -> None:
         super().__init__(replica, setup, monitor, non_optimized)
+        self._has_preset = is_cpd_preset(setup.preset)
         self._buckets = ModelBuckets(replica, self.compressor, self.config.dense, self.bucket_bytes, self.state_keys)
         self._copies = ReferenceCopies(replica, self.config, self.transports)
         self._errors = ErrorMonitor(replica, self.config, self.compressor, has_gamma=True)
@@ -78,6 +82,7 @@ class CPDSGDMAlgorithm(Algorithm):
     def connect(self, topology: Topology) -> None:
         transport = transport_for_deltas(self.transports)
         self.gossip = CompressedGossip(transport, topology, self.bucket_bytes, self.config.seed)
+        self.spread = spread_of(topology)
 
     # -- one round -----------------------------------------------------------------------------------------------
 
@@ -181,6 +186,14 @@ class CPDSGDMAlgorithm(Algorithm):
 
     def uninitialized(self, tensors: dict[str, Tensor]) -> list[str]:
         return self._copies.missing(tensors)
+
+    @property
+    def parts(self) -> int:
+        """The preset has one fragment per step of the period, also if the script changes that period."""
+        if not self._has_preset:
+            return super().parts
+        period = period_now(self.group)
+        return next(parts for parts in range(min(period, MAX_PARTS), 0, -1) if period % parts == 0)
 
     def neighbors(self, round: int) -> Peers:
         return self.gossip.peers

@@ -156,7 +156,7 @@ class Checkpoints:
 
     def save_16bit_model(self, *args: Any, **kwargs: Any) -> Any:
         """Call DeepSpeed's `save_16bit_model` on the workers' average."""
-        with self.decent.averaged():
+        with self.decent.rounds.compressed(self.decent.averaged):
             return self._save_model(*args, **kwargs)
 
     def _fetch_own_replica(self, folder: Path, tag: str) -> None:

@@ -19,7 +19,6 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import checkpoint
-from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.parts import save_together
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
@@ -75,17 +74,10 @@ class OwnValues:
             tensor.copy_(state[name])
 
 
-@torch.no_grad()
-def average_replicas(optimizer: Decentralized) -> None:
-    """Permanently replace all replicas with their average. This is a collective call.
-
-    With 1-bit sync, Adam's second moments are averaged too, so that a checkpoint stores them only once.
-    """
-    optimizer.consensus_()
-    rounds = optimizer.local_worker
-    moments = rounds.second_moments()
-    if all(names == list(moments) for names in rounds.transport.gather(list(moments))):  # Unused parameters have none.
-        average_(rounds.transport, list(moments.values()), rounds.bucket_bytes)
+def average_replicas(optimizer: Any) -> None:
+    """Permanently replace the replicas of a `Decentralized` or a DeepSpeed engine with their average. Collective."""
+    with getattr(optimizer, "decent", optimizer).rounds.compressed_averages():
+        optimizer.consensus_()
 
 
 class RankParts:

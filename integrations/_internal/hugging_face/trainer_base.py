@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import transformers.trainer
@@ -50,12 +50,10 @@ class TrainerHooks:
         recovery: Set during `train()` if that option is on.
     """
 
-    metrics_class: ClassVar[type[RoundMetrics]] = RoundMetrics
-
     def __init__(self, trainer: Trainer, config: Source = None) -> None:
         self.trainer = trainer
         self.config = config
-        self.metrics = self.metrics_class()
+        self.metrics = RoundMetrics()
         self.resumed_from: str | None = None
         self.connected = False
         self.recovery: Recovery | None = None
@@ -98,7 +96,7 @@ class TrainerHooks:
 
     def count_records(self, monitor: Monitor) -> None:
         """Start new metrics that count the records of this monitor."""
-        self.metrics = self.metrics_class()
+        self.metrics = RoundMetrics()
         self.metrics.follow(monitor, Usage.TRAINER)
 
     # -- Training, in the order of the calls ---------------------------------------------------------------------
@@ -245,5 +243,5 @@ class BeginAndEnd(TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self.trainer.decent.metrics.report.finish()
         self.trainer.decent.agree()
+        self.trainer.decent.metrics.report.finish()

@@ -7,7 +7,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -187,7 +187,8 @@ class LocalStepsHooks(TrainerHooks):
         if not self.rounds.alone:
             watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
             self._epochs_are_watched = on_any_rank(self.transports, watched)  # A callback may be on one rank only.
-            self._view = AveragedView(self.model, self.mixing.averaged, lambda: int(self.rounds.group[STEP]))
+            averaged = partial(self.rounds.compressed, self.mixing.averaged)
+            self._view = AveragedView(self.model, averaged, lambda: int(self.rounds.group[STEP]))
 
     def _take_over_ddp(self) -> None:
         trainer = self.trainer
@@ -224,7 +225,10 @@ class LocalStepsHooks(TrainerHooks):
     @timed_save(count=0)
     def average_replicas(self) -> None:
         """Replace the replicas with their average before an exact checkpoint, so that it stores the model once."""
-        if self._view is not None and self.saves_parts and self.exact:
+        if self._view is None or not self.exact or self.trainer.args.save_only_model:
+            return
+        # Otherwise DeepSpeed would need two averages, before and after it saves each replica.
+        if self.saves_parts or self.rounds.algorithm.compressor is not None:
             self._view.average_replicas(lambda: average_replicas(self.mixing))
 
     def own(self) -> AbstractContextManager[None]:
@@ -236,14 +240,14 @@ class LocalStepsHooks(TrainerHooks):
         self.agree()
         yield
         if self.trainer.is_deepspeed_enabled:
-            self.mixing.consensus_()  # Each engine has loaded the model of its own worker.
+            average_replicas(self.mixing)  # Each engine has loaded the model of its own worker.
 
     def agree(self) -> None:
         """Replace the replicas with their average, once, at the end of training. This is a collective call."""
         if self._view is not None:
             self._view.close()
             self._view = None
-            self.mixing.consensus_()
+            average_replicas(self.mixing)
             self._synchronized_checksums = fingerprints(self.model)
 
     def end(self) -> None:

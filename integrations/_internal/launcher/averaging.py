@@ -30,7 +30,7 @@ from decent_opt.buckets.collectives import average_
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.rendezvous import BARRIERS, Point, Rendezvous
-from decent_opt.integrations._internal.launcher.skips import end_open_steps, reach
+from decent_opt.integrations._internal.launcher.skips import end_open_steps, reach, skip_tracker
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.state.initial_sync import differing
@@ -102,10 +102,10 @@ def register_for_averaging(mixing: Any) -> None:
     if script.rendezvous is not None:
         script.rendezvous.close()
         script.rendezvous = None
-        script.skip_step = lambda: None
+        skip_tracker().follow(None)
     if any(worker.alone or worker.elastic is not None for worker in registered()):
         return
-    transports = [transport for worker in registered() for transport in worker.transports]
+    transports = [one for worker in registered() for one in worker.hosts.connections or worker.transports]
     script.rendezvous = Rendezvous(transports, rounds.replica.device)
     Replacements().before(rounds, "before_step", functools.partial(_count_step, rounds))
 
@@ -204,7 +204,7 @@ def _rounds(mixing: Any) -> Worker:
 @untraced
 def _count_step(rounds: Worker) -> None:
     if rounds not in registered()[-1:]:  # With several models, a rank cannot tell whose step it has missed.
-        script.skip_step = lambda: None
+        skip_tracker().follow(None)
     if script.rendezvous is not None and rounds not in script.open_steps:
         script.rendezvous.count_step()
 
@@ -226,7 +226,8 @@ def _keep_until_averaged() -> None:
 def _average() -> None:
     for mixing in _stepped():
         script.averaged_at[mixing] = _rounds(mixing).group[STEP]
-        mixing.consensus_()
+        with _rounds(mixing).compressed_averages():
+            mixing.consensus_()
         script.kept.discard(mixing)
 
 
