@@ -146,6 +146,8 @@ def with_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
             return with_loop(recipe, method, change, seed)
     known = {field.name for field in fields(recipe.Settings)}
     flags = {name: value for name, value in change.items() if name in known}
+    if method == "cpd":
+        flags.setdefault("period", 8)  # The name alone would select the preset.
     others = {name: change[name] for name in change.keys() - known}
     os.environ["DECENT_OPT_CONFIG"] = json.dumps({"algorithm": "cpd" if method == "cpd" else "pd", **others})
     settings = replace(recipe.Settings(), method=method, seed=seed, eval_every=0, device="cpu", **flags)

@@ -353,6 +353,7 @@ LAUNCHER_DDP = PrivateApi(
             "DistributedDataParallel()._comm_hooks",
         ),
         "torch.autograd": ("Variable._execution_engine",),
+        "torch.distributed": ("_register_comm_hook", "Logger._set_comm_hook_name"),
     },
 )
 

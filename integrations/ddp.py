@@ -276,25 +276,29 @@ class GossipState:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None or not self.rounds.local_step.corrects(optimizer):
             return None
-        closure = called(closure)
-        return ((args[0], closure, *args[2:]), kwargs) if len(args) > 1 else (args, {**kwargs, "closure": closure})
+        return _with_closure(args, kwargs, called(closure))
 
-    def _before_step(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _before_step(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         self._probe = is_state_probe(optimizer, closure)
         self.rounds.before_step()
+        scaling = Scaling.of(optimizer)
+        if not self._probe:
+            closure = self.rounds.average_within_host(scaling, closure)
         self._hidden = self.rounds.hide_own_state()
         self._hidden.__enter__()
-        scaling = Scaling.of(optimizer)
         self._found_inf = scaling.found_inf
         steps_alone = not (self._probe or self.rounds.averages_gradients)
         self._corrects = steps_alone and self.rounds.local_step.prepare(optimizer, scaling)
-        if scaling.found_inf is None:
-            return
+        if scaling.found_inf is not None:
+            self._apply_scaling(optimizer, scaling)
+        return None if closure is None else _with_closure(args, kwargs, closure)
+
+    def _apply_scaling(self, optimizer: torch.optim.Optimizer, scaling: Scaling) -> None:
         parameters = parameters_of(optimizer)
         if self._corrects or not self._native_scaling[optimizer]:
             scaling.unscale_(parameters)
-            optimizer.grad_scale = None  # type: ignore[attr-defined]
+        vars(optimizer).update(grad_scale=scaling.grad_scale, found_inf=scaling.found_inf)
         if not self._native_scaling[optimizer]:
             if scaling.overflowed:
                 # Without gradients the optimizer's step changes nothing, which is how to skip it from a hook.
@@ -332,7 +336,7 @@ class GossipState:
             sent, self._warmup_bytes = self._warmup_bytes, 0
             step = self.rounds.group["decent_step"] + 1
             self.monitor.emit(RoundRecord("gradient", step, -1, {-1: sent}, {-1: sent}, sent))
-        if self._hosts is not None:
+        if self.rounds.copies is not None:
             return all_reduced(buffer, None, dist.get_world_size())
         return all_reduced(buffer, transport.group, transport.size)
 
@@ -345,6 +349,10 @@ class GossipState:
                 "Replicas are synchronized only if the training loop steps that same optimizer object.",
                 self._backwards,
             )
+
+
+def _with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Callable[[], Any]) -> Any:
+    return ((args[0], closure, *args[2:]), kwargs) if len(args) > 1 else (args, {**kwargs, "closure": closure})
 
 
 def gossip_hook(state: GossipState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:

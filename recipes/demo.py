@@ -36,7 +36,7 @@ _PLAIN = Settings(method="ddp", batch=6, device="cpu", seed=1, eval_sample=2048,
 # benchmarks/demo_baseline.py has tuned these values for plain DDP and the default number of steps.
 ADAMW = replace(_PLAIN, optimizer="adamw", lr=6e-3, momentum=0.6)
 SGD = replace(_PLAIN, optimizer="sgd", lr=0.5, momentum=0.8)
-STEPS = 96  # The 1-bit sync blocks for the first 64, and CPD-SGDM has a round every 8.
+STEPS = 96  # The 1-bit sync blocks for the first 64, and CPD-SGDM sends the whole model in 8.
 MBIT = 100.0
 
 
@@ -177,7 +177,7 @@ def caption(outcomes: Sequence[Outcome]) -> str:
         "allreduce  sends quantized gradients. Replicas stay identical, and any optimizer works.\n"
         "sparse     sends half of each gradient at 2 bits, and the other half with the next step.\n"
         "onebit     sends 1-bit updates and corrections of Adam's state. It is decentralize()'s default.\n"
-        "cpd        takes 8 local steps of momentum SGD, then sends 1-bit updates to its neighbors.\n"
+        "cpd        takes local steps of momentum SGD, and sends an eighth of its 1-bit updates per step.\n"
         "vs DDP     compares with the plain row above, whose tuned optimizer all rows use. One short run\n"
         "           cannot rank the methods by loss; docs/benchmarks.md compares three seeds.\n"
         f"MB sent    is measured from the buffers of all {outcomes[0].settings.steps} steps; "

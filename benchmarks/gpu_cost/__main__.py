@@ -25,8 +25,8 @@ def main() -> None:
     if arguments.command == "sharded":
         sharded.print_table(arguments)
         return
-    if arguments.write and (arguments.options or arguments.workers != COUNTED_WORKERS):
-        parser.error("--write must be used without --options and --workers")
+    if arguments.write and (arguments.options or arguments.workers != COUNTED_WORKERS or "cpd" in arguments.method):
+        parser.error("--write must be used without --options, --workers and --method cpd")
     replicated.print_table(arguments)
 
 

@@ -41,6 +41,8 @@ import torch
 from benchmarks.gpu_cost.counting import CountingDevice
 from benchmarks.gpu_cost.step import Rank, Setup, Shapes, Step, held_shapes, llama, simulated_rank
 from benchmarks.gpu_cost.timing import TimingDevice
+from decent_opt.config import DecentConfig
+from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.theory.overhead import COUNTED_WORKERS
 
 DATA = Path(__file__).resolve().parents[2] / "decent_opt" / "theory" / "gpu_costs.json"
@@ -129,11 +131,14 @@ def cpu_seconds(shapes: Shapes, setup: Setup, counts: Counts) -> tuple[float, fl
     The model is shrunk, but has the same number of tensors and of buckets as in `counts`.
     """
     setup = replace(setup, shrunk=True)
+    numel = sum(math.prod(shape) for shape in held_shapes(shapes, setup))
     if setup.method == "onebit":
         # A rank receives 2 (n - 1) messages for every n buckets. The package rounds up to multiples of n.
         buckets = setup.workers * max(1, counts.last_step.received_messages // (2 * (setup.workers - 1)))
-        numel = sum(math.prod(shape) for shape in held_shapes(shapes, setup))
         setup = _with_buckets_of(numel / (buckets - 0.5), setup)
+    elif setup.method == "cpd":
+        bucket_numel = bytes_of_buckets(DecentConfig(algorithm="cpd", **dict(setup.options))) / setup.dtype.itemsize
+        setup = _with_buckets_of(bucket_numel * numel / counts.parameters, setup)
     with simulated_rank(shapes, setup, TimingDevice()) as rank:
         _run_until_steady(rank, setup, EARLY_ROUNDS)
         steps = [rank.step(FIRST_STEADY + i) for i in range(TIMED_STEPS)]
@@ -147,16 +152,16 @@ def cpu_seconds(shapes: Shapes, setup: Setup, counts: Counts) -> tuple[float, fl
 def _run_until_steady(rank: Rank, setup: Setup, early_rounds: Iterable[int]) -> list[Step]:
     """Run the steps before `FIRST_STEADY`, and return the early ones."""
     # The reducers of the quantized all-reduce take turns, and each turn has tables of its own.
-    numbers = {"onebit": early_rounds, "allreduce": range(1, setup.workers + 1), "none": [1]}[setup.method]
-    early = [rank.step(number) for number in numbers]
-    if setup.method == "onebit":
+    numbers = {"onebit": early_rounds, "allreduce": range(1, setup.workers + 1), "cpd": range(1, 10), "none": [1]}
+    early = [rank.step(number) for number in numbers[setup.method]]
+    if setup.method in ("onebit", "cpd"):
         for number in (FIRST_STEADY - 2, FIRST_STEADY - 1):  # an overlapped round completes the one before it
             rank.step(number)
     return early
 
 
 def _with_buckets_of(numel: float, setup: Setup) -> Setup:
-    if setup.method != "onebit":
+    if setup.method not in ("onebit", "cpd"):
         return setup
     return replace(setup, options=(*setup.options, ("bucket_mb", numel * setup.dtype.itemsize / 1e6)))
 
@@ -223,8 +228,9 @@ def print_lines(counts: Counts, setup: Setup) -> None:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    for name, choices in (("model", list(MODELS)), ("layout", LAYOUTS), ("dtype", DTYPES), ("method", METHODS)):
+    for name, choices in (("model", list(MODELS)), ("layout", LAYOUTS), ("dtype", DTYPES)):
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
+    parser.add_argument("--method", nargs="+", choices=(*METHODS, "cpd"), default=METHODS)
     parser.add_argument("--workers", type=int, default=COUNTED_WORKERS)
     parser.add_argument("--options", type=json.loads, default={}, help="""of the method, as '{"bucket_mb": 400}'""")
     parser.add_argument("--every-round", action="store_true", help="run all of the first 64 rounds, not a selection")

@@ -52,7 +52,7 @@ class Setup:
     """What is run.
 
     Attributes:
-        method: "onebit", "allreduce", or "none" for AdamW and clipping alone.
+        method: "onebit", "cpd", "allreduce", or "none" for AdamW and clipping alone.
         layout: "ddp" or "fsdp2".
         host_size: The ranks per worker, for "allreduce" under DDP.
         options: Further options of `Decentralized`, as pairs.

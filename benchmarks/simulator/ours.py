@@ -38,7 +38,7 @@ from decent_opt.config.default_exchange import (
     slow_exchange,
     waiting_rounds,
 )
-from decent_opt.simulation.common_moment import SHORT_RAMP, estimate_weights
+from decent_opt.simulation.common_moment import SHORT_RAMP, SLOW_RAMP, estimate_weights
 from decent_opt.topology import make_topology
 from decent_opt.worker.clip_grad import DOUBT, FIRST_STEPS, SPIKE
 
@@ -191,7 +191,8 @@ class Common(Clipping):
         if self.t > 1:
             pull = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] / self.period
             rows = ([row for piece in whole.split(SIZES, dim=1) for row in piece] for whole in (self.a, self.m, G))
-            of_v, of_m, of_g = estimate_weights(self.n, self.t - 1, (B1, B2), pull, SHORT_RAMP)
+            ramp = SLOW_RAMP if self.n == 2 else SHORT_RAMP
+            of_v, of_m, of_g = estimate_weights(self.n, self.t - 1, (B1, B2), pull, ramp)
             # Adam's update a <- B2 a + (1 - B2) G^2 follows, so take it out of the weights.
             prepare_(*rows, Weights(of_v / B2, of_m / B2, (of_g - (1 - B2)) / B2), None)
 

@@ -249,10 +249,6 @@ class Algorithm(ABC):
         """Return the momentum from which clipping can estimate the mean gradient; None to clip by the local norm."""
         return None
 
-    def second_moments(self) -> dict[str, Tensor]:
-        """Return the second moments that estimate those of the mean gradient, by parameter name."""
-        return {}
-
     # `period="auto"` uses the next five.
 
     @property

@@ -50,7 +50,8 @@ class Save(NamedTuple):
 
     def builds_on(self, launch_id: str, step: int) -> bool:
         """Return whether this save is that step of that launch, or continues from it."""
-        return step <= self.step and self.launch.id_at(step) == launch_id
+        last_steps = self.launch.past | {self.launch.id: self.step}
+        return step <= last_steps.get(launch_id, 0)
 
 
 class Disk(NamedTuple):
@@ -83,7 +84,8 @@ def choose_save(disks: Sequence[Disk], step: int | None = None) -> Save | None:
                 "abandoned. Bring back a host that has one, or start over with another output_dir."
             )
         return None
-    chosen = max(candidates, key=lambda save: save.step)
+    # A launch may save the step that it has resumed once more.
+    chosen = max(candidates, key=lambda save: (save.step, len(save.launch.past)))
     for other in candidates:
         if not chosen.builds_on(other.launch.id, other.step):
             ranks = [[save in disk.saves for disk in disks].index(True) for save in (chosen, other)]

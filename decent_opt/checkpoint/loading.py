@@ -39,6 +39,7 @@ from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.param_groups import SHARD, STEP
 from decent_opt.state.saved_options import add_missing_options
 from decent_opt.worker.allreduce import AllReduceWorker
+from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
 
@@ -208,6 +209,12 @@ def _has_its_host(found: Found, here: RankLayout, optimizer: torch.optim.Optimiz
         return True
     if saved.options == "{}" and len(saved.replica) == 1:  # plain DDP, or an earlier release without metadata
         return optimizer.rounds.config.host_size in (None, 1)
+    options = json.loads(saved.options)
+    if options.get("host_size") in (None, 1) and isinstance(worker := optimizer.rounds, Worker):
+        # The loaded state decides between hosts and ranks. Only a run with the preset, which has parts, may get hosts.
+        may_have_preset = options.get("algorithm") == "cpd" and options.get("parts", 1) > 1
+        if worker.hosts.is_possible and (len(saved.replica) == 1 or may_have_preset):
+            return True
     return here.replica in saved.hosts if saved.hosts else len(saved.replica) == len(here.replica)
 
 

@@ -17,6 +17,7 @@ from decent_opt.simulation.rules import AdamW
 
 SHORT_RAMP = 8  # steps
 LONG_RAMP = 24  # steps
+SLOW_RAMP = 256  # steps
 TABLES_FROM = 17  # the step whose round finds the tables with rare rows
 
 
@@ -95,16 +96,21 @@ class MeanSquareAdamW(AdamW):
 
     def step(self, X: Tensor, G: Tensor) -> Tensor:
         """Return X after one local step of every worker."""
-        # The first step is plain AdamW. The ramp is short if the warm-up starts at 0 or the gradients are noise.
+        # The first step is plain AdamW. The ramp is short if the gradients are noise. Otherwise it is slow on two
+        # workers, and on more it is short if the warm-up starts at 0.
         if self.steps == 0:
             X = super().step(X, G)
             self.first_lr = float(self.lr)
-            if self.first_lr == 0 or gradients_are_noise(self.state["m"]):
+            if gradients_are_noise(self.state["m"]):
+                self.ramp = SHORT_RAMP
+            elif len(X) == 2:
+                self.ramp = SLOW_RAMP
+            elif self.first_lr == 0:
                 self.ramp = SHORT_RAMP
             return X
 
         # A learning rate above the first one also indicates a warm-up.
-        if self.lr > self.first_lr:
+        if self.lr > self.first_lr and self.ramp == LONG_RAMP:
             self.ramp = SHORT_RAMP
 
         b1 = self.betas[0]

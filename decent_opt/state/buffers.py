@@ -80,7 +80,7 @@ class NonOptimizedTensors:
         self._model = model
         self._explicit_buffers = buffers if isinstance(buffers, Mapping) else {str(i): b for i, b in enumerate(buffers)}
         self._option = option
-        self._intra_node = intra_node
+        self.intra_node = intra_node
         self._rules: dict[str, BufferRule] = {}  # rules for the buffers that training has changed
         self.at_start: dict[str, int] = {}
         self._had_gradient: WeakIdKeyDictionary = WeakIdKeyDictionary()
@@ -130,7 +130,7 @@ class NonOptimizedTensors:
         now = self._tensors()
         self.at_start = checksums(now) if at_start is None else at_start
         # All workers must reach the same answer because the comparison is collective.
-        self.is_empty = not any(ask_everyone(bool(now), transport, self._intra_node))
+        self.is_empty = not any(ask_everyone(bool(now), transport, self.intra_node))
         for tensor in now.values():
             if tensor.requires_grad and tensor.is_leaf:
                 _note_first_gradient(tensor, self._had_gradient)
@@ -195,7 +195,7 @@ class NonOptimizedTensors:
             )
             for (name, checksum), t in zip(sums.items(), looked.tensors.values(), strict=True)
         }
-        gathered = cast("list[dict[str, TensorReport]]", ask_everyone(local_reports, transport, self._intra_node))
+        gathered = cast("list[dict[str, TensorReport]]", ask_everyone(local_reports, transport, self.intra_node))
         # Reports from other islands arrive as plain tuples.
         all_reports = [{name: TensorReport(*fields) for name, fields in answer.items()} for answer in gathered]
         self._moving = {}
@@ -244,7 +244,7 @@ class NonOptimizedTensors:
         now = self._tensors()
         to_broadcast = [now[name] for name in self._moving if self._broadcasts(name)]
         averaged = [name for name in self._moving if not self._broadcasts(name)]
-        for link in (transport, self._intra_node):
+        for link in (transport, self.intra_node):
             if link is not None:
                 broadcast_(link, to_broadcast, bucket_bytes)
                 self._mix_(averaged, partial(average_, link, bucket_bytes=bucket_bytes))

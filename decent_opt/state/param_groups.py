@@ -40,11 +40,13 @@ Keys that are present only in some runs:
     decent_options         The explicit options of the method, if there are any. See `saved_options.py`.
     decent_first_lr        The initial learning rate. It is in the first group only, during the first steps of 1-bit
                            sync, while `LONG_RAMP` of `algorithms/onebit/second_moment.py` applies.
+    decent_ramp            `SLOW_RAMP` of that file, in the first group, if it applies to this run.
     decent_own_moment      The reason why 1-bit sync must not modify this group's second moment, if there is one.
     decent_rare_rows       The positions in this group of the tables whose rows few workers see, such as "0,3". See
                            `algorithms/onebit/rare_rows.py`.
     decent_max_buckets     The number of buckets that 1-bit sync aims for, if the run began on an accelerator without
                            the option `bucket_mb`. See `algorithms/onebit/bucket_count.py`.
+    decent_per_rank        The reason why the hosts have stopped being the workers. See `worker/default_hosts.py`.
     decent_shard           With `shard_state`, the shard of the state that this rank holds, such as "2 of 8".
     decent_keepers         With `shard_state`, the shard owner of each parameter in this group, as ranks within the
                            host, such as "0 3 1".
@@ -67,6 +69,7 @@ import torch
 
 from decent_opt.compression import MT19937, PHILOX
 from decent_opt.config import DecentConfig, Period
+from decent_opt.config.default_exchange import is_cpd_preset
 from decent_opt.config.values import periods_of
 from decent_opt.errors import ConfigError
 
@@ -86,9 +89,11 @@ DRAWS = "decent_draws"
 UNMIXED = "decent_unmixed"
 OPTIONS = "decent_options"
 FIRST_LR = "decent_first_lr"
+RAMP_STEPS = "decent_ramp"
 OWN_MOMENT = "decent_own_moment"
 RARE_ROWS = "decent_rare_rows"
 MAX_BUCKETS = "decent_max_buckets"
+PER_RANK = "decent_per_rank"
 SHARD = "decent_shard"
 KEEPERS = "decent_keepers"
 SHOWN = "decent_shown"
@@ -104,7 +109,7 @@ HYPERPARAMETERS = {
 
 OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, PRESET, DRAWS, SHOWN)
 # OWN_MOMENT, SHARD and KEEPERS are left out because they must stay with the moments.
-OURS += (UNMIXED, OPTIONS, FIRST_LR, RARE_ROWS, MAX_BUCKETS)
+OURS += (UNMIXED, OPTIONS, FIRST_LR, RAMP_STEPS, RARE_ROWS, MAX_BUCKETS, PER_RANK)
 
 
 def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
@@ -141,6 +146,8 @@ def enter(
         gamma = 1.0  # this checkpoint predates the damping of overlapped rounds
     if STEP in first and first.get(PRESET) != rule:
         del first[PERIOD]  # the period belongs to the preset that the run was saved with
+        if is_cpd_preset(first.get(PRESET)):
+            del first[GAMMA]  # it may be unstable without that preset's fragments
     period = _config_value(config, "period")
     defaults: dict[str, Any] = {PERIOD: period, STEP: 0, ROUND: 0, DUE: None, MATRIX: None, AUTO: None}
     defaults[DRAWS] = MT19937 if STEP in first else PHILOX  # older checkpoints lack this key

@@ -11,6 +11,8 @@ from decent_opt.theory import memory
 from decent_opt.theory.methods import Method
 from decent_opt.theory.time import Job, Link
 
+COMPRESSED_AVERAGE_BITS = 4.3  # per parameter, of `worker/compressed_average.py` on two hosts
+
 
 @dataclass(frozen=True)
 class OutsideSteps:
@@ -39,9 +41,10 @@ def outside_steps(job: Job, link: Link, method: Method, hosts: int) -> OutsideSt
 
     save = 0.0
     written = job.gradient_bytes + memory.moments(job) + (job.scattered_bytes if job.uses_zero else 0.0)
-    if method.local_steps:  # The replicas are averaged in float32, and each has its own moments.
+    if method.local_steps:  # The replicas are averaged, and each has its own moments.
         workers = method.workers(job)
-        save = 2 * (1 - 1 / workers) * job.nbytes
+        bits = COMPRESSED_AVERAGE_BITS if method.family in ("cpd", "onebit") else 32
+        save = 2 * (1 - 1 / workers) * job.nbytes * bits / 32
         written += (workers - 1) * memory.moments(job)
     elif is_zero3 and not is_ours:  # It gathers the 16-bit model, and then broadcasts it.
         save = (remote + 1) * job.gathered_bytes

@@ -39,9 +39,14 @@ from decent_opt.monitoring.progress import Progress
 
 _BUCKET_BYTES = 2**26  # A bucket takes about ten round trips, and scratch memory of six times its float32 size.
 _SHORTEST_ROW = 32  # The checksums of shorter rows would cost too much.
-_ROUNDING = 2.0**-13  # bounds the rounding errors that xhat and z accumulate, relative to a block's largest weight
+_SAMPLED_BLOCKS = 1024
+_ROUNDING_MARGIN = 8  # from a sample's largest rounding error to twice the largest of all
+_ROUNDING_LIMITS = (2.0**-21, 2.0**-11)  # float32 cannot resolve a finer grid, and larger errors are not from rounding
 _NEGLIGIBLE = 2.0**-9  # A difference of this relative size leaves an error far below the precision of bf16.
-_OUTDATED = 8  # R is outdated where step 3 has reduced the squared distance to every worker by this factor.
+# R was outdated where step 3 has reduced the squared distance to every worker by _GAIN, from _OUTLIER times the usual.
+# The codec's gain is 28 on average, but only a fraction of that in a few blocks.
+_GAIN = 3
+_OUTLIER = 8
 _MAX_PASSES = 4
 
 
@@ -129,14 +134,16 @@ class CompressedAverage:
             reference.index_add_(0, due, mean.masked_fill_(is_fixed[due], 0))
             # 4.
             after = torch.linalg.vector_norm(torch.sub(x, reference, out=difference), dim=1).square()
-            is_due = self._on_all(before > _OUTDATED * after.clamp(min=after.median()) + negligible)
+            is_due = self._on_all(before > _GAIN * after + _OUTLIER * after.median() + negligible)
         bucket.write(torch.cat(_pieces_of(reference, bucket.pieces), out=x.view(-1)[: bucket.numel]))
 
     def _agree_on_reference_(self, reference: Tensor, z: Tensor) -> None:
         """Move each worker's estimate to the same nearby point of a grid. Each worker decides a share of the blocks."""
         bits = self._grid_bits
         modulus = 2**bits
-        bound = (self._spread or 0) * _largest(z) + _ROUNDING * _largest(reference)
+        sizes = _largest(reference)
+        spreads = (self._spread or 0) * _largest(z)
+        bound = spreads + self._rounding(sizes, spreads) * sizes
         exponents = (2 * bound / modulus).log2().ceil().nan_to_num().clamp(-100, 100).to(torch.int8)
         exponents = self._gather(exponents).amax(0)
         # A power of two from its bits, so that all devices compute the same.
@@ -153,6 +160,16 @@ class CompressedAverage:
             residues = ((message >> shifts) & (modulus - 1)).view_as(shares[peer]).float()
             shares[peer].sub_(residues).div_(modulus).round_().mul_(modulus).add_(residues)
         reference.mul_(spacing)
+
+    def _rounding(self, sizes: Tensor, spreads: Tensor) -> Tensor:
+        """Estimate a bound on the rounding errors that xhat and z have accumulated, relative to a block's size.
+
+        They grow with the number of rounds. A fixed bound would add more noise than a small learning rate's updates.
+        """
+        sample = torch.stack([sizes, spreads])[:, :: len(sizes) // _SAMPLED_BLOCKS + 1]
+        sizes, spreads = self._gather(sample.flatten()).unflatten(1, (2, -1)).unbind(1)
+        errors = (sizes.amax(0) - sizes.amin(0) - spreads.amax(0)) / sizes.amax(0)
+        return (_ROUNDING_MARGIN * errors.nan_to_num().amax()).clamp(*_ROUNDING_LIMITS)
 
     def _mark_equal_rows_(self, flags: list[Tensor], pieces: list[Tensor], rows: list[int]) -> None:
         """Set the flags of the rows whose 32-bit checksums match. Step 2 detects a collision."""

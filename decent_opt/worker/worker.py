@@ -595,7 +595,3 @@ class Worker:
     def averages_gradients(self) -> bool:
         """Whether the next step averages gradients exactly: in the warm-up, or because the base optimizer asks."""
         return self.local_step.averages_gradients
-
-    def second_moments(self) -> dict[str, Tensor]:
-        """Return the second moments that estimate those of the mean gradient, by parameter name."""
-        return self.algorithm.second_moments()

@@ -27,6 +27,7 @@ class LauncherState:
         self.ddp_models: WeakSet[DistributedDataParallel] = WeakSet()
         self.pending_hooks: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # their states
         self.first_gradients: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # until a step
+        self.first_hooks: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # until another hook
         self.hooked_models: WeakSet[DistributedDataParallel] = WeakSet()
         self.has_trained: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # FSDP1 roots after a forward pass
         self.export_choices: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()
@@ -48,9 +49,7 @@ class LauncherState:
         # local steps, in `launcher/stages.py` and `launcher/skips.py`
         self.optimizers: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # oldest first
         self.open_steps: dict[object, Callable[[], None]] = {}  # by worker, the function that ends its step
-        self.skip_step: Callable[[], Callable[[], None] | None] = lambda: None  # a weak reference
-        self.has_called_zero_grad = True  # since the last training pass
-        self.has_cleared_gradients = True  # whether such a call found any
+        self.skips: Any = None  # `launcher.skips.SkipTracker`
 
         # local steps under FSDP2, in `launcher/fsdp_loops.py`
         self.pending_loops: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()

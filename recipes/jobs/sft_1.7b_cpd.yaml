@@ -10,8 +10,8 @@
 #     decent-opt plan --parameters 1.72B --pretrained --trainer --tokens 262144 --micro-batch 8192 \
 #         --hosts 4 --gpus-per-host 1 --gpu a100 --host-memory 64gb --bandwidth 100mbit --all
 #
-# Each checkpoint averages the whole model uncompressed, which takes a calculated 14 minutes, so save rarely.
-# Keep output_dir on local disks. A save takes longer than the launch scripts allow after a preemption notice.
+# Each checkpoint averages the replicas, which takes a calculated 2 minutes, so save rarely.
+# Keep output_dir on local disks. A save may take longer than the launch scripts allow after a preemption notice.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
 # Prefer allreduce with more accumulation, or sparse: cpd missed plain training's quality in our benchmark.

@@ -17,6 +17,7 @@ from trl.chat_template_utils import get_training_chat_template
 
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.job_record import ROWS_DIGEST
 from decent_opt.integrations._internal.hugging_face.reference_cache import share_reference_cache
 from decent_opt.recipes.support.chat_fields import Fields
 from decent_opt.recipes.support.chat_formats import CONVERSATIONS, Chat, to_chat, to_text
@@ -65,6 +66,7 @@ def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) ->
     # Ranks with different data would take different numbers of steps, and wait for each other forever.
     if len(set(gather_object([digests]))) > 1:
         raise ConfigError("--data and --test must contain the same chats on every host. Copy the same files to all.")
+    setattr(arguments, ROWS_DIGEST, digests[0])
     return tokenizer, train_set, test_set
 
 

@@ -217,7 +217,7 @@ def test_methods_that_change_the_training_are_in_order_and_marked_if_they_do_not
     text = asked(FINE_TUNING)[0].partition("Methods that change the training")[2]
     places = [int(place) for place in re.findall(r"^\d+", text, re.MULTILINE)]
     assert len(places) > 2 and places == sorted(places)
-    assert "cpd sends at every step here" in text
+    assert "cpd sends the whole model at every step here" in text
     assert re.search(r"PowerSGD rank 4 too big", text_of(f"{LLAMA} --all"))
 
 

@@ -229,4 +229,4 @@ def train_ddp(rank: int) -> tuple[Tensor, Tensor, set[str]]:
 
 
 def test_ddp_on_two_hosts_uses_the_hadamard_and_mean_kernels(ranks: RankPool) -> None:
-    assert kernels_of_correct_run(ranks.run(train_ddp, 4)) == {"encode", "decode_mean", "mean_in_order"}
+    assert kernels_of_correct_run(ranks.run(train_ddp, 4)) == {"checksum", "encode", "decode_mean", "mean_in_order"}

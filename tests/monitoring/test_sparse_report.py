@@ -42,7 +42,7 @@ def waiting_run(options, is_sharded: bool, steps: int) -> Simulated:
 def test_the_announcement_describes_what_runs(options, is_sharded: bool, ending: str, capsys) -> None:
     waiting_run(options, is_sharded, steps=1)
     printed = lines(capsys)
-    assert printed[0].startswith("sparse exchange, ") and printed[-1].endswith(ending)
+    assert printed[0].startswith("sparse exchange\n") and printed[-1].endswith(ending)
 
 
 @pytest.mark.parametrize(

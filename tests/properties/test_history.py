@@ -110,3 +110,13 @@ def test_every_set_of_lost_files_has_the_right_plan(needs_copy):
             if is_usable:
                 assert plan.uses_copy == (not has_shards)
                 assert (shards[rank] if has_shards else copy) in plan.needed <= intact
+
+
+def test_a_launch_may_save_the_step_that_it_has_resumed():
+    first = Save(4, next_launch([], None, "a", {}))
+    away = Disk([first], [], first.launch)
+    again = Save(4, next_launch([away], first, "b", {}))
+    assert choose_save([away, Disk([again], [], again.launch)]) == again
+    later = Save(8, again.launch)
+    disks = [away, Disk([again, later], [], again.launch)]
+    assert choose_save(disks) == later and not any(abandoned_steps(disks, disk, later) for disk in disks)

@@ -115,7 +115,7 @@ def test_the_quick_demo_writes_everything(
     assert 32 / 5 < allreduce["allreduce_ratio"] < 32 / 4
     assert 32 / 3 < onebit["allreduce_ratio"] < 32 / 2
     assert cpd["bytes_sent"] < sparse["bytes_sent"] < allreduce["bytes_sent"] / 2
-    assert [row["rounds"] for row in (allreduce, sparse, onebit, cpd)] == [0, 0, 16, 2]
+    assert [row["rounds"] for row in (allreduce, sparse, onebit, cpd)] == [0, 0, 16, 16]
     assert allreduce["loss"] == pytest.approx(ddp["loss"], rel=0.01)
 
 

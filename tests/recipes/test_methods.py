@@ -26,7 +26,8 @@ SIGNS = {"algorithm": "cpd", "compressor": "sign", "order": "fresh", **RING}
         ("--period 8", RING),
         ("--topology complete", {"period": 8, "topology": "complete"}),
         ("--method pd", {"algorithm": "pd", **RING}),
-        ("--method cpd", SIGNS),
+        ("--method cpd", {"algorithm": "cpd"}),
+        ("--method cpd --period 8", SIGNS),
         ("--algorithm cpd --compressor int8 --period 2", {**SIGNS, "compressor": "int8", "period": 2}),
     ],
 )

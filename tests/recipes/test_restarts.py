@@ -8,6 +8,7 @@ from contextlib import chdir
 from unittest import mock
 
 import pytest
+import torch
 from safetensors.torch import load_file, save_file
 
 from decent_opt.testing import RankPool
@@ -134,3 +135,42 @@ def test_starting_over_sets_the_export_aside_also_on_a_returning_host(run, tmp_p
         assert not (output / "config.json").exists()
         assert {"config.json", "model.safetensors", "tokenizer.json"} <= {p.name for p in output.glob("_before_*/*")}
     assert (tmp_path / "A/out/notes.txt").exists()
+
+
+def test_starting_over_from_a_checkpoint_in_the_output_folder_is_refused(run, tmp_path):
+    run("A")
+    before = files(tmp_path)
+    assert "Choose another output_dir" in run("A", "--model out/checkpoint-2 --resume_from_checkpoint false")
+    assert files(tmp_path) == before
+
+
+def test_packed_data_is_compared_although_the_template_has_the_date(run, tmp_path):
+    template = tmp_path / "A/base/chat_template.jinja"
+    template.write_text("{% set today = strftime_now('%d') %}" + template.read_text())
+    flags = "--packing --packing_strategy wrapped --max_length 8"
+    run("A", flags)
+    assert "the text of the training data" in run("A", f"{flags} --data reversed.jsonl")
+
+
+@pytest.mark.parametrize(
+    ("recipe", "flags"),
+    [
+        ("sft", ""),
+        pytest.param("sft", "--lora 4", marks=pytest.mark.long),
+        pytest.param("dpo", "--data pairs.jsonl", marks=pytest.mark.long),
+        pytest.param("dpo", "--data pairs.jsonl --lora 4", marks=pytest.mark.long),
+    ],
+)
+def test_a_job_with_cpd_survives_a_lost_host(run, tmp_path, recipe, flags):
+    def weights(folder):
+        (path,) = (tmp_path / folder).glob("*model.safetensors")
+        return torch.cat([tensor.flatten() for _, tensor in sorted(load_file(path).items())])
+
+    flags += ' --decent_opt {"algorithm":"cpd","recovery":true}'
+    run("AB", flags, recipe)
+    assert (tmp_path / "B/out/checkpoint-2/decent_opt").is_dir()  # only with local steps
+    saved = weights("A/out/checkpoint-2")
+    assert "Resuming after step 2 of 2" in run("CB", flags, recipe)
+    assert torch.equal(weights("C/out"), saved)
+    assert "Resuming after step 2 of 4" in run("CB", f"{flags} --max_steps 4", recipe)
+    assert not torch.equal(weights("C/out"), saved) and torch.equal(weights("C/out"), weights("C/out/checkpoint-4"))

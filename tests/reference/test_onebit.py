@@ -16,7 +16,7 @@ from decent_opt.compression import PHILOX, Key, Layout, make_compressor
 from decent_opt.config.default_exchange import WAITING_ROUNDS
 from decent_opt.simulation import SGDM, AdamW
 from decent_opt.simulation.common import GlobalModelSimulator
-from decent_opt.simulation.common_moment import LONG_RAMP, SHORT_RAMP
+from decent_opt.simulation.common_moment import LONG_RAMP, SHORT_RAMP, SLOW_RAMP
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 from tests.reference.compressed_runs import Diagonal, worst
@@ -240,8 +240,9 @@ def train_with_defaults(rank: int, scenario: Scenario) -> dict[str, Tensor]:
 @pytest.mark.parametrize(
     "scenario",
     [
-        pytest.param(Scenario(2, "constant", LONG_RAMP), marks=pytest.mark.long),
-        Scenario(2, "warm-up from 0", SHORT_RAMP, saves=True),
+        pytest.param(Scenario(2, "constant", SLOW_RAMP, steps=260), marks=pytest.mark.long),
+        Scenario(2, "warm-up from 0", SLOW_RAMP, saves=True),
+        Scenario(3, "warm-up from 0", SHORT_RAMP, steps=10),
         Scenario(2, "constant", SHORT_RAMP, signal=0.2, steps=10),  # just on the noise side of the first-gradient test
         Scenario(3, "late rise", SHORT_RAMP, betas=(0.6, 0.95), steps=16),  # a small beta1 caps the weight of m^2
         pytest.param(Scenario(4, "drop", LONG_RAMP), marks=pytest.mark.long),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -137,3 +138,33 @@ def test_neither_an_evaluation_nor_a_resume_changes_the_result(workers, options)
         return weight.data
 
     assert torch.equal(*(run_ranks(run, workers, "loopback", (flag,))[0] for flag in (False, True)))
+
+
+@pytest.mark.parametrize(("workers", "options"), [(2, CPD), (4, CPD), (6, CPD), (2, ONEBIT)])
+def test_frequent_averages_keep_updates_that_are_tiny_against_the_weights(workers, options):
+    def update(rank, is_compressed):
+        weight, optimizer = build(options)
+        optimizer.param_groups[0]["lr"] = 1e-6
+        start = weight.data.clone()
+        for step in range(16):
+            train(rank, weight, optimizer, [step])
+            with optimizer.rounds.compressed_averages() if is_compressed else nullcontext():
+                optimizer.consensus_()
+        return weight.data - start
+
+    exact, compressed = (run_ranks(update, workers, "loopback", (flag,))[0] for flag in (False, True))
+    assert (compressed - exact).norm() < 0.2 * exact.norm()  # the codec's relative error at 3 bits
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("workers", [2, 4, 6])
+def test_the_workers_still_find_one_reference_after_2000_steps(workers):
+    def bits(rank):
+        weight, optimizer = build(CPD)
+        train(rank, weight, optimizer, range(2000))
+        with optimizer.rounds.compressed_averages():
+            optimizer.consensus_()
+        return 8 * optimizer.monitor.report._measurement.average_bytes / weight.numel()
+
+    exact_bits = 64 * (1 - 1 / workers)
+    assert sum(run_ranks(bits, workers, "loopback", timeout=250)) / workers < exact_bits / 4

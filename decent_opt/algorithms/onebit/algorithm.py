@@ -530,9 +530,6 @@ class OneBitSync(Algorithm):
             return SharedMomentum("momentum_buffer", groups)
         return None
 
-    def second_moments(self) -> dict[str, Tensor]:
-        return {} if self.second_moment is None else self.second_moment.by_name()
-
     @property
     def estimates_second_moment(self) -> bool:
         return self.second_moment is not None

@@ -31,8 +31,13 @@ Without a learning-rate warm-up, the ramp takes LONG_RAMP steps, because the gra
 can follow and are mistaken for noise. If a warm-up is detected late, w jumps from the long ramp to the short one, and v
 is not reweighted for that jump: r takes both of its values from the current ramp.
 
-The short ramp is also used if the first gradients really are noise. `are_noise` decides this from how much the workers'
-first moments m_k agree before the first round:
+Two workers take SLOW_RAMP steps. The estimate treats every fluctuation of g as independent noise, but while a new model
+is close to instability, about half of it is common to all workers. The steps in those directions are then up to
+1 / sqrt(w) times as long as DDP's, and the model may never recover. A slow ramp costs two workers little, because their
+uncorrected steps are at most sqrt(2) times too short. More workers cannot afford it.
+
+The short ramp is always used if the first gradients really are noise. `are_noise` decides this from how much the
+workers' first moments m_k agree before the first round:
 
     agreement = mean over a sample of the elements of  (mean_k m_k)^2 / mean_k m_k^2
 
@@ -66,13 +71,14 @@ from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
 from decent_opt.native import cpu, gpu
-from decent_opt.state.param_groups import FIRST_LR, OWN_MOMENT, STEP, period_now
+from decent_opt.state.param_groups import FIRST_LR, OWN_MOMENT, RAMP_STEPS, STEP, period_now
 from decent_opt.state.replica import Replica
 
 # Steps over which w decays from 1, because noise cannot be distinguished from the mean gradient at first. The long ramp
 # applies without a learning-rate warm-up, when gradients change direction faster than m can follow.
 RAMP = 8
 LONG_RAMP = 24
+SLOW_RAMP = 256
 
 # Exponent in w = n^-POWER. A value of 1 would be exact on average. But a worker's large gradients shorten its own
 # steps, so those steps count least in the mean. With 1, runs ended as if their learning rate were lower than DDP's.
@@ -153,6 +159,8 @@ class SecondMomentEstimator:
         self.abort_step()  # with step hooks, this is the only way to detect that the last step raised
         self._workers = workers
         replica = self._replica
+        if workers == 2 and replica.optimizer.param_groups[0][STEP] == 0:
+            replica.optimizer.param_groups[0][RAMP_STEPS] = SLOW_RAMP  # Saved runs of 0.5.0 keep their ramp.
         self._watch_learning_rate()
         mixed = {id(p) for p in replica.trainable().values()}
         is_pulled = steps_as_adam(optimizer) or steps_as_adam(replica.optimizer)
@@ -219,12 +227,14 @@ class SecondMomentEstimator:
         parameters = self._parameters()
         first = [None if self._v_of(p) is None else self._groups[id(p)][1].first_of(state, p) for p in parameters]
         if are_noise(parameters, first, transport, shards):
-            self._replica.optimizer.param_groups[0].pop(FIRST_LR, None)
+            for key in (FIRST_LR, RAMP_STEPS):
+                self._replica.optimizer.param_groups[0].pop(key, None)
 
     @property
     def _ramp(self) -> int:
         """The current length of the ramp, in steps."""
-        return LONG_RAMP if FIRST_LR in self._replica.optimizer.param_groups[0] else RAMP
+        group = self._replica.optimizer.param_groups[0]
+        return int(group.get(RAMP_STEPS, LONG_RAMP if FIRST_LR in group else RAMP))
 
     @untraced
     def after_step(self, optimizer: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
@@ -280,11 +290,6 @@ class SecondMomentEstimator:
         for p in self._parameters():
             if (v := self._v_of(p)) is not None:
                 v.div_(share(self._workers, adam_steps(self._replica, p) - 1, self._ramp))
-
-    def by_name(self) -> dict[str, Tensor]:
-        """Return v by parameter name, for each exchanged parameter that has one."""
-        named = zip(self._replica.mixed, map(self._v_of, self._parameters()), strict=True)
-        return {name: v for name, v in named if v is not None}
 
     # -- Second-moment sync --------------------------------------------------------------------------------------
 

@@ -191,7 +191,7 @@ def _show_changes(rows: Sequence[Row], job: Job, show_all: bool) -> None:
     for row in wanted:
         _say(_other_period(row, rows))
     if any(row.method.name == "cpd" for row in wanted):
-        _say("cpd sends at every step here, which `--config cpd` does not. Take its command from --row.")
+        _say("cpd sends the whole model at every step here, and `--config cpd` an eighth. Take its command from --row.")
     _say(_caveat_of_local_steps(job) if show_all else "")
 
 

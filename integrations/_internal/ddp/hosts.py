@@ -29,15 +29,11 @@ from decent_opt.errors import ConfigError
 from decent_opt.state.checksums import checksums
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.sharding import needs_closure
+from decent_opt.worker.default_hosts import EVERY, FIRST_STEPS, JOIN
 from decent_opt.worker.local_step import is_state_probe
 from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
-
-JOIN = "join() lets ranks take different numbers of steps"
-
-FIRST_STEPS = 3  # `DriftGuard` checks several initial steps, because runs often start with a learning rate of 0.
-EVERY = 100  # Steps between later checks, each of which waits for the accelerator and for all hosts.
 
 # Host groups are cached per world group. Cross-validation and hyperparameter searches create many trainers, and each
 # process group holds threads and file descriptors.

@@ -66,7 +66,7 @@ def data_digest(dataset: Any, uses_tokens: bool) -> str:
     length = len(dataset) if hasattr(dataset, "__len__") else 0
     rows = range(0, length, length // _MAX_ROWS + 1)
     if isinstance(dataset, list | tuple) and uses_tokens:
-        return digest(dataset[:: rows.step])
+        return digest(dataset[:: rows.step], skips_paths=True)
     if not hasattr(dataset, "select"):
         return digest(length)
     types = {field.name: str(field.type) for field in dataset.features.arrow_schema}
@@ -75,18 +75,23 @@ def data_digest(dataset: Any, uses_tokens: bool) -> str:
         columns = [name for name in columns if ("string" in types[name]) != uses_tokens]
     if not columns:  # The number of packed rows depends on the tokens.
         return digest(length if uses_tokens else None)
-    return digest(dataset.with_format("numpy", columns).select(rows, keep_in_memory=True).iter(1024))
+    batches = dataset.with_format("numpy", columns).select(rows, keep_in_memory=True).iter(1024)
+    return digest(batches, skips_paths=True)
 
 
-def digest(value: object) -> str:
-    """Hash the integers and strings in nested containers. Floats and absolute paths, which vary by host, are not."""
+def digest(value: object, skips_paths: bool = False) -> str:
+    """Hash the integers and strings in nested containers, without floats, whose last bits vary by host.
+
+    Args:
+        skips_paths: Whether to leave out the absolute paths of files, such as a dataset's images, which may move.
+    """
     hasher = hashlib.sha256()
-    for leaf in _leaves(value):
+    for leaf in _leaves(value, skips_paths):
         hasher.update(len(leaf).to_bytes(8, "little") + leaf)
     return f"checksum {hasher.hexdigest()[:12]}"
 
 
-def _leaves(value: Any) -> Iterator[bytes]:
+def _leaves(value: Any, skips_paths: bool) -> Iterator[bytes]:
     if isinstance(value, Tensor):
         value = None if value.is_floating_point() else value.numpy(force=True)
     if isinstance(value, int | np.integer) or (isinstance(value, list) and set(map(type, value)) == {int}):
@@ -94,12 +99,12 @@ def _leaves(value: Any) -> Iterator[bytes]:
     if isinstance(value, np.ndarray) and (value.ndim == 0 or value.dtype.kind in "biuf"):
         yield value.astype("<i8").tobytes() if value.dtype.kind in "biu" else b""
     elif isinstance(value, Mapping):
-        yield from _leaves([(key, value[key]) for key in sorted(value, key=str)])
+        yield from _leaves([(key, value[key]) for key in sorted(value, key=str)], skips_paths)
     elif isinstance(value, list | tuple | np.ndarray | Iterator):
         for item in value:
-            yield from _leaves(item)
+            yield from _leaves(item, skips_paths)
     else:
-        is_text = isinstance(value, str) and not (os.path.isabs(value) and os.path.exists(value))
+        is_text = isinstance(value, str) and not (skips_paths and os.path.isabs(value) and os.path.isfile(value))
         yield value.encode("utf-8", "replace") if is_text else b""
 
 

@@ -24,6 +24,7 @@ from decent_opt.integrations._internal.hugging_face.recovery_copy import frozen_
 
 BATCH = "the global batch size"
 TRAINED = "the trained parameters"
+ROWS_DIGEST = "decent_rows_digest"  # an attribute of the recipes' arguments, of the rows before TRL packs them
 _DATA = "the training data"
 _REFERENCES = ("ref_model", "teacher_model", "reward_model")  # attributes of TRL's trainers
 _ARGUMENTS = """
@@ -138,6 +139,8 @@ def _data(trainer: Any) -> dict[str, str]:
     template = getattr(tokenizer, "chat_template", None)
     has_date = "strftime_now" in str(template)  # The tokens change every day, as with Llama 3.2.
     data = {_DATA: data_digest(trainer.train_dataset, uses_tokens=not has_date)}
+    if has_date and hasattr(trainer.args, ROWS_DIGEST):
+        data["the text of the training data"] = digest(getattr(trainer.args, ROWS_DIGEST))
     if hasattr(tokenizer, "get_vocab"):
         data |= {"the vocabulary": digest(tokenizer.get_vocab()), "the chat template": digest(template)}
     return data

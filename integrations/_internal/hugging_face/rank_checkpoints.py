@@ -150,7 +150,7 @@ class RankParts:
             logger.warning("%s is now %r, as set for this run. The checkpoint was saved with %r.", name, asked, loaded)
         rounds.enter_hyperparameters()
         self.metrics.load_state_dict(extra["metrics"])
-        if (host := rounds.copies) is not None:
+        if (host := rounds.copies) is not None and not rounds.hosts.is_active:  # DDP averages scaled gradients.
             # The ranks of this host may have been separate workers in the saved run, each with its own scale.
             extra["scaler"] = host.gather(extra["scaler"])[0]
         if self.scaler is not None and extra["scaler"]:

@@ -13,6 +13,7 @@ from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.estimate import Usage
 from decent_opt.monitoring.report import RunReport
 from decent_opt.optim import Decentralized
+from decent_opt.worker.worker import Worker
 
 
 class RoundMetrics:
@@ -55,7 +56,7 @@ class RoundMetrics:
 
     def count_host(self, optimizer: Decentralized) -> None:
         """Sum the bytes sent over the ranks of a host after each step, because they take turns sending."""
-        if optimizer.rounds.copies is not None:
+        if _may_have_hosts(optimizer):
             optimizer.register_step_post_hook(self._add_up)
 
     @untraced
@@ -91,13 +92,19 @@ class RoundMetrics:
 def report_rounds(accelerator: Accelerator, optimizer: Decentralized) -> RoundMetrics:
     """Log the main process's metrics after every round of a method with local steps."""
     metrics = RoundMetrics()
-    trackers = _Trackers(accelerator, metrics, after_steps=optimizer.rounds.copies is not None)
+    trackers = _Trackers(accelerator, metrics, after_steps=_may_have_hosts(optimizer))
     metrics.follow(optimizer.monitor, Usage.CONFIG)
     optimizer.monitor.sinks.append(trackers)
     if trackers.after_steps:
         metrics.count_host(optimizer)
         optimizer.register_step_post_hook(trackers.tell)
     return metrics
+
+
+def _may_have_hosts(optimizer: Decentralized) -> bool:
+    """Return whether hosts are the workers, or a loaded state may make them that."""
+    worker = optimizer.rounds
+    return worker.copies is not None or (isinstance(worker, Worker) and worker.hosts.is_possible)
 
 
 def report_allreduce(accelerator: Accelerator, monitor: Monitor) -> RoundMetrics:

@@ -114,7 +114,8 @@ class _SameJob(TrainerCallback):
             if self._chosen is None or self._chosen.step != start:  # Its files were damaged, so an earlier one is used.
                 run = self._chosen.launch.run if self._chosen else ""
                 self._accept(Save(start, _launch_in(state.stateful_callbacks, run)) if start else None)
-            if self._is_automatic and start > state.max_steps:
+            # In other scripts, the Trainer itself takes one step too many if it resumes a finished run.
+            if self._is_recipe and self._is_automatic and start > state.max_steps:
                 raise self._refusal(start, f"the number of steps ({state.max_steps}, which it has passed)")
             launch = next_launch(self._disks, self._chosen, self._id, self._job)
             state.stateful_callbacks[RECORD] = launch.model_dump()
@@ -122,6 +123,11 @@ class _SameJob(TrainerCallback):
             abandoned = abandoned_steps(self._disks, self._disk, self._chosen)
             if not self._is_automatic:
                 abandoned |= {step for step in self._disk.partial if step > start}
+            if self._source in {(self._folder / f"{PREFIX}{step}").resolve() for step in abandoned} and not start:
+                raise ConfigError(
+                    "A run that starts over must not load its model from a checkpoint in output_dir, which it could "
+                    f"delete, got {self._source}. Choose another output_dir, or copy that folder elsewhere."
+                )
             is_same_run = self._disk.latest is not None and self._disk.latest.run == launch.run
             export = () if is_same_run and not abandoned else self._export
             self._set_aside(() if args.save_strategy == "no" else abandoned, export)

@@ -45,7 +45,7 @@ from decent_opt.integrations._internal.launcher.decision import (
     may_stay_plain,
     plain_if_unsupported,
 )
-from decent_opt.integrations._internal.launcher.first_gradients import FirstGradients
+from decent_opt.integrations._internal.launcher.first_gradients import FirstGradients, FirstHook
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     print_rank0,
@@ -94,11 +94,14 @@ def patch_ddp(parallel: Any) -> None:
     @functools.wraps(original_join_hook)
     def join_hook(self: DistributedDataParallel, **kwargs: Any) -> Any:
         _register_hook(self)  # A rank without any batch answers the others without a forward pass.
+        _record_first_gradients(self)
         return original_join_hook(self, **kwargs)
 
     @functools.wraps(original_register)
     def register_comm_hook(self: DistributedDataParallel, state: object, hook: Any) -> None:
-        if not _intercept(self, Hook(hook, state)):
+        if (first := script.first_hooks.pop(self, None)) is not None:
+            first.hand_over(self, Hook(hook, state))
+        elif not _intercept(self, Hook(hook, state)):
             original_register(self, state, hook)
 
     def _register_builtin_comm_hook(self: DistributedDataParallel, comm_hook_type: object) -> None:
@@ -206,13 +209,21 @@ def _register_hook(model: DistributedDataParallel) -> None:
 
 
 def _record_first_gradients(model: DistributedDataParallel) -> None:
-    """Keep the local gradients of a model that the launcher may give local steps."""
+    """Keep the local gradients of a model that the launcher may give local steps, and compress their mean."""
     if model._comm_hooks or model.process_group.size() == 1 or is_grad_sync_disabled(model):
         return
-    if any(trains(optimizer, model) for optimizer in script.resumed_optimizers) or not uses_allreduce():
-        first = FirstGradients(model.module)
-        script.first_gradients[model] = first
-        finalize(model, first.close)
+    resumed = next((optimizer for optimizer in script.resumed_optimizers if trains(optimizer, model)), None)
+    if model in script.first_gradients or (resumed is None and uses_allreduce()):
+        return
+    first = FirstGradients(model.module)
+    script.first_gradients[model] = first
+    finalize(model, first.close)
+    group = {} if resumed is None else resumed.param_groups[0]
+    method = resolve_method(merge(), saved=saved_method(group))
+    is_exact = method.name == "pd" or group.get(STEP, 0) < method.config.warmup_steps
+    is_served = any(trains(own, model) for own in process.served_optimizers)
+    if not (is_exact or is_served or is_left_plain(model) or model in script.first_hooks or hook_of(model)):
+        script.first_hooks[model] = FirstHook(model, method.config)
 
 
 def ddp_around(module: nn.Module) -> DistributedDataParallel | None:

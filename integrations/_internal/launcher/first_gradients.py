@@ -2,6 +2,7 @@
 
 Until that step, the model must remain plain DDP: a script may probe its gradients, copy it, or replace its optimizer.
 So DDP averages as usual, and a copy of the local gradients takes the place of their mean just before the update.
+With `cpd` and `onebit`, that mean is quantized.
 """
 
 from __future__ import annotations
@@ -10,7 +11,63 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from decent_opt._compile import untraced
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.state import ExchangeState
+from decent_opt.communication.two_levels import connect_two_levels
+from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.ddp.script_hooks import Hook
+
+
+class FirstHook:
+    """Averages a model's gradients at 4 bits until its first step.
+
+    Only the `Reducer` knows this hook, so the model can still be copied, and accepts another one through `hand_over`.
+    """
+
+    def __init__(self, model: DistributedDataParallel, config: DecentConfig) -> None:
+        self._config = config
+        self._group = model.process_group
+        self._allreduce: QuantizedAllReduce | None = None
+        self._successor: Hook | None = None
+        dist._register_comm_hook(model.reducer, self, FirstHook._run)
+
+    def close(self) -> int:
+        """Average exactly from now on, and return the bytes that this rank has sent to other hosts."""
+        self._successor = Hook(allreduce_hook, self._group)
+        if (allreduce := self._allreduce) is None:
+            return 0
+        self._allreduce = None
+        allreduce.close()
+        return sum(allreduce.meter.costs.traffic.sent.values())
+
+    def hand_over(self, model: DistributedDataParallel, hook: Hook) -> None:
+        """Stand in for `register_comm_hook`, because a `Reducer` accepts only one hook."""
+        assert model.logger is not None
+        self.close()
+        self._successor = hook
+        model.logger._set_comm_hook_name(hook.name)
+        model._comm_hooks.append((hook.function, hook.state))
+
+    @untraced
+    def _run(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        future: torch.futures.Future[Tensor]
+        if self._successor is not None:
+            future = self._successor.function(self._successor.state, bucket)
+            return future
+        if self._allreduce is None:  # Not earlier, because one rank may run the first forward pass alone.
+            across, inside = connect_two_levels(self._group, self._config.host_size, self._config.explicit_timeout)
+            self._allreduce = QuantizedAllReduce(across, intra_node=inside, state=ExchangeState())
+        buffer = bucket.buffer()
+        self._allreduce.average_([buffer] if buffer.is_sparse else bucket.gradients())
+        future = torch.futures.Future(devices=[] if buffer.is_cpu else [buffer.device])
+        future.set_result(buffer)
+        return future
 
 
 class FirstGradients:

@@ -9,6 +9,7 @@ public copies, restarts from the average, so the checkpoint is that of a plain r
 
 from __future__ import annotations
 
+import time
 from contextlib import closing
 from functools import wraps
 from types import MethodType
@@ -203,7 +204,9 @@ class ShardedLoop(Loop):
         self._adopt_changes()
         moments = self.rounds.replica.shared_entries(self.rounds.transport, momenta=True)
         names = differing(self.rounds.transport, moments)
-        average_(self.rounds.transport, [moments[name] for name in names], self.rounds.bucket_bytes)
+        began = time.perf_counter()
+        if sent := average_(self.rounds.transport, [moments[name] for name in names], self.rounds.bucket_bytes).sent:
+            self.rounds.algorithm.monitor.report.add_average(sent, time.perf_counter() - began)
 
     def _after_load(self, _: Optimizer) -> None:
         """Restart the method, whose public copies and pending corrections belong to the previous weights."""
@@ -212,6 +215,8 @@ class ShardedLoop(Loop):
         for member, state in zip(self.members, states, strict=True):
             self._wrappers[member].load_state_dict(state)
             self._mirrors[member].update_original()
+        # Replicas usually load the same weights, and so need no exact average. The second round verifies that.
+        self.rounds.algorithm.on_load(fresh=True)
         register_for_averaging(self)
 
 

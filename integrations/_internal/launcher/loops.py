@@ -106,15 +106,19 @@ class LauncherGossipState(Loop, GossipState):
             vars(member)["_step_supports_amp_scaling"] = self._native_scaling[member]
             remove_own_entries(member)
 
-    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if not is_state_probe(optimizer, None):
             self._begin_update(optimizer)
-        super()._before_step(optimizer, args, kwargs)
+        arguments = super()._before_step(optimizer, args, kwargs)
         # This collective comes last, because only now can a host that skips this step know of it.
         if self._guard is not None and not (self._stepped or self._probe):
             self._guard.before_step()
+        return arguments
 
     def _step_without_gradients(self, member: Optimizer) -> None:
+        if self.rounds.hosts.is_active:  # The rank must apply the gradients of its host's other ranks.
+            member.step()
+            return
         self._before_step(member, (member,), {})
         self._after_step(member, (member,), {})
 
@@ -164,20 +168,25 @@ def begin_first_step(optimizer: Optimizer, model: DistributedDataParallel, has_c
     has_hosts = getattr(resolve(None, {}), "host_size", None) not in (None, 1)
     if first is None or not first.has_backward or has_closure or has_hosts:
         script.in_first_step[optimizer] = model
-    elif not _start(optimizer, model).rounds.averages_gradients:  # torch runs the optimizer's new hooks next.
-        first.restore()
+    elif not _start(optimizer, model, has_stepped=False).rounds.averages_gradients:
+        first.restore()  # torch runs the optimizer's new hooks next.
 
 
 def _after_step(optimizer: Optimizer) -> None:
+    if (model := script.in_first_step.pop(optimizer, None)) is not None:
+        _start(optimizer, model, has_stepped=True)
     for ddp in [ddp for ddp in script.first_gradients if trains(optimizer, ddp)]:
         script.first_gradients.pop(ddp).close()
-    if (model := script.in_first_step.pop(optimizer, None)) is not None:
-        _start(optimizer, model).rounds.report_plain_step()
+        if ddp in script.first_hooks:  # The script calls decent-opt itself.
+            script.first_hooks[ddp].close()
 
 
 @untraced
-def _start(optimizer: Optimizer, model: DistributedDataParallel) -> LauncherGossipState:
-    return LauncherGossipState(optimizer, model)
+def _start(optimizer: Optimizer, model: DistributedDataParallel, has_stepped: bool) -> LauncherGossipState:
+    sent = script.first_hooks[model].close() if model in script.first_hooks else None
+    state = LauncherGossipState(optimizer, model)
+    state.rounds.report_plain_step(sent, has_stepped)
+    return state
 
 
 def _state_of(model: DistributedDataParallel) -> LauncherGossipState | None:

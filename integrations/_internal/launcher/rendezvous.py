@@ -129,7 +129,6 @@ class Rendezvous:
         self._closed = threading.Event()
         self.steps = 0
         self.counts: Counter[str] = Counter()
-        self.dropped_passes = 0  # forward passes without a backward pass, each of which may be a skipped step
         self._history: list[tuple[int, dict[str, int]]] = []
         self._skipped = -1  # the last step that `catch_up` has taken
         self._device = device

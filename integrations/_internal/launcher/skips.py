@@ -25,69 +25,98 @@ from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
 from decent_opt._patching import COLLECTIVES_OF_SCRIPTS, patch
-from decent_opt.integrations._internal.launcher.rendezvous import COLLECTIVES, FIRST_PASSES, PASSES
+from decent_opt.integrations._internal.launcher.rendezvous import COLLECTIVES, FIRST_PASSES, PASSES, Rendezvous
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.optimizer_events import Order, subscribe
 from decent_opt.state.initial_sync import parameters_of
 
 
+class SkipTracker:
+    """What this rank's passes and calls of `zero_grad` say about steps that it may have skipped."""
+
+    def __init__(self) -> None:
+        self._skip_step: WeakMethod[Callable[[], None]] | None = None
+        self._has_called_zero_grad = True  # since the last training pass
+        self._has_cleared_gradients = True  # whether such a call found any
+        self._dropped_passes = 0  # forward passes without a backward pass, each of which may be a skipped step
+
+    def follow(self, skip_step: Callable[[], None] | None) -> None:
+        """Call this bound method in place of each step that the rank misses from now on, or with None, nothing."""
+        self._skip_step = None if skip_step is None else WeakMethod(skip_step)
+        self._dropped_passes = 0
+
+    def before_zero_grad(self, owner: Optimizer | nn.Module) -> None:
+        """Record a call of `zero_grad`."""
+        self._has_called_zero_grad = True
+        if not self._has_cleared_gradients:
+            parameters = owner.parameters() if isinstance(owner, nn.Module) else parameters_of(owner)
+            self._has_cleared_gradients = any(p.grad is not None for p in parameters)
+
+    def count_pass(self, rendezvous: Rendezvous | None) -> None:
+        """Count a pass. Only the first after `zero_grad` shows a skip, since ranks may accumulate unequally."""
+        if self._has_cleared_gradients:
+            self._has_cleared_gradients = False
+            self.reach(rendezvous, PASSES, FIRST_PASSES)
+        elif rendezvous is not None:
+            if self._has_called_zero_grad and rendezvous.counts[PASSES]:
+                self._dropped_passes += 1
+            rendezvous.count(PASSES)
+        self._has_called_zero_grad = False
+
+    def reach(self, rendezvous: Rendezvous | None, *kinds: str) -> None:
+        """Count a point, and take the steps that other ranks have taken before it."""
+        if rendezvous is None:
+            return
+        has_trained = rendezvous.counts[PASSES] > 0
+        rendezvous.count(*kinds)
+        if self._skip_step is None or (skip_step := self._skip_step()) is None:
+            return
+        may_be_behind = not has_trained or rendezvous.catch_up(kinds, skip_step)
+        if may_be_behind and PASSES not in kinds:
+            while self._dropped_passes > 0 and rendezvous.catch_up(kinds, skip_step):
+                self._dropped_passes -= 1
+            self._dropped_passes = 0
+
+
+def skip_tracker() -> SkipTracker:
+    """Return the tracker of this process's script."""
+    tracker: SkipTracker = script.skips or SkipTracker()
+    script.skips = tracker
+    return tracker
+
+
 def patch_skips() -> None:
     """Follow the script's collectives, and its calls of `zero_grad`."""
     patch("torch.distributed", **{name: _counted(getattr(dist, name)) for name in COLLECTIVES_OF_SCRIPTS.split()})
-    subscribe("zero_grad", Order.METHOD, _before_zero_grad)
+    subscribe("zero_grad", Order.METHOD, lambda owner: skip_tracker().before_zero_grad(owner))
 
 
 def follow_skips(model: nn.Module, skip_step: Callable[[], None]) -> None:
     """Call a bound method in place of each step that this rank misses, for the model that was registered last."""
-    script.skip_step = WeakMethod(skip_step)
+    skip_tracker().follow(skip_step)
     if count_pass not in model._forward_pre_hooks.values():
         model.register_forward_pre_hook(count_pass, prepend=True)  # before FSDP2 gathers the weights
 
 
 @untraced
 def count_pass(model: nn.Module, *_: object) -> None:
-    """Count a forward pass. Only the first after `zero_grad` shows a skip, since ranks may accumulate unequally."""
-    if not (torch.is_grad_enabled() and model.training):
-        return
-    end_open_steps()
-    if script.has_cleared_gradients:
-        script.has_cleared_gradients = False
-        reach(PASSES, FIRST_PASSES)
-    elif (rendezvous := script.rendezvous) is not None:
-        if script.has_called_zero_grad and rendezvous.counts[PASSES]:
-            rendezvous.dropped_passes += 1
-        rendezvous.count(PASSES)
-    script.has_called_zero_grad = False
+    """Count a forward pass if it is one of training."""
+    if torch.is_grad_enabled() and model.training:
+        end_open_steps()
+        skip_tracker().count_pass(script.rendezvous)
 
 
 @untraced
 def reach(*kinds: str) -> None:
     """Count a point that all ranks reach after the same step, and complete that step if this rank has not."""
     end_open_steps()
-    if (rendezvous := script.rendezvous) is None:
-        return
-    has_trained = rendezvous.counts[PASSES] > 0
-    rendezvous.count(*kinds)
-    if (skip_step := script.skip_step()) is None:
-        return
-    may_be_behind = not has_trained or rendezvous.catch_up(kinds, skip_step)
-    if may_be_behind and PASSES not in kinds:
-        while rendezvous.dropped_passes and rendezvous.catch_up(kinds, skip_step):
-            rendezvous.dropped_passes -= 1
-        rendezvous.dropped_passes = 0
+    skip_tracker().reach(script.rendezvous, *kinds)
 
 
 def end_open_steps() -> None:
     """End the steps that only some of a model's optimizers have taken."""
     for end_step in list(script.open_steps.values()):
         end_step()
-
-
-def _before_zero_grad(owner: Optimizer | nn.Module) -> None:
-    script.has_called_zero_grad = True
-    if not script.has_cleared_gradients:
-        parameters = owner.parameters() if isinstance(owner, nn.Module) else parameters_of(owner)
-        script.has_cleared_gradients = any(p.grad is not None for p in parameters)
 
 
 def _counted(collective: Callable[..., Any]) -> Callable[..., Any]:

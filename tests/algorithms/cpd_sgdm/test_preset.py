@@ -10,6 +10,7 @@ from torch import nn
 
 from decent_opt import CPDSGDM, Decentralized
 from decent_opt.config.default_exchange import CPD_EXCHANGE
+from decent_opt.state.param_groups import GAMMA
 from decent_opt.testing import run_ranks
 
 PAPER = {"algorithm": "cpd", "period": 8, "topology": "ring", "compressor": "sign", "gamma": 0.4}
@@ -68,3 +69,22 @@ def test_a_script_may_change_the_period_of_the_preset(period):
     unmixed = replicas(wrapped(algorithm="cpd"), periods={0: 10**9})
     torch.testing.assert_close(mixed.mean(0), unmixed.mean(0))  # Mixing preserves the average.
     assert (mixed.var(0).mean(1) < 0.8 * unmixed.var(0).mean(1)).all()
+
+
+@pytest.mark.parametrize("option", [{"period": 16}, {"topology": "ring"}, {"compressor": "topk"}])
+def test_a_resume_with_other_options_drops_the_gamma_of_the_preset(option):
+    def gammas(rank):
+        weight = nn.Parameter(torch.ones(32, 64))
+        weight.grad = torch.full_like(weight, rank)
+        optimizer = wrapped(algorithm="cpd")([weight])
+        optimizer.step()
+        saved = copy.deepcopy(optimizer.state_dict())
+        optimizer.close()
+        optimizer = wrapped(algorithm="cpd", **option)([weight])
+        of_new_run = optimizer.param_groups[0][GAMMA]
+        optimizer.load_state_dict(saved)
+        optimizer.close()
+        return of_new_run, optimizer.param_groups[0][GAMMA]
+
+    of_new_run, resumed = run_ranks(gammas, 4, "loopback")[0]
+    assert resumed == of_new_run < CPD_EXCHANGE["gamma"]

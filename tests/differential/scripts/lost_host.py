@@ -3,7 +3,7 @@
 A scenario is ENGINE-LABEL, and its files are in SCENARIO/diskN. With a + after the engine it trains LoRA adapters, with
 ++ also the embeddings, and with a ! it runs an Accelerate loop instead of the Trainer. The adapters have one frozen
 matrix, which differs in every launch. The label `changed_rate` or `changed_base` changes the job.
-The variable OPTIONS has further training arguments.
+The variable OPTIONS has further training arguments, and SHAPE other sizes of the model.
 """
 
 import errno
@@ -25,6 +25,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 ROOT = Path.cwd()
 SHAPE = {"vocab_size": 65, "hidden_size": 32, "intermediate_size": 63, "num_hidden_layers": 1, "num_attention_heads": 2}
+SHAPE |= json.loads(os.environ.get("SHAPE", "{}"))
 ROWS = (torch.arange(256)[:, None] * 7 + torch.arange(8)) % 65
 
 
@@ -40,6 +41,11 @@ class Watch(transformers.TrainerCallback):
     def on_train_begin(self, args, state, control, model, **_):
         self.note(f"began {state.global_step}")
         self.results |= {"first_step": state.global_step, "initial": harness.weights_of(model)}
+        self.phases = pretrained.Phases()
+
+    def on_train_end(self, args, state, control, **_):
+        self.phases.end("sent")
+        self.results |= self.phases.results
 
     def on_log(self, args, state, control, logs, **_):
         if "loss" in logs:

@@ -121,7 +121,8 @@ def resumed(rank: int, cell: Cell, offload: bool, folder: str) -> None:
     expected = train(engine, range(SAVED, STEPS))
     assert json.loads(engine.decent.rounds.group[PRESET]) == DEFAULT_EXCHANGE_WITH_ADAM
     assert engine.skipped_steps == (3 if cell.dtype == "fp16" and rank < 2 else 0)
-    assert len(engine.decent.rounds.second_moments()) == len(engine.decent.carrier.state)
+    estimator = engine.decent.rounds.algorithm.second_moment
+    assert sum(estimator._v_of(p) is not None for p in estimator._parameters()) == len(engine.decent.carrier.state)
     engine.decent.close()
     engine = engine_of(cell, {}, offload)
     engine.load_checkpoint(folder)

@@ -8,7 +8,12 @@ from datasets import Dataset, concatenate_datasets
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
 
-from decent_opt.integrations._internal.hugging_face.fingerprints import data_digest, is_same_sketch, sketch_weights
+from decent_opt.integrations._internal.hugging_face.fingerprints import (
+    data_digest,
+    digest,
+    is_same_sketch,
+    sketch_weights,
+)
 
 CPU = torch.device("cpu")
 WEIGHT = (torch.arange(101 * 99).view(101, 99) ** 2 % 251 - 125) / 128
@@ -62,3 +67,17 @@ def test_stored_fingerprints_never_change():
         "checksum 0f268b8eac12",
         "checksum 19ff88a86c2b",
     ]
+
+
+def test_only_the_paths_of_a_dataset_s_files_are_left_out(tmp_path):
+    folder, first, second = (tmp_path / name for name in ("data", "first.png", "second.png"))
+
+    def digests():
+        return digest({str(first): 0, str(folder): 1}), data_digest([{"answer": str(folder)}], uses_tokens=True)
+
+    without_files = digests()
+    folder.mkdir()
+    first.touch()
+    second.touch()
+    assert digests() == without_files
+    assert len({data_digest([{"image": str(path)}], uses_tokens=True) for path in (first, second)}) == 1

@@ -269,3 +269,42 @@ def test_the_option_may_change_at_a_resume(
     first, second, *_ = run(ranks, "aabb", train, config=after, load=tmp_path)
     assert first["workers"] == (2 if after else 4) and first["model"].isfinite().all()
     assert not after or same([first], [second])
+
+
+CPD = {"algorithm": "cpd"}
+DEFAULT_LAYOUTS = [
+    ("aabb", CPD, "joins", 4),
+    (MIXED, CPD, "unfreezes", 2),
+    *(("aabb", CPD, does, 2) for does in ("unused", "bypasses", "skips", "buffers", "changes")),
+    ("aabb", {**CPD, "host_size": 1}, "", 4),
+    ("aabb", {**CPD, "on_peer_loss": "continue"}, "", 4),
+    ("aaab", CPD, "", 4),
+    ("aaaa", CPD, "", 4),
+]
+
+
+@pytest.mark.parametrize(("names", "config", "does", "workers"), quick(DEFAULT_LAYOUTS[:2], DEFAULT_LAYOUTS), ids=str)
+def test_cpd_makes_hosts_the_workers_if_it_can(
+    ranks: RankPool, names: str, config: Any, does: str, workers: int
+) -> None:
+    found = run(ranks, names, accelerated, config=config, does=does)
+    assert found[0]["workers"] == workers and same(found, found[:1] * 4, "average")
+
+
+# Like the runs of 0.5.0, one with a period has no preset, and one worker per rank.
+RESUMES = [
+    (train, *case)
+    for train in (with_own_checkpoint, accelerated, trained)
+    for case in [({**CPD, "period": 2}, CPD, 4), (CPD, None, 2), (CPD, CPD, 2)]
+]
+
+
+@pytest.mark.parametrize(("train", "before", "after", "workers"), quick(RESUMES[:2], RESUMES))
+def test_cpd_resumes_bit_exactly_with_the_saved_workers(
+    ranks: RankPool, tmp_path: Path, train: Any, before: Any, after: Any, workers: int
+) -> None:
+    whole = run(ranks, "aabb", train, config=before, save=tmp_path)
+    resumed = run(ranks, "aabb", train, config=after, load=tmp_path)
+    assert same(whole, resumed) and resumed[0]["workers"] == workers
+    for name in ("scale", "sent"):
+        assert [one.get(name) for one in resumed] == [one.get(name) for one in whole]

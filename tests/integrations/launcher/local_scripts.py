@@ -22,6 +22,8 @@ METHODS = {
     "pd": {"algorithm": "pd", "period": 2},
     "overlapped pd": {"algorithm": "pd", "period": 2, "overlap_steps": 1},
     "cpd": {"algorithm": "cpd", "period": 2},
+    "bare cpd": {"algorithm": "cpd"},
+    "saved": {},
 }
 
 

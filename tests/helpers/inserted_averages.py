@@ -1,0 +1,21 @@
+"""Run `scripts/averaged_loops.py` on two hosts, and check its barriers."""
+
+import torch
+
+from tests.helpers.differential import launch
+
+
+def check_barriers(folder, method, engines, hosts, gpu=False):
+    run = launch("averaged_loops.py", folder, ["train", *engines], ["--config", method], hosts, fork=True, gpu=gpu)
+    assert "averages of the replicas took" in run.output
+    for engine, ranks in run.results.items():
+        for step in (10, 20):
+            start, own, averaged, sent = zip(*(rank["barriers"][step] for rank in ranks), strict=True)
+            assert all(torch.equal(averaged[0], other) for other in averaged), engine
+            exact = torch.stack(own).mean(0)
+            error = (averaged[0] - exact).square().sum()
+            # The codec's relative squared error is at most 0.036, and the reference is closer than the last average.
+            assert 0 < error < 0.036 * (own[0] - start[0]).square().sum(), engine
+            assert error < 0.1 * (own[0] - exact).square().sum(), engine  # far closer than a replica
+            assert 3 < 8 * sent[0] / 2 / len(exact) < 4.6, engine  # The counters include control messages.
+        assert method != "cpd" or 8 * ranks[0]["later steps"] / 2 / len(exact) < 3, engine
