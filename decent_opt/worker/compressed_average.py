@@ -72,7 +72,8 @@ class CompressedAverage:
         self._spread = spread
         self._host = host
         self._grid_bits = next((bits for bits in (1, 2, 4) if 2 * (spread or 0) <= 2**bits), 8)
-        bits = 3 if spread is not None and self._grid_bits == 1 else 4
+        # Two workers quantize only once, so they can spare the bit that step 2 costs.
+        bits = 3 if spread is not None and transport.size == 2 else 4
         self._allreduce = QuantizedAllReduce(transport, bits, state=ExchangeState(bits))
         self._sent = 0
 

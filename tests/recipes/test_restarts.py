@@ -26,7 +26,10 @@ JOB = """
 
 @pytest.fixture(scope="module")
 def ranks():
-    """The recipe calls `enable`, whose patches must not reach the ranks of other modules."""
+    """The recipe calls `enable`, whose patches must not reach the ranks of other modules.
+
+    A process joins the others only in its first call, so every test starts with both ranks.
+    """
     with RankPool(timeout=100) as pool:
         yield pool
 
@@ -138,18 +141,18 @@ def test_starting_over_sets_the_export_aside_also_on_a_returning_host(run, tmp_p
 
 
 def test_starting_over_from_a_checkpoint_in_the_output_folder_is_refused(run, tmp_path):
-    run("A")
+    run("AB")
     before = files(tmp_path)
     assert "Choose another output_dir" in run("A", "--model out/checkpoint-2 --resume_from_checkpoint false")
     assert files(tmp_path) == before
 
 
 def test_packed_data_is_compared_although_the_template_has_the_date(run, tmp_path):
-    template = tmp_path / "A/base/chat_template.jinja"
-    template.write_text("{% set today = strftime_now('%d') %}" + template.read_text())
+    for template in tmp_path.glob("*/base/chat_template.jinja"):
+        template.write_text("{% set today = strftime_now('%d') %}" + template.read_text())
     flags = "--packing --packing_strategy wrapped --max_length 8"
-    run("A", flags)
-    assert "the text of the training data" in run("A", f"{flags} --data reversed.jsonl")
+    run("AB", flags)
+    assert "the text of the training data" in run("AB", f"{flags} --data reversed.jsonl")
 
 
 @pytest.mark.parametrize(

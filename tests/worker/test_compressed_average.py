@@ -73,7 +73,7 @@ def check(workers, *args, **kwargs):
         (2, CPD | {"compressor": "topk"}, torch.float32, 4),
         (2, CPD | {"outer_momentum": 0.5}, torch.float32, 12),  # three tensors
         (2, ONEBIT, torch.float32, 4.5),
-        (4, CPD, torch.float32, 6.5),
+        (4, CPD, torch.float32, 8),
         (4, ONEBIT, torch.float32, 7),
         (8, CPD, torch.float32, 14),  # The exact average takes 56.
         (8, CPD | {"topology": "ring"}, torch.float32, 17),
