@@ -168,7 +168,7 @@ class CompressedAverage:
         They grow with the number of rounds. A fixed bound would add more noise than a small learning rate's updates.
         """
         sample = torch.stack([sizes, spreads])[:, :: len(sizes) // _SAMPLED_BLOCKS + 1]
-        sizes, spreads = self._gather(sample.flatten()).unflatten(1, (2, -1)).unbind(1)
+        sizes, spreads = self._gather(sample.contiguous().view(-1)).unflatten(1, (2, -1)).unbind(1)
         errors = (sizes.amax(0) - sizes.amin(0) - spreads.amax(0)) / sizes.amax(0)
         return (_ROUNDING_MARGIN * errors.nan_to_num().amax()).clamp(*_ROUNDING_LIMITS)
 

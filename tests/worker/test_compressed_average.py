@@ -168,3 +168,10 @@ def test_the_workers_still_find_one_reference_after_2000_steps(workers):
 
     exact_bits = 64 * (1 - 1 / workers)
     assert sum(run_ranks(bits, workers, "loopback", timeout=250)) / workers < exact_bits / 4
+
+
+@pytest.mark.parametrize("blocks", [1023, 1024, 1025, 2049])
+def test_a_large_bucket_is_sampled_for_its_rounding_errors(monkeypatch, blocks):
+    monkeypatch.setitem(globals(), "SHAPE", (blocks, 256))
+    *_, bits = check(2, CPD)
+    assert bits < 4.5

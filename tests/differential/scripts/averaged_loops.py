@@ -14,7 +14,7 @@ DEVICE = "cuda" if pretrained.HAS_GPU else "cpu"
 
 def train(scenario, resumes):
     torch.manual_seed(0)
-    module = nn.Sequential(nn.Linear(256, 512), nn.Tanh(), nn.Linear(512, 256)).to(DEVICE)
+    module = nn.Sequential(nn.Linear(1024, 1024), nn.Tanh(), nn.Linear(1024, 1024)).to(DEVICE)
     is_zero = scenario.name.startswith("zero")
     if not is_zero:
         model = fully_shard(module) if scenario.name == "fsdp2" else nn.parallel.DistributedDataParallel(module)
@@ -28,7 +28,7 @@ def train(scenario, resumes):
     results = {}
     start = harness.weights_of(module)
     for step in range(1, 21):
-        inputs = torch.randn(16, 256).to(DEVICE)
+        inputs = torch.randn(16, 1024).to(DEVICE)
         loss = (model(inputs) - inputs).square().mean()
         if is_zero:
             model.backward(loss)
