@@ -7,6 +7,7 @@ budget that the ranks of one role would have (`host_claims.py`).
 from __future__ import annotations
 
 import logging
+import mmap
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -24,6 +25,7 @@ logger = logging.getLogger(__name__)
 
 _SHARE = 0.5  # of the available host memory. The rest is for data loaders, checkpoints and the page cache.
 _SLAB_BYTES = 2**28
+_MAPPED_FROM_BYTES = 2**16  # Smaller buffers would waste too much of their last page.
 _ALIGNMENT = 16
 
 pools: WeakSet[MemoryPool] = WeakSet()  # The models of a process share its budget.
@@ -69,7 +71,7 @@ class MemoryPool:
         if self.config.cache_device == "gpu":
             self.device = device
         if device.type in ("cpu", self.device.type):
-            return torch.empty(numel, dtype=dtype, device=device) if self._charge(nbytes) else None
+            return _unpinned(numel, dtype, device) if self._charge(nbytes) else None
         if self._slab is None or len(self._slab) < nbytes:
             # torch rounds pinned allocations up to a power of two, so buffers share slabs of such sizes.
             slab_bytes = 1 << (max(nbytes, min(self.nbytes, _SLAB_BYTES)) - 1).bit_length()
@@ -147,6 +149,14 @@ class MemoryPool:
             return float("inf")
         available = min(pool._available for pool in pools)  # A later model may have taken memory for itself.
         return _SHARE * (available / self.ranks_on_host - sum(pool.reserved_bytes for pool in pools))
+
+
+def _unpinned(numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Allocate a buffer that returns to the system when it is dropped. `malloc` may keep even large ones resident."""
+    nbytes = numel * dtype.itemsize
+    if device.type != "cpu" or nbytes < _MAPPED_FROM_BYTES:
+        return torch.empty(numel, dtype=dtype, device=device)
+    return torch.frombuffer(mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY), dtype=dtype)
 
 
 @torch.inference_mode(False)
