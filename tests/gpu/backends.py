@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch.distributed as dist
+from emulated_gpu.activation import is_active
 from torch.distributed.device_mesh import init_device_mesh
 
 from decent_opt.cli.doctor.gpu_ranks import shared_gpu_variables
@@ -35,6 +36,12 @@ def share_gpu(rank: int) -> None:
     """Let this rank use NCCL on the same GPU as the others. Call it before the process's first NCCL group."""
     os.environ.update(shared_gpu_variables(rank))
     os.environ["LOCAL_RANK"] = "0"  # Device meshes and DeepSpeed select this device.
+
+
+def two_hosts() -> tuple[int, int]:
+    """Return two ranks per host, or one if all share a GPU, because the Trainer needs a device per local rank."""
+    has_device_per_rank = is_active() and "CUDA_VISIBLE_DEVICES" not in os.environ
+    return (2, 2) if has_device_per_rank else (1, 1)
 
 
 def start(rank: int, size: int, backend: str, store: str) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import torch
 import trl.trainer.utils  # noqa: F401
+from emulated_gpu.activation import is_active
 from torch.distributed.tensor import DTensor
 from transformers import Trainer, modeling_utils
 
@@ -65,9 +66,9 @@ def describe(trainer, *_):
 
 
 if __name__ == "__main__":
-    # Triton's interpreter would take most of the time, so TRL computes its loss with torch.
+    # Triton's interpreter would take most of the time, so on the emulated GPU, TRL computes its loss with torch.
     for name, module in list(sys.modules.items()):
-        if name.startswith("trl.") and "_use_triton" in vars(module):
+        if is_active() and name.startswith("trl.") and "_use_triton" in vars(module):
             module._use_triton = lambda device: False
     before(modeling_utils, "_load_state_dict_into_zero3_model", count("sharding"))
     before(fsdp_loading, "_load", count("sharding"))

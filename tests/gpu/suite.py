@@ -16,6 +16,12 @@ FIRST = (
     "test_scripts.py::test_sparse_follows_the_plain_run",
     "test_scripts.py::test_the_other_methods_learn_as_much_as_plain_ddp",
     "test_megatron.py::test_training_past_the_strict_steps_matches_the_plain_run",
+    "test_large_tensors.py::test_a_checksum_above_2_gib_matches_the_reference",
+    "test_scripts.py::test_the_trainer_evaluates_saves_and_resumes",
+    "test_pretrained.py::test_each_engine_starts_from_its_own_files",
+    "test_lost_host.py::test_a_sharded_job_continues_from_one_disk",
+    "test_jobs.py::test_a_job_trains_saves_resumes_and_loads[sft_8b_sparse]",
+    "test_jobs.py::test_a_job_trains_saves_resumes_and_loads[sft_8b_lora]",
 )
 _SHORT = len(FIRST)
 _LONG = _SHORT + 1

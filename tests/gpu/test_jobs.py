@@ -15,15 +15,18 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decent_opt import ConfigError, DecentConfig
+from tests.gpu.backends import two_hosts
 from tests.helpers.differential import launch
 from tests.packaging.extras import readme_block
 from tests.recipes.launching import ROOT
 from tests.recipes.sft_runs import last_log
 from tests.recipes.small_jobs import JOBS, SAVED_STEP, STEPS, copy_small_job
 
-pytestmark = [pytest.mark.emulated, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.gpu, pytest.mark.long, pytest.mark.timeout(900)]
+emulated = pytest.mark.emulated
 
-HOSTS = {"sft_8b_sparse": (2, 2), "sft_72b_zero3": (2, 2)}  # one job per engine; the others have one rank per host
+WITH_LOCAL_PEERS = ("sft_8b_sparse", "sft_72b_zero3")  # one job per engine; the others have one rank per host
+IN_GPU_SUITE = ("sft_8b_sparse", "sft_8b_lora")
 
 
 @pytest.fixture(autouse=True)
@@ -36,7 +39,7 @@ def offline_checkout(monkeypatch, tmp_path):
 def run_job(name, folder, *flags, hosts=(1, 1), launcher=None):
     command = [f"{name.partition('_')[0]}.py", "--config", JOBS[name].file, "--use_cpu=false", *flags]
     script = Path(__file__).with_name("observed_job.py")
-    return launch(script, folder, command, launcher, hosts).results["job"]
+    return launch(script, folder, command, launcher, hosts, gpu=True).results["job"]
 
 
 def weights_in(folder):
@@ -68,11 +71,11 @@ def check_only_rank_0_holds_the_model(ranks):
     assert all(max(map(max, copies.values())) == 0 for copies in others)
 
 
-@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=() if name in IN_GPU_SUITE else emulated) for name in JOBS])
 def test_a_job_trains_saves_resumes_and_loads(name, tmp_path):
     job = copy_small_job(name, tmp_path)
     output = tmp_path / "host0"
-    hosts = HOSTS.get(name, (1, 1))
+    hosts = two_hosts() if name in WITH_LOCAL_PEERS else (1, 1)
     # It starts under the launcher, as in the guide, and resumes without it, as under Slurm.
     trained = run_job(name, tmp_path, hosts=hosts, launcher=["--config", job["decent_opt"]["algorithm"]])
     check_learned(output)
@@ -107,6 +110,7 @@ def test_a_job_trains_saves_resumes_and_loads(name, tmp_path):
         assert list(tmp_path.glob(f"host1/checkpoint-{SAVED_STEP}/*/*")), "The second host has no shards."
 
 
+@emulated
 @pytest.mark.parametrize("config", ["zero2", "zero3_offload"])
 def test_the_other_deepspeed_files_train(config, tmp_path):
     copy_small_job("sft_8b_zero3", tmp_path)
@@ -115,6 +119,7 @@ def test_the_other_deepspeed_files_train(config, tmp_path):
     weights_in(tmp_path / "host0")
 
 
+@emulated
 def test_dpo_with_fsdp2_and_the_default_dtype_loads_no_copy_per_rank(tmp_path):
     copy_small_job("dpo_8b_zero3", tmp_path)
     full_state_dict = ROOT / "tests/released/format_1_0.4.0/recipes/configs/sft_fsdp2.json"
@@ -125,6 +130,7 @@ def test_dpo_with_fsdp2_and_the_default_dtype_loads_no_copy_per_rank(tmp_path):
     weights_in(tmp_path / "host0")
 
 
+@emulated
 def test_lora_on_a_job_with_sharded_checkpoints_exports_adapters_that_load(tmp_path):
     copy_small_job("sft_8b_sparse", tmp_path)
     run_job("sft_8b_sparse", tmp_path, "--lora=4", "--max_steps=3")
@@ -133,6 +139,7 @@ def test_lora_on_a_job_with_sharded_checkpoints_exports_adapters_that_load(tmp_p
     assert trained and all(matrix.any() for matrix in trained)  # They start at zero.
 
 
+@emulated
 def test_the_readmes_deepspeed_file_trains_and_exports(tmp_path):
     copy_small_job("sft_8b_zero3", tmp_path)
     job = tmp_path / JOBS["sft_8b_zero3"].file
@@ -144,6 +151,7 @@ def test_the_readmes_deepspeed_file_trains_and_exports(tmp_path):
     weights_in(tmp_path / "host0")
 
 
+@emulated
 def test_a_missing_compiler_is_reported_before_the_model_loads():
     from decent_opt.recipes.support.job_kernels import check_kernels
 

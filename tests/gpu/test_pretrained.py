@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.gpu.backends import two_hosts
 from tests.helpers.pretrained import check_pretrained
 
 
@@ -12,4 +13,4 @@ from tests.helpers.pretrained import check_pretrained
 @pytest.mark.timeout(900)
 def test_each_engine_starts_from_its_own_files(tmp_path):
     scenarios = ["ddp-edited", "zero2-edited", "zero3-equal", "zero3-other_file", "fsdp2-lora", "fsdp2-other_file"]
-    check_pretrained(tmp_path, scenarios, (2, 2), gpu=True)
+    check_pretrained(tmp_path, scenarios, two_hosts(), gpu=True)
