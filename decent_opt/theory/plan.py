@@ -34,6 +34,9 @@ from decent_opt.theory.whole_job import outside_steps
 
 MOST_GPUS = 2**14  # that `what_would_fit` considers
 
+# The all-gathers of metrics per micro-batch in TRL 1.16: `SFTTrainer.compute_loss` and `DPOTrainer._compute_loss`.
+TRL_GATHERS = {None: 0, "sft": 4, "dpo": 15}
+
 TIE = 1.01
 """`fastest` returns `onebit` unless another method with local steps is this many times faster."""
 
@@ -135,6 +138,8 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         copied = overhead.SPARSE_COPIES * run.nbytes / _owners(run, method)
         seconds += copied / (CPU_COPIES if job.offload else processor.copies)
         seconds += _carry_bytes(run, method) / processor.pcie if processor.is_gpu else 0.0
+
+    seconds += _wait_for_metrics(job, method, link.latency, processor.is_gpu)
 
     sent_between = None
     if method.cached:
@@ -246,6 +251,15 @@ def _wait_for_weights(job: Job, sent: float, rate: float, latency: float) -> flo
     first_forward = FORWARD * job.step / job.accumulation
     round_trips = 2 * job.accumulation + 2 + (3 if job.uses_zero else 0)  # ZeRO-3 gathers its persistent parameters
     return max(0.0, transfer - first_forward) + round_trips * 2 * latency
+
+
+def _wait_for_metrics(job: Job, method: Method, latency: float, is_gpu: bool) -> float:
+    """Return the seconds per step of the Trainer's and TRL's small all-gathers, which overlap with nothing."""
+    # The Trainer gathers the number of labels once per step. DPO has none, and longer periods turn it off.
+    gathers = job.accumulation * TRL_GATHERS[job.trl] + (job.trainer and job.trl != "dpo" and method.period == 1)
+    # NCCL's ring passes a value on to every other rank. Each of gloo's steps takes a round trip.
+    hops = min(job.hosts, job.workers - 1) if is_gpu else 2 * (job.workers - 1)
+    return gathers * hops * latency
 
 
 def _in_transfers(job: Job, link: Link, processor: Processor, method: Method) -> tuple[Method, Link]:

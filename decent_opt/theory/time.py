@@ -87,6 +87,7 @@ class Job:
         active_parameters: The parameters that a token passes through in a mixture of experts; 0 for a dense model.
         micro_batch_tokens: The tokens per GPU and forward pass, or 0 if they are unknown.
         micro_batch_limit: The most tokens in a micro-batch if `activations` is estimated from the tokens, or else 0.
+        trl: "sft" or "dpo" if the script uses that trainer of TRL, or else None.
     """
 
     workers: int
@@ -115,6 +116,7 @@ class Job:
     active_parameters: float = 0.0
     micro_batch_tokens: float = 0.0
     micro_batch_limit: float = 0.0
+    trl: str | None = None
 
     @property
     def must_shard(self) -> bool:

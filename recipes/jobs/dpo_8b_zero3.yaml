@@ -7,7 +7,7 @@
 #     decent-opt run --config allreduce -- torchrun --nnodes 2 --node-rank $NODE_RANK \
 #         --master-addr $MASTER_ADDR --nproc-per-node 8 dpo.py --config jobs/dpo_8b_zero3.yaml
 # Estimate its memory and time:
-#     decent-opt plan --parameters 8.2B --pretrained --trainer --engine zero3 --tokens 524288 --micro-batch 8192 \
+#     decent-opt plan --parameters 8.2B --pretrained --trl dpo --engine zero3 --tokens 524288 --micro-batch 8192 \
 #         --hosts 2 --gpus-per-host 8 --gpu a100 --host-memory 256gb --bandwidth 10gbit
 #
 # The estimate assumes pairs of the maximum length. It omits the reference model, which adds a forward pass,

@@ -7,7 +7,7 @@
 #     decent-opt run --config cpd -- torchrun --nnodes 4 --node-rank $NODE_RANK \
 #         --master-addr $MASTER_ADDR --nproc-per-node 1 sft.py --config jobs/sft_1.7b_cpd.yaml
 # Estimate its memory and time:
-#     decent-opt plan --parameters 1.72B --pretrained --trainer --tokens 262144 --micro-batch 8192 \
+#     decent-opt plan --parameters 1.72B --pretrained --trl sft --tokens 262144 --micro-batch 8192 \
 #         --hosts 4 --gpus-per-host 1 --gpu a100 --host-memory 64gb --bandwidth 100mbit --all
 #
 # Each checkpoint averages the replicas, which takes a calculated 2 minutes, so save rarely.

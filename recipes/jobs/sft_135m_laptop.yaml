@@ -4,7 +4,7 @@
 # Start it:
 #     decent-opt run --config allreduce -- torchrun --nproc-per-node 2 sft.py --config jobs/sft_135m_laptop.yaml
 # Estimate its memory, and its time if the two were connected by a slow network:
-#     decent-opt plan --parameters 135M --pretrained --trainer --device cpu --step 3 \
+#     decent-opt plan --parameters 135M --pretrained --trl sft --device cpu --step 3 \
 #         --hosts 2 --memory 6gb --bandwidth 100mbit
 #
 # This job shows the workflow. On one machine compression gains nothing, so use plain DDP for real work there.

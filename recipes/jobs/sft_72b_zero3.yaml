@@ -7,7 +7,7 @@
 #     decent-opt run --config allreduce -- torchrun --nnodes 4 --node-rank $NODE_RANK \
 #         --master-addr $MASTER_ADDR --nproc-per-node 8 sft.py --config jobs/sft_72b_zero3.yaml
 # Estimate its memory and time:
-#     decent-opt plan --parameters 72.7B --pretrained --trainer --engine zero3 --tokens 1048576 --micro-batch 4096 \
+#     decent-opt plan --parameters 72.7B --pretrained --trl sft --engine zero3 --tokens 1048576 --micro-batch 4096 \
 #         --hosts 4 --gpus-per-host 8 --gpu h100 --host-memory 1000gb --bandwidth 25gbit
 #
 # A checkpoint takes about 1 TB in all, plus 145 GB per host for recovery, and three exist while the newest is written.

@@ -7,7 +7,7 @@
 #     decent-opt run --config sparse -- torchrun --nnodes 2 --node-rank $NODE_RANK \
 #         --master-addr $MASTER_ADDR --nproc-per-node 8 sft.py --config jobs/sft_8b_sparse.yaml
 # Estimate its memory and time:
-#     decent-opt plan --parameters 8.2B --pretrained --trainer --engine fsdp2 --tokens 524288 --micro-batch 8192 \
+#     decent-opt plan --parameters 8.2B --pretrained --trl sft --engine fsdp2 --tokens 524288 --micro-batch 8192 \
 #         --hosts 2 --gpus-per-host 8 --gpu a100 --host-memory 256gb --bandwidth 1gbit --all
 #
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.

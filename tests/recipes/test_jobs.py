@@ -66,6 +66,7 @@ def test_the_header_plans_this_job_and_it_fits(name: str) -> None:
     result = CliRunner().invoke(app, [*shlex.split(plan)[1:], "--json"])
     assert result.exit_code == 0, result.output
     planned = json.loads(result.stdout)
+    assert f" --trl {name[:3]} " in plan
 
     is_sharded = "fsdp" in job or "deepspeed" in job
     assert job["decent_opt"].get("recovery") or job["use_cpu"]

@@ -43,7 +43,7 @@ def plan(*args: Any, **kwargs: Any) -> None:
 
             written.append(draw(replace(job, single_host=False), scenario.link_of, processor, options.picture))
         if options.write is not None:  # last, because a file that is left behind would make the corrected command fail
-            written.append(write_row(rows[place - 1], options.write, options.trainer or job.uses_zero))
+            written.append(write_row(rows[place - 1], options.write, job.trainer or job.uses_zero))
     except ConfigError as error:
         typer.echo(wrapped(f"decent-opt: {error}"), err=True)
         raise typer.Exit(2) from None

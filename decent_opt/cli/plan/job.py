@@ -15,6 +15,7 @@ from decent_opt.cli.plan.options import (
     Optimizer,
     Options,
     Precision,
+    Trl,
     normalized,
     read_choice,
     read_gpu,
@@ -90,7 +91,8 @@ def _job(
         gpus_per_host=1 if single_host else per_host,
         steps=int(ask.STEPS.read(options.steps)),
         pretrained=options.pretrained or options.lora is not None,
-        trainer=options.trainer,
+        trainer=options.trainer or options.trl is not None,
+        trl=None if options.trl is None else read_choice("trl", options.trl, Trl).value,
         precision=dtypes.value,
         adapters=float(lora_rank * shape.lora_per_rank),
         accumulation=accumulation,
@@ -134,6 +136,7 @@ def _check_combination(job: Job, on_gpu: bool) -> None:
         raise ConfigError(f"--engine must be fsdp2 or left out with --optimizer muon, got {job.engine}.")
     if job.uses_megatron:
         unplanned = {
+            "--trl": job.trl is not None,
             "--trainer": job.trainer,
             "--offload": job.offload,
             "--shard-group-size": job.shard_group_size is not None,

@@ -54,6 +54,13 @@ class Optimizer(str, Enum):
         return replace(job, optimizer=self.value.removesuffix("8bit"), eight_bit=self is Optimizer.adamw8bit)
 
 
+class Trl(str, Enum):
+    """The trainer of TRL that the script uses."""
+
+    sft = "sft"
+    dpo = "dpo"
+
+
 class Precision(str, Enum):
     """The dtypes of weights and compute."""
 
@@ -164,6 +171,7 @@ class Options:
     explain: Annotated[
         bool, _option(OUTPUT, None, "Add the assumptions, and faster methods that change the training.", "--explain")
     ] = False
+    trl: Annotated[str | None, _option(MODEL, "NAME", "The script uses TRL: sft or dpo. Implies --trainer.")] = None
 
 
 # -- spellings ---------------------------------------------------------------------------------------------------------
@@ -181,6 +189,7 @@ _SYNONYMS = {
     },
     "precision": {"fp32": "float32", "bf16": "bfloat16 bf16true", "bf16-mixed": "mixed amp mixedbf16 bfloat16mixed"},
     "optimizer": {"adamw": "adam adamwtorch adamwtorchfused", "adamw8bit": "adam8bit adamwbnb8bit"},
+    "trl": {"sft": "sfttrainer", "dpo": "dpotrainer"},
     "device": {"gpu": "cuda"},
     "inside": {"nvlink": "nvswitch", "pcie": "pci pciexpress"},
 }
