@@ -14,9 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed import constants
 
 from decent_opt.collectives.sharded.group import shard_group
 from decent_opt.collectives.sharded.loaded import drop_loaded_shards
+from decent_opt.communication import time_limit
+from decent_opt.communication.groups import set_time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError
@@ -48,6 +51,7 @@ class ZeROAdapter(DeepSpeedAdapter):
         self.info = engine_info(engine, supports_local_steps=False)
         self._engine = engine
         self._stage = int(engine.zero_optimization_stage())
+        _inherit_timeout(engine)
         self._process_group = _data_parallel_group(engine)
         is_like_ddp = self._stage == 0 and self._process_group.size() == dist.get_world_size() > 1
         self._is_needed = shard_group(self._process_group, config) is not None or is_like_ddp
@@ -150,6 +154,17 @@ class ZeROAdapter(DeepSpeedAdapter):
     def _end_step(self) -> None:
         self._attachment.state.step = self._engine.global_steps
         self._attachment.end_step()
+
+
+def _inherit_timeout(engine: Any) -> None:
+    """Give the default group's timeout to the groups that DeepSpeed has created without one. Ours copy theirs."""
+    groups = {engine.seq_data_parallel_group, *getattr(engine.optimizer, "real_dp_process_group", ())}
+    for parameter in engine.module.parameters():
+        groups.update(getattr(parameter, name, None) for name in ("ds_process_group", "ds_zero_param_process_group"))
+    for group in groups - {None}:
+        default = (dist.get_backend(group) == "nccl" and constants.default_pg_nccl_timeout) or dist.default_pg_timeout
+        if time_limit(group) == default.total_seconds() and (limit := time_limit()) is not None:
+            set_time_limit(group, limit)
 
 
 def _data_parallel_group(engine: Any) -> Any:
