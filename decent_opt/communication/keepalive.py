@@ -4,6 +4,8 @@ Compression leaves the framework's own connections idle between checkpoints. glo
 their sockets, so these are found among the process's descriptors. A connection belongs to the job if it leads to the
 store's port, or if it joins two of the job's hosts at ports that their kernels chose, unlike that of a database.
 NCCL connects on first use, so a thread repeats the search. The kernel sends the probes. This needs Linux's /proc.
+
+Each search also asks the kernel how long these connections have been silent, and passes that to `lost_hosts.py`.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import json
 import os
 import re
 import socket
+import struct
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv6Address
@@ -19,31 +22,38 @@ from pathlib import Path
 
 import torch.distributed as dist
 
+from decent_opt.communication.hosts import host_name
+from decent_opt.communication.lost_hosts import report_silence
 from decent_opt.communication.watchdog import set_alarm
 
 INTERVAL = 15  # seconds between searches, and between the probes of an idle connection
 PROBES = 127  # Linux's maximum. An idle connection outlasts an outage of half an hour, twice as long as a busy one.
-_KEY = "decent_opt/addresses"
+_KEY = "decent_opt/hosts"
+# From Linux's tcp_info: the state, unanswered retransmissions and probes, and milliseconds since the last ACK.
+_TCP_INFO = struct.Struct("=BxBB52xI")
+_ESTABLISHED = 1
 
 
 def keep_connections_alive(store: dist.Store) -> None:
     """Protect the present and future connections to the store, and to the hosts that have called this so far.
 
-    Nobody waits: of any two ranks, the later one learns of the other, and probes from one end are enough.
+    Nobody waits. Call it again once the other ranks have arrived, so that this rank notices if it loses their hosts.
     """
     try:
         own = _own_ports()
     except OSError:
         return
-    line = json.dumps(own, sort_keys=True)
+    line = json.dumps([host_name(), own], sort_keys=True)
     lines = store.compare_set(_KEY, "", line).decode().splitlines()
     if line not in lines:
         store.append(_KEY, f"\n{line}")  # type: ignore[attr-defined]
         lines = store.get(_KEY).decode().splitlines()
-    peers = {address: port for text in lines for address, port in json.loads(text).items() if address not in own}
+    hosts = [json.loads(text) for text in lines]
+    peers = {address: port for _, ports in hosts for address, port in ports.items() if address not in own}
+    names = {address: name for name, ports in hosts for address in ports}
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
-    _Job(own, peers, getattr(store, "port", None)).search()
+    _Job(own, peers, names, getattr(store, "port", None)).search()
 
 
 @dataclass(frozen=True)
@@ -52,16 +62,24 @@ class _Job:
 
     own: dict[str, int]
     peers: dict[str, int]
+    names: dict[str, str]  # of the hosts, by address
     store_port: int | None
 
     def search(self) -> None:
-        """Enable keepalive on the new connections, and schedule the next search."""
+        """Enable keepalive on the new connections, report silent hosts, and schedule the next search."""
         if self.peers and dist.is_initialized():
             set_alarm(_KEY, INTERVAL, self.search)
+        silences: dict[str, float] = {}
         with suppress(OSError):
             for descriptor in map(int, os.listdir("/proc/self/fd")):
                 with suppress(OSError):  # It is not a connected socket, or was just closed.
-                    self._protect(descriptor)
+                    connection = _BorrowedSocket(descriptor)
+                    if (address := self._peer_of(connection)) is not None:
+                        self._protect(descriptor)
+                        if (seconds := _silence(connection)) is not None:
+                            host = self.names.get(address, f"the rendezvous host {address}")
+                            silences[host] = min(seconds, silences.get(host, seconds))
+        report_silence(silences)
 
     def _protect(self, descriptor: int) -> None:
         if not self._needs_keepalive(_BorrowedSocket(descriptor)):
@@ -79,15 +97,29 @@ class _Job:
             os.close(duplicate)
 
     def _needs_keepalive(self, connection: socket.socket) -> bool:
-        if connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
-            return False
+        has_keepalive = connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        return not has_keepalive and self._peer_of(connection) is not None
+
+    def _peer_of(self, connection: socket.socket) -> str | None:
+        """Return the address of the other host, or None if this is not one of the job's connections between hosts."""
         match connection.getsockname(), connection.getpeername():
             case (str(), int(own_port), *_), (str(address), int(port), *_):
                 address = address.removeprefix("::ffff:")
                 if port == self.store_port:
-                    return address not in self.own
-                return address in self.peers and port >= self.peers[address] and own_port >= min(self.own.values())
-        return False
+                    return None if address in self.own else address
+                if address in self.peers and port >= self.peers[address] and own_port >= min(self.own.values()):
+                    return address
+        return None
+
+
+def _silence(connection: socket.socket) -> float | None:
+    """Return the seconds since the peer's kernel last answered, or None if the connection cannot tell."""
+    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size).ljust(_TCP_INFO.size, b"\0")
+    state, retransmissions, probes, milliseconds = _TCP_INFO.unpack(info)
+    seconds: float = milliseconds / 1000
+    # A connection may have been idle without keepalive until now. Its first probe is then still on its way.
+    is_conclusive = retransmissions > 0 or probes > 1 or seconds <= 2 * INTERVAL
+    return seconds if state == _ESTABLISHED and is_conclusive else None
 
 
 class _BorrowedSocket(socket.socket):

@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from urllib.parse import quote
 
 import torch.distributed as dist
 
@@ -53,6 +54,19 @@ def record_missing_ranks(ranks: Sequence[int]) -> None:
     """Record the ranks that have not started under decent-opt so far, which are to blame if the job fails now."""
     process.misses_ranks = bool(ranks)
     _append(f"missing:{','.join(map(str, ranks))}")
+
+
+def set_last_line(line: str) -> None:
+    """Print this line when the job has ended on this host, instead of an earlier one. An empty line is not printed."""
+    atexit.unregister(_print_last_line)
+    if Path(os.environ.get(MARKER, "")).is_file():  # The launcher's watcher outlives the ranks and torchrun.
+        _append(f"last:{quote(line)}")
+    elif line:
+        atexit.register(_print_last_line, line)
+
+
+def _print_last_line(line: str) -> None:
+    print(line, file=sys.stderr)
 
 
 def _append(event: str) -> None:

@@ -111,3 +111,15 @@ def test_later_connection_gets_keepalive(server: socket.socket, monkeypatch: pyt
 def test_repeated_calls_do_not_grow_the_store() -> None:
     store = join(*[{PEER: 1}, {OWN: 1}] * 3)
     assert len(store.get(keepalive._KEY).splitlines()) == 2
+
+
+def test_silence_of_a_connection_is_read_from_the_kernel(client: socket.socket, server: socket.socket) -> None:
+    with mock.patch.object(keepalive, "report_silence") as report:
+        time.sleep(0.3)
+        join({PEER: 1}, {OWN: 1})
+        ((_, seconds),) = report.call_args.args[0].items()
+        assert 0.25 < seconds < 30
+        server.accept()[0].close()
+        client.recv(1)
+        join({PEER: 1}, {OWN: 1})
+        report.assert_called_with({})  # A host that has closed its connections has left, and is not lost.

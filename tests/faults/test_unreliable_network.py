@@ -1,4 +1,4 @@
-"""A job survives an outage of a minute, and a firewall that forgets idle connections."""
+"""A job survives an outage of a minute, and a firewall that forgets idle connections, and names a lost host."""
 
 from __future__ import annotations
 
@@ -64,3 +64,34 @@ def test_job_survives_outage_of_a_minute(hosts: Hosts, entry: str, rendezvous: s
     (hosts.folder / "finish").touch()
     hosts.finish(jobs, 90)
     assert hosts.logs().count("finished\n") == 2
+    assert hosts.logs().count("has not answered for") >= 2
+    assert "stopped answering" not in hosts.logs()
+
+
+@pytest.mark.parametrize(("entry", "lost"), [("launcher", 1), ("launcher", 0), ("enable", 1), ("api", 0)])
+def test_vanished_host_is_named_within_a_minute(hosts: Hosts, entry: str, lost: int) -> None:
+    jobs = start_training(hosts, entry, "static")
+    survivor = jobs[1 - lost]
+    log = hosts.folder / f"host{1 - lost}.log"
+    (hosts.folder / "wait").touch()
+    hosts.wait_until((hosts.folder / "waiting").exists, jobs)
+    hosts.cluster.link(lost, up=False)
+    hosts.wait_until(lambda: f"(node {lost}) has not answered for" in log.read_text(), [survivor], 60)
+
+    hosts.kill(lost)
+    hosts.cluster.link(lost, up=True)  # as after a reboot, which resets the connections
+    hosts.wait_until(lambda: f"(node {lost}) stopped answering" in log.read_text(), [], 120)
+    assert survivor.wait(120) != 0
+    if entry == "launcher":
+        assert "resume from the last checkpoint" in log.read_text().splitlines()[-1]
+
+
+def test_stopped_rank_is_not_reported_as_a_lost_host(hosts: Hosts) -> None:
+    jobs = start_training(hosts, "launcher", "static")
+    processes = f"ip netns pids {hosts.cluster.namespace(1)} | xargs kill"
+    subprocess.run(f"{processes} -STOP", shell=True, check=True)
+    time.sleep(70)
+    subprocess.run(f"{processes} -CONT", shell=True, check=True)
+    (hosts.folder / "finish").touch()
+    hosts.finish(jobs, 60)
+    assert "has not answered" not in hosts.logs()

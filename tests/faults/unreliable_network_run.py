@@ -41,6 +41,9 @@ is_finished = torch.zeros(1)
 while not is_finished:
     step()
     time.sleep(0.5)
+    if Path("wait").exists():  # The other rank then waits in the script's own collective.
+        Path("waiting").touch()
+        time.sleep(5 * dist.get_rank())
     is_finished.fill_(Path("finish").exists())
     dist.all_reduce(is_finished, group=control)
 

@@ -74,6 +74,7 @@ def join_ranks(is_new_group: bool) -> None:
         with suppress(dist.DistNetworkError):
             keep_connections_alive(distributed_c10d._get_default_store())
             check_all_ranks(distributed_c10d._get_default_store(), is_new_group)
+            keep_connections_alive(distributed_c10d._get_default_store())  # again, now that all hosts are known
 
 
 def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:

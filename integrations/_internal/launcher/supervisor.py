@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
+from urllib.parse import unquote
 
 ADVICE = (
     "decent-opt supports the Trainer, Accelerate, DistributedDataParallel, FSDP, DeepSpeed, Megatron-Core and Horovod "
@@ -66,7 +67,7 @@ def execute(command: Sequence[str]) -> NoReturn:
 
 
 def report_if_inactive(marker: str, command: Sequence[str], code: int | None = None) -> None:
-    """Remove the marker file, and print a message if it shows that ranks were missing or none has used decent-opt.
+    """Remove the marker file, and print a message if a host was lost, ranks were missing or none has used decent-opt.
 
     Args:
         code: The command's exit code, if it is known. The watcher is not its parent, and never learns it.
@@ -76,6 +77,10 @@ def report_if_inactive(marker: str, command: Sequence[str], code: int | None = N
     except FileNotFoundError:
         return
     Path(marker).unlink()
+    last_lines = [unquote(event.removeprefix("last:")) for event in events if event.startswith("last:")]
+    if last_lines and last_lines[-1]:
+        print(last_lines[-1], file=sys.stderr)
+        return
     missing = [event.removeprefix("missing:") for event in events if event.startswith("missing:")]
     if missing and missing[-1]:
         print(
