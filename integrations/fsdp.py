@@ -25,7 +25,6 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
 from functools import partial
 from typing import Any, overload
 
@@ -34,7 +33,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from decent_opt.checkpoint.mixture import watch
-from decent_opt.communication import agreement, connect
+from decent_opt.communication import agreement, control
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.config.method import (
     REQUESTED,
@@ -133,25 +132,25 @@ def decentralize(
         decentral.register_step_pre_hook(_refuse_scaling)
         return decentral
     free_gathered(model)
-    with closing(connect(cpu_only=True)) as transport:
-        with agreement(transport) as fingerprint:
-            method = _gradient_method(optimizer, config, options, choose_method, is_one_replica(model, mesh))
-            fingerprint["algorithm"] = "pd or cpd" if method is None else method.name
-            if method is not None:
-                check_for_allreduce(model, optimizer, method.name)
+    transport = control()
+    with agreement(transport) as fingerprint:
+        method = _gradient_method(optimizer, config, options, choose_method, is_one_replica(model, mesh))
+        fingerprint["algorithm"] = "pd or cpd" if method is None else method.name
         if method is not None:
-            return _with_allreduce(model, optimizer, mesh, method, options.get("sinks", ()))
-        with agreement(transport) as fingerprint:
-            mesh = mesh_of(model) if mesh is None else mesh
-            groups = shard_groups(model, mesh)
-            bases = _checked_bases(optimizer)
-            fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
-            shards = ShardedModel(model)
-            for base in bases:
-                shards.take_over(base)
-                if is_torchs_muon(base):
-                    orthogonalize_whole(base)
-        check_same_slices(model, groups.inter_node, transport)
+            check_for_allreduce(model, optimizer, method.name)
+    if method is not None:
+        return _with_allreduce(model, optimizer, mesh, method, options.get("sinks", ()))
+    with agreement(transport) as fingerprint:
+        mesh = mesh_of(model) if mesh is None else mesh
+        groups = shard_groups(model, mesh)
+        bases = _checked_bases(optimizer)
+        fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
+        shards = ShardedModel(model)
+        for base in bases:
+            shards.take_over(base)
+            if is_torchs_muon(base):
+                orthogonalize_whole(base)
+    check_same_slices(model, groups.inter_node, transport)
     own: dict[str, Any] = {"model": shards, "process_group": groups, "config": config, **options}
     if isinstance(optimizer, Sequence):
         made = together(optimizer, choose_method=choose_method, **own)

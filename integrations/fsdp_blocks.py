@@ -21,7 +21,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
 from decent_opt.buckets.collectives import broadcast_
-from decent_opt.communication import agreement, connect, ring_all_reduce_bytes
+from decent_opt.communication import agreement, connect, control, ring_all_reduce_bytes
 from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.block_routes import use_stream
@@ -77,22 +77,19 @@ class ShardedBlocks:
     ) -> None:
         self.monitor, self.warmup_steps = Monitor(sinks), warmup_steps
         free_gathered(model)
-        world = connect(cpu_only=True)
-        try:
-            with agreement(world) as fingerprint:
-                groups = shard_groups(model, mesh)
-                if own := [name for name, p in model.named_parameters() if is_ddp_ignored(p)]:
-                    raise ConfigError(
-                        "model must have a copy of every parameter in each replica with m/n blocks, got "
-                        f"{short_repr(own)} without copies."
-                    )
-                if isinstance(warmup_steps, bool) or not isinstance(warmup_steps, int) or warmup_steps < 0:
-                    raise ConfigError(f"warmup_steps must be a non-negative integer, got {warmup_steps!r}.")
-                fingerprint["warmup_steps"], fingerprint["seed"] = repr(warmup_steps), repr(seed)
-                fingerprint["options"] = repr((tau, estimator, masks, block, aggregation))
-            check_same_slices(model, groups.inter_node, world)
-        finally:
-            world.close()
+        world = control()
+        with agreement(world) as fingerprint:
+            groups = shard_groups(model, mesh)
+            if own := [name for name, p in model.named_parameters() if is_ddp_ignored(p)]:
+                raise ConfigError(
+                    "model must have a copy of every parameter in each replica with m/n blocks, got "
+                    f"{short_repr(own)} without copies."
+                )
+            if isinstance(warmup_steps, bool) or not isinstance(warmup_steps, int) or warmup_steps < 0:
+                raise ConfigError(f"warmup_steps must be a non-negative integer, got {warmup_steps!r}.")
+            fingerprint["warmup_steps"], fingerprint["seed"] = repr(warmup_steps), repr(seed)
+            fingerprint["options"] = repr((tau, estimator, masks, block, aggregation))
+        check_same_slices(model, groups.inter_node, world)
         self.transport = connect(groups.inter_node, timeout)
         options: dict[str, Any] = {"estimator": estimator, "masks": masks, "block": block, "aggregation": aggregation}
         self._options = {"tau": tau, "transport": self.transport, **options}

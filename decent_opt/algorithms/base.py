@@ -29,7 +29,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple, cast
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -320,7 +320,7 @@ class Algorithm(ABC):
         self.own.take_corrections()
 
         # Continue from the counters of the worker that is furthest ahead.
-        counters = cast("list[tuple[int, int]]", self.transport.gather((self.group[STEP], self.group[ROUND])))
+        counters = self.transport.gather((self.group[STEP], self.group[ROUND]))
         step = max(step for step, _ in counters)
         round = max(round for _, round in counters)
         self.set_entry(ROUND, round)

@@ -24,7 +24,7 @@ from decent_opt.checkpoint.layout import PartMetadata, RankLayout, bare
 from decent_opt.checkpoint.origin import run_ids
 from decent_opt.checkpoint.rank_local import OF_ONE_WORKER, without
 from decent_opt.checkpoint.sharing import Held, Kind, averages, deal_out, kinds, stop_marking, who_sees, with_averages
-from decent_opt.communication import Transport, agreement, connect, place, time_limit
+from decent_opt.communication import Transport, agreement, connect, control, place, time_limit
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import is_ddp_ignored
@@ -127,7 +127,7 @@ def collect(
     if len(here.replica) > 1 and not here.cuts:
         host = cast(Decentralized, given.optimizer).rounds.transports[1]
         held = Held(rank, socket.gethostname(), (), 0, kinds(tensors, host))
-        tensors = _share_to_write(about, held, cast("list[Held]", host.gather(held)), tensors)
+        tensors = _share_to_write(about, held, host.gather(held), tensors)
     return path, {**tensors, **_non_tensors(given, rest, about, ranks)}
 
 
@@ -145,7 +145,6 @@ def collect_together(
     with _saving_ranks(given.optimizer, process_group, cpu_only=exact) as transport:
         with agreement(transport):
             path, rank, ranks = given.part(folder, process_group)
-            path.parent.mkdir(parents=True, exist_ok=True)
         sees = who_sees(path.parent, rank, transport)
         here = RankLayout.of(given.bare, given.optimizer, rank, ranks)
         with nullcontext() if exact else _averaged_parameters(given.optimizer):
@@ -153,12 +152,12 @@ def collect_together(
             about = given.about(here, tensors)
             shard = here.place if here.cuts or about.shard_state else 0
             held = Held(rank, socket.gethostname(), sees, shard, kinds(tensors, transport))
-            everyone = cast("list[Held]", transport.gather(held))
+            everyone = transport.gather(held)
             stop_marking(path.parent, rank)
             about.exact = exact
             about.machines = {other.rank: other.machine for other in everyone}
             if len(here.replica) > 1 and not here.cuts:
-                replicas = cast("list[list[int]]", transport.gather(here.replica))
+                replicas = transport.gather(here.replica)
                 about.hosts = [list(ranks) for ranks in sorted(set(map(tuple, replicas)))]
             if exact:
                 entries = _share_to_write(about, held, everyone, tensors)
@@ -178,7 +177,7 @@ def averaged_state(optimizer: Decentralized, kept: bool) -> dict[str, Any]:
     across = optimizer.rounds.transport
     rest, tensors = emptied(without({"optimizer": optimizer.state_dict()}, OF_ONE_WORKER))
     held = Held(across.rank, "", (), 0, kinds(tensors, across))
-    everyone, names = with_averages(cast("list[Held]", across.gather(held)), _may_be_averaged(optimizer), 0)
+    everyone, names = with_averages(across.gather(held), _may_be_averaged(optimizer), 0)
     means = averages(names, everyone, tensors, across, names if kept else set())
     state: dict[str, Any] = filled(rest, {**tensors, **means})["optimizer"]
     return state
@@ -189,6 +188,8 @@ def to_all(process_group: dist.ProcessGroup | None, *, cpu_only: bool = False) -
 
     The transport uses the timeout of the program's own process group, because writing can take a long time.
     """
+    if process_group is None and cpu_only:
+        return control()
     return connect(process_group, time_limit(process_group) if dist.is_initialized() else None, cpu_only=cpu_only)
 
 

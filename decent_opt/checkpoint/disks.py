@@ -18,11 +18,11 @@ import socket
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from decent_opt.checkpoint.copying import Copy, copy_between_ranks, path_inside
 from decent_opt.checkpoint.sharing import stop_marking, who_sees
-from decent_opt.communication import Transport, agreement
+from decent_opt.communication import Transport, agreement, gather_results
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.wording import format_bytes
@@ -42,8 +42,6 @@ class _File(NamedTuple):
 
 def ranks_on_disk(folder: Path, transport: Transport) -> tuple[int, ...]:
     """Create `folder`, and return the ranks whose files this rank sees in it."""
-    with agreement(transport):
-        folder.mkdir(parents=True, exist_ok=True)
     ranks = who_sees(folder, transport.rank, transport)
     transport.gather("has looked")
     stop_marking(folder, transport.rank)
@@ -56,7 +54,7 @@ def begin_shards(folder: Path, patterns: Iterable[str], sharing: Collection[int]
     Args:
         sharing: The result of `ranks_on_disk`.
     """
-    save_id = str(transport.gather(secrets.token_hex(8))[0])
+    save_id = transport.gather(secrets.token_hex(8))[0]
     with agreement(transport):
         if len(sharing) < transport.size and transport.rank == min(sharing):
             for name in local_files(folder, patterns):
@@ -76,9 +74,9 @@ def files_anywhere(
 ) -> set[str]:
     """Return the names of the files on any disk that match this rank's glob patterns."""
     own = list(patterns)
-    wanted = {pattern for of_rank in cast("list[list[str]]", transport.gather(own)) for pattern in of_rank}
+    wanted = {pattern for of_rank in transport.gather(own) for pattern in of_rank}
     found = {pattern: local_files(folder, [pattern]).difference(unusable) for pattern in wanted}
-    by_rank = cast("list[dict[str, set[str]]]", transport.gather(found))
+    by_rank = transport.gather(found)
     return {name for matches in by_rank for pattern in own for name in matches[pattern]}
 
 
@@ -99,7 +97,7 @@ def fetch_files(
     Raises:
         ConfigError, Disagreement: On every rank, if no disk has a file, disks hold different saves, or a copy fails.
     """
-    needed = cast("list[set[str]]", transport.gather(set(names)))
+    needed = transport.gather(set(names))
     wanted = set[str]().union(*needed)
     found = _usable_files(folder, wanted.difference(unusable), transport)
     if missing := wanted.difference(*found):
@@ -107,20 +105,22 @@ def fetch_files(
     if all(own <= files.keys() for own, files in zip(needed, found, strict=True)):
         return
 
-    disk_of = cast("list[int]", transport.gather(min(ranks_on_disk(folder, transport))))
+    places = transport.gather((min(ranks_on_disk(folder, transport)), socket.gethostname()))
+    disk_of = [disk for disk, _ in places]
+    hosts = [host for _, host in places]
     lacking = {(name, disk_of[rank]) for rank, own in enumerate(needed) for name in own - found[rank].keys()}
     copies = []
     for name, target in sorted(lacking):
         source = next(rank for rank, files in enumerate(found) if name in files)
         copies.append(Copy(name, found[source][name].size, found[source][name].mtime_ns, disk_of[source], target))
-    hosts = cast("list[str]", transport.gather(socket.gethostname()))
     if (total := sum(copy.size for copy in copies)) >= _LONG_BYTES and transport.rank == 0:
         say(f"copying {format_bytes(total)} of {folder} between hosts.{_better_order(needed, found, disk_of, hosts)}")
     if own_copies := {copy.name: copy.mtime_ns for copy in copies if transport.rank in (copy.source, copy.target)}:
         with suppress(OSError):  # The copy itself handles a full disk.
             (folder / _COPIES).write_text(json.dumps(_copied(folder) | own_copies), "utf-8")
-    for is_last in (False, True):
-        copy_between_ranks(folder, [copy for copy in copies if (Path(copy.name).name == last) == is_last], transport)
+    # Only the ranks of one machine share a file's work, because a network file system may show them stale files.
+    helpers = {disk: [rank for rank, place in enumerate(places) if place == places[disk]] for disk in set(disk_of)}
+    copy_between_ranks(folder, sorted(copies, key=lambda copy: Path(copy.name).name == last), helpers, transport)
 
 
 def lost_files(folder: Path, names: Collection[str]) -> ConfigError:
@@ -139,12 +139,15 @@ def listed(names: Collection[str]) -> str:
 
 def _usable_files(folder: Path, names: set[str], transport: Transport) -> list[dict[str, _File]]:
     """Return each rank's files, without the copies of files that a later save has overwritten on another disk."""
-    with agreement(transport):
+
+    def scan() -> tuple[str, dict[str, _File]]:
         copied = _copied(folder)
         stats = {name: (folder / name).stat() for name in names if path_inside(folder, name).is_file()}
         own = {name: _File(stat.st_size, stat.st_mtime_ns, copied.get(name)) for name, stat in stats.items()}
         save_id = (folder / _SAVE_ID).read_text("ascii", "replace") if (folder / _SAVE_ID).is_file() else ""
-    answers = cast("list[tuple[str, dict[str, _File]]]", transport.gather((save_id, own)))
+        return save_id, own
+
+    answers = gather_results(transport, scan)
     if len(ranks := {other: rank for rank, (other, _) in enumerate(answers) if other}) > 1:
         raise Disagreement(
             f"The checkpoint in {str(folder)!r} must come from one save, got different ones on ranks "

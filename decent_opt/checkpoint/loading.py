@@ -14,7 +14,7 @@ import logging
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -26,7 +26,7 @@ from decent_opt.checkpoint.collect import HasState, base_of, check_optimizer, to
 from decent_opt.checkpoint.files import Part, part_of, parts_in
 from decent_opt.checkpoint.layout import RankLayout, bare
 from decent_opt.checkpoint.mixture import own_is_wanted
-from decent_opt.checkpoint.origin import Origin, check_same_save
+from decent_opt.checkpoint.origin import check_same_save
 from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.resized import resized
 from decent_opt.checkpoint.transfer import Found, find, lend
@@ -196,7 +196,7 @@ def _check_parts(folder: Path, ranks: int, needed: set[int], transport: Transpor
         referenced = {other for rank, part in parts.items() for other in part.about.needs(rank)}
         parts.update({rank: Part(folder, rank, ranks) for rank in sorted(referenced - needed)})
     own = {part_of(folder, rank, ranks): part.origin for rank, part in parts.items()}
-    gathered = cast("list[dict[Path, Origin]]", transport.gather(own))
+    gathered = transport.gather(own)
     check_same_save({path: origin for origins in gathered for path, origin in origins.items()})
 
 
@@ -348,7 +348,7 @@ def first_there(found: Found, here: RankLayout) -> Source:
 
 def share_of(folder: Path, found: Found, here: RankLayout, across: Transport) -> list[Source]:
     """Return the replicas that this rank reads. Each goes to a rank that has it locally, if any does. Collective."""
-    have = cast("list[set[int]]", across.gather(set(parts_in(folder).get(found.ranks, ()))))
+    have = across.gather(set(parts_in(folder).get(found.ranks, ())))
     shares = []
     for index in range(len(saved_replicas(found))):
         source = source_of(index, found, here)

@@ -9,13 +9,14 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 from pydantic import BaseModel, Field
 
 from decent_opt.checkpoint.copying import path_inside
-from decent_opt.communication import Transport, agreement
+from decent_opt.communication import Transport, gather_results
 
 MANIFEST = "decent_recovery.json"
 _BLOCK_BYTES = 2**24
@@ -78,17 +79,18 @@ def file_checksums(folder: Path, names: Iterable[str], sharing: Sequence[int], t
 
     It also flushes the files, so that an older checkpoint is never deleted for one that a power loss would undo.
     """
-    own = {}
-    with agreement(transport):
-        for name in sorted(names)[sharing.index(transport.rank) :: len(sharing)]:
-            try:
-                with path_inside(folder, name).open("rb") as stream:
-                    os.fsync(stream.fileno())
-                    checksum = 0
-                    while block := stream.read(_BLOCK_BYTES):
-                        checksum = zlib.crc32(block, checksum)
-            except OSError:
-                continue
-            own[name] = checksum
-    by_rank = cast("list[dict[str, int]]", transport.gather(own))
+    own = sorted(names)[sharing.index(transport.rank) :: len(sharing)]
+    by_rank = gather_results(transport, lambda: _flushed_checksums(folder, own))
     return {name: checksum for rank in sharing for name, checksum in by_rank[rank].items()}
+
+
+def _flushed_checksums(folder: Path, names: Iterable[str]) -> dict[str, int]:
+    checksums = {}
+    for name in names:
+        with suppress(OSError), path_inside(folder, name).open("rb") as stream:
+            os.fsync(stream.fileno())
+            checksum = 0
+            while block := stream.read(_BLOCK_BYTES):
+                checksum = zlib.crc32(block, checksum)
+            checksums[name] = checksum
+    return checksums

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import reduce
 from operator import itemgetter
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -55,7 +55,7 @@ def resized(
     """
     with agreement(across):
         outlines_here = [_outline(replica) for replica in own]
-    gathered = cast("list[list[tuple[int, dict[str, Any]]]]", across.gather(outlines_here))
+    gathered = across.gather(outlines_here)
     outlines = sorted((outline for some in gathered for outline in some), key=itemgetter(0))
     rest, tensors = emptied(_merged([outline for _, outline in outlines]))
     sizes = {name: tensor for name, tensor in tensors.items() if tensor.is_meta}

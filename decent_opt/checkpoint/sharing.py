@@ -11,13 +11,13 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from decent_opt.buckets.collectives import average_
-from decent_opt.communication import Transport, agreement
+from decent_opt.communication import Transport, gather_results
 from decent_opt.state.checksums import checksums
 
 _BATCH = 64 * 2**20  # bytes that are averaged at once
@@ -53,7 +53,7 @@ class Held(NamedTuple):
 def kinds(tensors: dict[str, Tensor], transport: Transport) -> dict[str, Kind]:
     """Return the `Kind` of each tensor. Only tensors whose samples match another's are checksummed. Collective."""
     looks = {name: _look(tensor) for name, tensor in tensors.items()}
-    seen = Counter(look for looked in transport.gather(list(looks.values())) for look in cast("list[str]", looked))
+    seen = Counter(look for looked in transport.gather(list(looks.values())) for look in looked)
     zeros = {name for name, look in looks.items() if not look.strip("0") and not tensors[name].any()}
     read = {name: tensors[name] for name, look in looks.items() if seen[look] > 1 and name not in zeros}
     whole = checksums(read)
@@ -165,11 +165,15 @@ def batches(sizes: dict[str, int]) -> Iterable[list[str]]:
 
 
 def who_sees(folder: Path, rank: int, transport: Transport) -> tuple[int, ...]:
-    """Return the ranks whose files this rank can see in a folder that all of them have created. Collective."""
-    name = f".seen-by-rank-{rank}-{secrets.token_hex(8)}"  # A killed job may have left markers of other ranks.
-    with agreement(transport):
+    """Create a folder, and return the ranks whose files this rank can see in it. Collective."""
+
+    def mark() -> tuple[int, str]:
+        name = f".seen-by-rank-{rank}-{secrets.token_hex(8)}"  # A killed job may have left markers of other ranks.
+        folder.mkdir(parents=True, exist_ok=True)
         (folder / name).touch()
-    markers = cast("list[tuple[int, str]]", transport.gather((rank, name)))
+        return rank, name
+
+    markers = gather_results(transport, mark)
     return tuple(other for other, marker in markers if (folder / marker).exists())
 
 

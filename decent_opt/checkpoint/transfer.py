@@ -10,7 +10,7 @@ import os
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from decent_opt.checkpoint.disks import fetch_files, files_anywhere, local_files
 from decent_opt.checkpoint.files import Part, identity, part_of, parts_in, the_one_number
@@ -41,7 +41,7 @@ def find(folder: Path, transport: Transport) -> Found:
         ConfigError, Disagreement: On every rank, if there is no checkpoint, none of its parts is complete, or the
             machines have different checkpoints.
     """
-    seen = cast("list[_Seen]", transport.gather(_scan_folder(folder)))
+    seen = transport.gather(_scan_folder(folder))
     ranks = the_one_number(folder, {size for one in seen for size in one.parts})
     complete = frozenset(rank for one in seen for rank in one.parts.get(ranks, ()))
     abouts = [one.about for one in seen if one.about is not None]
@@ -74,7 +74,7 @@ def lend(folder: Path, found: Found, needed: set[int], transport: Transport) -> 
     while True:
         have = set(parts_in(folder).get(found.ranks, ()))
         needed = needed | {other for rank in needed & have for other in _needs_of(folder, rank, found.ranks)}
-        lacking = set[int]().union(*cast("list[set[int]]", transport.gather(needed - have)))
+        lacking = set[int]().union(*transport.gather(needed - have))
         if not lacking:
             return
         if missing := lacking - found.parts:
@@ -95,7 +95,7 @@ def copy_files(folder: Path, last: str, own: str, transport: Transport, skip: Co
         skip: The names of files that are neither compared nor copied.
     """
     files = {name for name in local_files(folder, ["*"]) if not name.startswith(".")}
-    answers = cast("list[set[str]]", transport.gather(files))
+    answers = transport.gather(files)
     whole = max((found for found in answers if last in found), key=len, default=set()).difference(skip)
     shared = {name for name in whole if not name.startswith(own)}
     if shared <= files:

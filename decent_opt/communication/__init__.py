@@ -1,7 +1,7 @@
 """Communication between ranks: the `Transport` protocol, over torch.distributed or an in-process loopback."""
 
-from decent_opt.communication.agreement import agreement
-from decent_opt.communication.connect import connect, place, set_thread_transport
+from decent_opt.communication.agreement import agreement, gather_results
+from decent_opt.communication.connect import connect, control, place, set_thread_transport
 from decent_opt.communication.distributed import DistributedTransport, time_limit
 from decent_opt.communication.hosts import Hosts, ShardedHosts, host_groups
 from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
@@ -21,6 +21,8 @@ __all__ = [
     "Transport",
     "agreement",
     "connect",
+    "control",
+    "gather_results",
     "global_rank",
     "host_groups",
     "place",

@@ -7,12 +7,11 @@ with agreement(transport) as fingerprint:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import cast
 
 from decent_opt._version import __version__
-from decent_opt.communication.transport import Transport
+from decent_opt.communication.transport import Item, Transport
 from decent_opt.errors import Disagreement
 
 _VERSION = "the version of decent-opt"  # Message formats may change between versions.
@@ -36,7 +35,7 @@ def agreement(transport: Transport, if_missing: str = "") -> Iterator[dict[str, 
         failure = error
     report = f"{type(failure).__name__}: {failure}" if failure else None
     own = {_VERSION: __version__} | fingerprint
-    answers = cast(list[tuple[str | None, dict[str, str]]], transport.gather((report, own)))
+    answers = transport.gather((report, own))
     if failure is not None:
         raise failure
     for rank, (other_report, other_claims) in enumerate(answers):
@@ -44,6 +43,20 @@ def agreement(transport: Transport, if_missing: str = "") -> Iterator[dict[str, 
             raise Disagreement(f"rank {rank} rejected its configuration: {other_report}")
         theirs = {_VERSION: "0.1.0"} | other_claims  # That version did not send its number.
         _compare(own, theirs, transport.rank, rank, if_missing)
+
+
+def gather_results(transport: Transport, compute: Callable[[], Item]) -> list[Item]:
+    """Return what a function returns on each rank. If it raises on any, all ranks raise, as in `agreement`."""
+    try:
+        result = compute()
+    except Exception as error:
+        transport.gather((f"{type(error).__name__}: {error}", []))
+        raise
+    answers = transport.gather((None, [result]))
+    for rank, (report, _) in enumerate(answers):
+        if report is not None:
+            raise Disagreement(f"rank {rank} has failed: {report}")
+    return [result for _, (result,) in answers]
 
 
 def _compare(

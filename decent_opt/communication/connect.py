@@ -1,18 +1,21 @@
-"""Select a worker's transport from its environment, once at construction."""
+"""Select a worker's transport from its environment, and keep the job's transport for control messages."""
 
 from __future__ import annotations
 
 import os
 import threading
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from decent_opt.communication.distributed import DistributedTransport
+from decent_opt.communication.distributed import DistributedTransport, time_limit
+from decent_opt.communication.groups import patience
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.transport import Transport
 from decent_opt.errors import ConfigError
 
 _thread = threading.local()
+_controls: WeakKeyDictionary[object, _Control] = WeakKeyDictionary()  # by world, with which they end
 
 
 def set_thread_transport(transport: LoopbackTransport | None) -> None:
@@ -66,6 +69,28 @@ def connect(
     return LoopbackTransport()
 
 
+def control(timeout: float | None = None) -> Transport:
+    """Return the job's transport for objects and CPU tensors. The first call connects all ranks, and is collective.
+
+    Starts, saves and resumes share it, because connecting 16 ranks takes dozens of round trips. Only the thread that
+    trains may use it, and it needs no closing.
+
+    Args:
+        timeout: Seconds to wait for a rank, by default the timeout of the world's group. The longest that any caller
+            has asked for applies, and at least `PATIENCE`, because the rank may be loading or writing.
+    """
+    if getattr(_thread, "transport", None) is not None or not (dist.is_available() and dist.is_initialized()):
+        return connect(None, timeout)
+    seconds = patience(timeout or time_limit() or 0.0)
+    world = dist.group.WORLD
+    if world in _controls and _controls[world].has_failed:
+        DistributedTransport.close(_controls.pop(world))
+    if world not in _controls:
+        _controls[world] = _Control(None, seconds, cpu_only=True, carries="the files of a checkpoint")
+    _controls[world].wait_up_to(max(seconds, _controls[world].timeout))
+    return _controls[world]
+
+
 def place(process_group: dist.ProcessGroup | None = None) -> tuple[int, int]:
     """Return this worker's rank and the size of the world that `connect` would join, without communicating."""
     check_group(process_group)
@@ -75,3 +100,8 @@ def place(process_group: dist.ProcessGroup | None = None) -> tuple[int, int]:
     if dist.is_available() and dist.is_initialized():
         return dist.get_rank(process_group), dist.get_world_size(process_group)
     return 0, 1
+
+
+class _Control(DistributedTransport):
+    def close(self) -> None:
+        """Do nothing, because the rest of the job uses this transport too."""

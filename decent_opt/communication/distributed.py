@@ -21,12 +21,14 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._private_api import PROCESS_GROUPS
+from decent_opt.communication.gather import gather_by_host
 from decent_opt.communication.groups import (
     NCCL_CHANNELS,
     broken,
     end_dropped_groups,
     end_group,
     global_ranks,
+    hosts_of,
     new_group,
     note_drop,
     patience,
@@ -34,7 +36,7 @@ from decent_opt.communication.groups import (
 )
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.stalls import Wait, Watcher, follow, locate
-from decent_opt.communication.transport import Traffic, ring_all_reduce_bytes
+from decent_opt.communication.transport import Item, Traffic, ring_all_reduce_bytes
 from decent_opt.communication.watchdog import RankStatus, StatusBoard, alarm, set_alarm
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 
@@ -43,6 +45,7 @@ _Result = TypeVar("_Result")
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 _CONTROL = "control messages, as at start-up or in a checkpoint"
+_GATHER_TAG = 1  # keeps a gather apart from posted messages that are still in flight
 _ALLOCATION_FAILURE = re.compile(r"^.*(out of memory|Failed to CUDA .*alloc|/dev/shm).*$", re.MULTILINE)
 
 
@@ -85,6 +88,7 @@ class DistributedTransport:
         advice: Replaces the remedy in warnings.
         through_host: Whether messages from an accelerator are staged in host memory instead of using its backend.
         message_thread: Exchanges messages while the main thread computes.
+        has_failed: Whether a call has failed or was interrupted, so that the ranks may be out of step.
         session: A random id of this connection, equal on all of its ranks. Checkpoints store it as the run id.
     """
 
@@ -92,6 +96,7 @@ class DistributedTransport:
     in_world: Sequence[int]
     session: str
     through_host = True
+    has_failed = False
     carries = "gradients"
     advice: str | None = None
     _group: dist.ProcessGroup | None
@@ -118,7 +123,6 @@ class DistributedTransport:
             )
         self.timeout = patience(timeout)
         self.carries = carries
-        self._failed = False
         self.in_world = global_ranks(process_group) if members is None else list(members)
         self.progress, self._board, self._group, self.message_thread = (0, 0), None, None, MessageThread()
         self.rank = self.in_world.index(dist.get_rank())
@@ -127,6 +131,7 @@ class DistributedTransport:
             create = partial(new_group, process_group, timeout, self.in_world, cpu_only=cpu_only, channels=channels)
             self._group = self._guarded(create, None, -1)
         self.size = dist.get_world_size(self.group)
+        self._hosts = hosts_of.get(self.group)
         store = dist.PrefixStore(f"decent_opt {self.group.group_name}", dist.distributed_c10d._get_default_store())
         self._board = StatusBoard(store, self.rank)
         self.session = session_in(store)
@@ -245,16 +250,18 @@ class DistributedTransport:
 
         return wait
 
-    def gather(self, item: object) -> list[object]:
-        items: list[object] = [None] * self.size
-        self._collective(partial(dist.all_gather_object, items, item, group=self.group))
-        return items
+    def gather(self, item: Item) -> list[Item]:
+        if self._hosts is None:  # A rank of version 0.5 or earlier must get far enough to be told of the mismatch.
+            items = [item] * self.size
+            self._collective(partial(dist.all_gather_object, items, item, group=self.group))
+            return items
+        return self._collective(partial(gather_by_host, item, self.rank, self._hosts, self._exchange_bytes))
 
     def close(self) -> None:
         self.message_thread.close()
         self._watcher.close()
         if self._group is not None and dist.is_initialized():
-            end_group(self._group, at_once=self._failed)
+            end_group(self._group, at_once=self.has_failed)
         # Drop the last reference so that the group's threads end now. If this were left to the garbage collector, a
         # process forked in the meantime, such as a DataLoader worker, would wait for threads that it does not have.
         self._group = self._board = None
@@ -275,9 +282,16 @@ class DistributedTransport:
     def _isend(self, buffer: Tensor, peer: int) -> dist.Work:
         return self.group.send([buffer], peer, 0)
 
-    def _collective(self, call: Callable[[], object], awaited: str = _CONTROL) -> None:
+    def _exchange_bytes(self, sends: Mapping[int, bytearray], receives: Mapping[int, bytearray]) -> None:
+        view = partial(torch.frombuffer, dtype=torch.uint8)
+        works = [self.group.recv([view(buffer)], peer, _GATHER_TAG) for peer, buffer in receives.items()]
+        works += [self.group.send([view(buffer)], peer, _GATHER_TAG) for peer, buffer in sends.items()]
+        for work in works:
+            work.wait(timedelta(seconds=self.timeout))
+
+    def _collective(self, call: Callable[[], _Result], awaited: str = _CONTROL) -> _Result:
         with self._waiting_for(awaited):
-            self._guarded(call, None, -1)
+            return self._guarded(call, None, -1)
 
     def _guarded(self, call: Callable[[], _Result], peer: int | None, round: int) -> _Result:
         """Run a torch.distributed call, and turn its failure into a `PeerLost` that names the peer and the round."""
@@ -286,7 +300,7 @@ class DistributedTransport:
         except PeerLost:
             raise
         except RuntimeError as error:
-            self._failed = True
+            self.has_failed = True
             if self._group is not None:
                 broken.add(self._group)
             if "NCCL" in str(error) and (cause := _ALLOCATION_FAILURE.search(str(error))):
@@ -345,6 +359,7 @@ class DistributedTransport:
                 yield wait
         except BaseException:
             wait.has_failed = True
+            self.has_failed = True
             raise
         finally:
             wait.has_ended = True

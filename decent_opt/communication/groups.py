@@ -25,12 +25,12 @@ import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any, cast
+from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as torch_groups
 
-from decent_opt.communication.hosts import host_name
+from decent_opt.communication.hosts import host_name, ranks_by_name
 from decent_opt.communication.keepalive import keep_connections_alive
 from decent_opt.communication.network_interface import note_peers, rendezvous_address, told_to_gloo
 from decent_opt.communication.stalls import note_hosts
@@ -50,6 +50,8 @@ HOST_CHANNELS = 16
 _NCCL_BACKENDS = ("nccl", "nccl2", "nccl-lazy", "nccl-legacy")
 # Groups in which a call has failed.
 broken: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
+# The ranks of each host in a group, unless a member has a version that does not gather by host.
+hosts_of: weakref.WeakKeyDictionary[dist.ProcessGroup, list[list[int]]] = weakref.WeakKeyDictionary()
 # Groups whose owner was dropped. Weak references, so that the groups of a world that was destroyed are not kept.
 _dropped: list[weakref.ref[dist.ProcessGroup]] = []
 _MAX_POLL_SECONDS = 0.1
@@ -84,7 +86,8 @@ def new_group(
     place = members.index(dist.get_rank())
     store = torch_groups._get_default_store()
     address = rendezvous_address()
-    own = {"address": address, "cpu_only": cpu_only, "host": host_name()}
+    own = {"address": address, "cpu_only": cpu_only, "host": host_name(), "gathers_by_host": True}
+    keep_connections_alive(store)
     name, notes = _meet(store, members, place, patience(timeout), own)
     # Earlier versions send no host, and must connect to be told of the mismatch.
     note_hosts({rank: note["host"] for rank, note in zip(members, notes, strict=True) if "host" in note})
@@ -99,7 +102,9 @@ def new_group(
     with _unbound(), told_to_gloo():
         group, _ = make(len(members), place, members, backends, store, name, **arguments)
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
-    keep_connections_alive(store)
+    keep_connections_alive(store)  # again, now that all members have announced their hosts
+    if all("gathers_by_host" in note for note in notes):
+        hosts_of[group] = list(ranks_by_name([note["host"] for note in notes]).values())
     return group
 
 
@@ -211,7 +216,7 @@ def end_dropped_groups(transport: Transport, group: dist.ProcessGroup) -> None:
         gc.collect()
     members = _ranks_of(group)
     own = {str(g.group_name): (note, g) for note in _dropped if (g := note()) and _ranks_of(g) == members}
-    answers = cast("list[list[str]]", transport.gather([name for name, (_, g) in own.items() if g not in broken]))
+    answers = transport.gather([name for name, (_, g) in own.items() if g not in broken])
     for name in sorted(set(answers[0]).intersection(*answers)):
         note, dropped = own[name]
         _dropped.remove(note)

@@ -30,7 +30,7 @@ from torch import Tensor
 
 from decent_opt.communication.host_broadcast import HostBroadcast
 from decent_opt.communication.message_thread import MessageThread
-from decent_opt.communication.transport import Pending, Traffic, Transport, global_rank
+from decent_opt.communication.transport import Item, Pending, Traffic, Transport, global_rank
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -175,7 +175,7 @@ class HostTransport:
     def broadcast_(self, tensors: Sequence[Tensor], source: int = 0) -> None:
         self.inter_node.broadcast_(tensors, source)
 
-    def gather(self, item: object) -> list[object]:
+    def gather(self, item: Item) -> list[Item]:
         return self.inter_node.gather(item)
 
     def close(self) -> None:

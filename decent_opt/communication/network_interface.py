@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch.distributed as dist
 
@@ -29,6 +29,8 @@ from decent_opt.communication.transport import Transport
 
 VARIABLE = "GLOO_SOCKET_IFNAME"
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
+# gloo otherwise reads its peers' addresses from the store one by one, in three round trips each.
+_BATCHED_LOOKUP = "GLOO_ENABLE_STORE_V2_API"
 ROUTES = Path("/proc/net/route")  # Linux only; elsewhere gloo keeps its default
 
 # From Linux's sockios.h and if.h.
@@ -43,15 +45,17 @@ _peers: set[str] = set()  # Addresses of other machines. They outlast the store,
 @contextmanager
 def told_to_gloo() -> Iterator[None]:
     """Make gloo groups created inside the context use an interface that reaches the other machines, if any."""
-    name = missing_interface(_other_machine()) if _many_machines() else None
-    if name is None:
-        yield
-        return
-    os.environ[VARIABLE] = name
+    added = {}
+    if _many_machines() and (name := missing_interface(_other_machine())) is not None:
+        added[VARIABLE] = name
+    if _BATCHED_LOOKUP not in os.environ:
+        added[_BATCHED_LOOKUP] = "1"
+    os.environ.update(added)
     try:
         yield
     finally:
-        del os.environ[VARIABLE]
+        for variable in added:
+            del os.environ[variable]
 
 
 def first_machine() -> str:
@@ -79,7 +83,7 @@ def note_peers(addresses: Iterable[str]) -> None:
 def reachable_address(transport: Transport) -> str:
     """Return the address at which the transport's other ranks can reach this one. Collective."""
     own = address_towards(first_machine())
-    away = [a for a in cast("list[str]", transport.gather(own)) if not IPv4Address(a).is_loopback]
+    away = [a for a in transport.gather(own) if not IPv4Address(a).is_loopback]
     # On the rendezvous host itself, its name may resolve to a loopback address.
     return address_towards(away[0]) if away and IPv4Address(own).is_loopback else own
 

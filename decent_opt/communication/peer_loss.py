@@ -11,7 +11,6 @@ creates groups through the store of rank 0, which may be the rank that died.
 from __future__ import annotations
 
 import json
-import pickle
 import socket
 import threading
 import time
@@ -21,7 +20,6 @@ from datetime import timedelta
 from functools import partial
 from typing import cast
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -59,7 +57,7 @@ class RollCall:
         self._probed = socket.create_server((address, 0))
         threading.Thread(target=self._answer_probes, name="decent_opt roll call", daemon=True).start()
         gathered = transport.gather((address, self.store.port, self._probed.getsockname()[1]))
-        self.addresses = dict[int, tuple[str, int, int]](enumerate(gathered))  # type: ignore[arg-type]
+        self.addresses = dict(enumerate(gathered))
         self.members = sorted(self.addresses)
 
     def survivors(self, error: PeerLost) -> tuple[list[int], dist.Store]:
@@ -168,6 +166,7 @@ class SurvivorsTransport(DistributedTransport):
         self.size = size
         self.in_world = range(size) if in_world is None else in_world
         self._watcher = Watcher(self.in_world[rank], self.in_world, warn_after, store)
+        self._hosts = [[member] for member in range(size)]
         self.progress = (0, 0)
         self._board = None
         self._group = None
@@ -197,24 +196,11 @@ class SurvivorsTransport(DistributedTransport):
         for tensor in tensors:
             self._wait(partial(self.group.broadcast, tensor, source), "a broadcast")
 
-    def gather(self, item: object) -> list[object]:
-        data = torch.frombuffer(bytearray(pickle.dumps(item)), dtype=torch.uint8)
-        sizes = self._all_gather(torch.tensor([data.numel()]))
-        padded = torch.zeros(max(int(size) for size in sizes), dtype=torch.uint8)
-        padded[: data.numel()] = data
-        rows = self._all_gather(padded)
-        return [pickle.loads(row[: int(size)].numpy().tobytes()) for row, size in zip(rows, sizes, strict=True)]
-
     def close(self) -> None:
         """Release the group. It is not registered with torch, so dropping the last reference destroys it."""
         self.message_thread.close()
         self._watcher.close()
         self._group = self._board = None
-
-    def _all_gather(self, tensor: Tensor) -> list[Tensor]:
-        rows = [torch.empty_like(tensor) for _ in range(self.size)]
-        self._wait(partial(self.group.allgather, rows, tensor), "control messages")
-        return rows
 
     def _wait(self, start: Callable[[], dist.Work], awaited: str) -> None:
         self._collective(lambda: start().wait(), awaited)

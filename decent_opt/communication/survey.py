@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -35,8 +34,8 @@ def survey(transport: Transport, intra_node: Transport | None) -> Network:
         began = time.perf_counter()
         identities = transport.gather(_network_identity())
         seconds.append(time.perf_counter() - began)
-    # A gather passes two messages around a ring. An exchange takes one round trip, or two through reducers.
-    round_trip = min(seconds) / (transport.size - 1)
+    # Our gather takes one round trip, and Horovod's a step per peer. An exchange takes one, or two through reducers.
+    round_trip = min(seconds) / (1 if isinstance(transport, DistributedTransport) else transport.size - 1)
     latency = max(_MIN_LATENCY, round_trip) * min(2, transport.size - 1)
     network = replace(one_worker_per_host(transport, intra_node), hosts=len(set(identities)), latency=latency)
     if network.hosts > 1:
@@ -61,7 +60,7 @@ def measure_round_trip(transport: Transport, peers: Iterable[int]) -> float:
         began = time.perf_counter()
         send_and_receive(transport, sends, receives)
         seconds.append(time.perf_counter() - began)
-    return min(cast(list[float], transport.gather(min(seconds))))
+    return min(transport.gather(min(seconds)))
 
 
 def one_worker_per_host(transport: Transport, intra_node: Transport | None) -> Network:

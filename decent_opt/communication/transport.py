@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import torch
 from torch import Tensor
+
+Item = TypeVar("Item")
 
 
 @dataclass
@@ -67,7 +69,7 @@ class Transport(Protocol):
         """Overwrite each tensor with the source rank's."""
         ...
 
-    def gather(self, item: object) -> list[object]:
+    def gather(self, item: Item) -> list[Item]:
         """Return the small picklable item of every rank, in rank order."""
         ...
 

@@ -18,6 +18,7 @@ from torch import Tensor
 from decent_opt.buckets.bucket import bytes_of
 from decent_opt.communication import Traffic
 from decent_opt.communication.message_thread import MessageThread
+from decent_opt.communication.transport import Item
 from decent_opt.errors import PeerLost
 from decent_opt.islands.connections import Channel, Gone, Inbox
 from decent_opt.islands.link import COLLECTIVE, ROUND
@@ -82,7 +83,7 @@ class IslandTransport:
                 self._swap({}, {source: whole})
                 tensor.detach().copy_(whole.view(tensor.shape))
 
-    def gather(self, item: object) -> list[object]:
+    def gather(self, item: Item) -> list[Item]:
         text, _ = serialize(item)
         own = dict.fromkeys(self._others(), text.encode())
         pending = self._post(COLLECTIVE, own, dict.fromkeys(self._others()), -1)

@@ -29,7 +29,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from math import isfinite
-from typing import Any, Literal, cast, get_args
+from typing import Any, Literal, get_args
 
 import torch
 from torch import Tensor
@@ -181,7 +181,7 @@ class ISAGA:
     def _default_lr(self) -> float:
         curvature = 1.0 if self.loss == "squared" else _LOGISTIC_CURVATURE
         local_smoothness = curvature * float(self.features.square().sum(dim=1).max()) + self.l2
-        smoothness = max(cast(list[float], self._transport.gather(local_smoothness)))
+        smoothness = max(self._transport.gather(local_smoothness))
         if not smoothness:
             raise ConfigError("lr must be a number if the features are zero on all workers, got None")
         return isaga_step(smoothness, self._transport.size, self.sampler.kept / self.sampler.blocks.count)

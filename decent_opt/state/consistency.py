@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from dataclasses import fields, is_dataclass
-from typing import Any, cast
+from typing import Any
 
 from torch import Tensor
 
@@ -87,7 +87,7 @@ def ask_everyone(item: object, inter_node: Transport, intra_node: Transport | No
     answers = inter_node.gather(item)
     if intra_node is None:
         return answers
-    by_local_rank = cast("list[list[object]]", intra_node.gather(answers))
+    by_local_rank = intra_node.gather(answers)
     return [answer for rank_answers in by_local_rank for answer in rank_answers]
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
-from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -35,7 +34,7 @@ def differing(transport: Transport, tensors: dict[str, Tensor]) -> list[str]:
     with agreement(transport) as fingerprint:
         fingerprint.update({name: f"{tuple(tensor.shape)} {tensor.dtype}" for name, tensor in tensors.items()})
         own = checksums({name: tensor.detach() for name, tensor in tensors.items() if tensor.numel()})
-    everyone = cast("list[dict[str, int]]", transport.gather(own))
+    everyone = transport.gather(own)
     return [name for name, first in everyone[0].items() if any(other[name] != first for other in everyone)]
 
 
@@ -106,7 +105,7 @@ def matching_buffers(replicas: Sequence[Transport], buffers: Mapping[str, Tensor
     """Return the shared buffers that have the same shape and dtype on all ranks, unlike a cache. Collective."""
     layouts = {name: (tuple(b.shape), b.dtype) for name, b in buffers.items() if not is_ddp_ignored(b)}
     for transport in reversed(replicas):
-        everyone = cast("list[dict[str, object]]", transport.gather(layouts))
+        everyone = transport.gather(layouts)
         layouts = {name: own for name, own in layouts.items() if all(one.get(name) == own for one in everyone)}
     return {name: buffers[name] for name in layouts}
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from itertools import chain, count
-from typing import cast
 from weakref import WeakMethod, ref
 
 import torch
@@ -195,7 +194,7 @@ class Replica(Mixer):
         if now or self._calls.bit_count() == 1:
             named = {name: p for name, p in self.every_parameter().items() if not is_ddp_ignored(p)}
             known = [name for name, p in named.items() if p in self._manual_grad_local or p in self._manual_grad_any]
-            for name in chain(*cast("list[list[str]]", transport.gather(known))):
+            for name in chain(*transport.gather(known)):
                 self._manual_grad_any[named[name]] = True
 
     def is_stepped(self, parameter: Tensor) -> bool:
@@ -279,7 +278,7 @@ class Replica(Mixer):
         if not momenta and not names:
             return {}
         found = {n: t for n, t in self.momenta().items() if momenta or n.rpartition(":")[2] in names}
-        everywhere = set.intersection(*map(set, cast("list[list[str]]", transport.gather(list(found)))))
+        everywhere = set.intersection(*map(set, transport.gather(list(found))))
         return {name: tensor for name, tensor in found.items() if name in everywhere}
 
     def _warn_if_weight_like(self) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import cast
 
 import torch
 from torch import Tensor
@@ -121,7 +120,7 @@ class Consensus:
         values = [tensor.detach() for tensor in (*tensors, *remainders) if tensor is not None and tensor.numel()]
         estimates = self._estimates(tensors, remainders) if self.compresses else {}
         own = checksums({str(index): tensor for index, tensor in enumerate(values)})
-        answers = cast("list[tuple[object, list[int]]]", transport.gather((own, list(estimates))))
+        answers = transport.gather((own, list(estimates)))
         if all(other == own for other, _ in answers):
             return
         if any(indices != list(estimates) for _, indices in answers):
@@ -134,7 +133,7 @@ class Consensus:
         remainders = [remainders[index] for index in exact]
         sent += average_(transport, tensors, algorithm.bucket_bytes, remainders, shows_progress=True).sent
         if host is not None:
-            sent = sum(cast("list[int]", host.gather(sent))) // host.size
+            sent = sum(host.gather(sent)) // host.size
         algorithm.monitor.report.add_average(sent, time.perf_counter() - began)
 
     def _estimates(self, tensors: list[Tensor], remainders: Remainders) -> dict[int, Estimate]:

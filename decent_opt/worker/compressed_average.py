@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Sequence
 from functools import reduce
 from itertools import accumulate
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -185,9 +185,7 @@ class CompressedAverage:
         """Return where a mask is set on all workers. It costs next to nothing unless it is irregular."""
         own = zlib.compress(np.packbits(mask.cpu().numpy()).tobytes(), 1)
         self._sent += len(own) * len(self._peers)
-        masks = (
-            np.frombuffer(zlib.decompress(one), np.uint8) for one in cast(list[bytes], self._transport.gather(own))
-        )
+        masks = (np.frombuffer(zlib.decompress(one), np.uint8) for one in self._transport.gather(own))
         common = np.unpackbits(reduce(np.bitwise_and, masks), count=mask.numel())
         return torch.from_numpy(common).view(torch.bool).view(mask.shape).to(mask.device)
 

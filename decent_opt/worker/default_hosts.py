@@ -91,7 +91,7 @@ class DefaultHosts:
         named = self._replica.every_parameter() | dict(self._model.named_parameters() if self._model else ())
         trained = {name: p for name, p in named.items() if p.requires_grad or self._replica.is_stepped(p)}
         own = checksums({name: p.detach() for name, p in trained.items()})
-        first, *others = cast("list[dict[str, int]]", inside.gather(own))
+        first, *others = inside.gather(own)
         differing = (name for other in others for name in first if first[name] != other.get(name))
         name = next(filter(None, across.gather(next(differing, None))), None)
         return None if name is None else f"the ranks of a host differ in {name}"

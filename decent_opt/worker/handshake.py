@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from typing import cast
 
 import torch
 from torch import Tensor
@@ -98,7 +97,7 @@ def take_values_of_rank_0(
     """
     others: list[Tensor] = [] if model is None else [p for p in model.parameters() if not is_ddp_ignored(p)]
     others += replica.shared_entries(transport, following=True).values()
-    layouts = cast("list[list[object]]", transport.gather([(tuple(b.shape), b.dtype) for b in buffers]))
+    layouts = transport.gather([(tuple(b.shape), b.dtype) for b in buffers])
     matching = [buffer for buffer, *seen in zip(buffers, *layouts, strict=True) if all(one == seen[0] for one in seen)]
     everything = {id(t): t for t in (*replica.parameters().values(), *others, *matching)}
     broadcast_differing_(transport, {f"tensor {i}": t for i, t in enumerate(everything.values())}, bucket_bytes)

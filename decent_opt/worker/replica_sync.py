@@ -10,7 +10,6 @@ import logging
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -81,7 +80,7 @@ class ReplicaSync:
         own = distance(self.transport, parameters, [None] * len(parameters), self.bucket_bytes) if parameters else 0.0
         if self.shards is None:
             return own
-        return math.hypot(*cast("list[float]", self.shards.gather(own)))
+        return math.hypot(*self.shards.gather(own))
 
     @torch.no_grad()
     def average_diverged_parameters(self, step: int) -> bool:
@@ -115,7 +114,7 @@ class ReplicaSync:
 
     def catch_up(self, bases: Sequence[torch.optim.Optimizer], transport: Transport, step: int) -> int:
         """Take the parameters and optimizer states of the rank that has taken the most steps, and return its count."""
-        steps = cast("list[int]", transport.gather(step))
+        steps = transport.gather(step)
         if min(steps) == max(steps):
             return step
         source = steps.index(max(steps))
@@ -147,8 +146,8 @@ class ReplicaSync:
         mixable = {name: p for name, p in named.items() if p.is_floating_point() or p.is_complex()}
         names = set(differing(self.transport, mixable))
         if self.copies is not None:
-            names.update(*cast("list[list[str]]", self.copies.gather([*names, *differing(self.copies, mixable)])))
-            names.update(*cast("list[list[str]]", self.transport.gather([*names])))
+            names.update(*self.copies.gather([*names, *differing(self.copies, mixable)]))
+            names.update(*self.transport.gather([*names]))
         return [p for name, p in mixable.items() if name in names]
 
     def _synchronize_buffers_(self) -> None:
@@ -177,7 +176,7 @@ def _broadcast_state_(optimizer: torch.optim.Optimizer, transport: Transport, so
     """Load one rank's optimizer state on all ranks. It is serialized, because the others may have no state yet."""
     state_dict = optimizer.state_dict()
     # Hyperparameters go separately, because `weights_only` rejects some of them, such as NumPy's floats.
-    groups = cast("list[list[dict[str, Any]]]", transport.gather(state_dict.pop("param_groups")))
+    groups = transport.gather(state_dict.pop("param_groups"))
     rates = [[float(group.get("lr") or 0) for group in of_rank] for of_rank in groups]
     if rates[transport.rank] != rates[source]:
         logger.warning(
@@ -187,7 +186,7 @@ def _broadcast_state_(optimizer: torch.optim.Optimizer, transport: Transport, so
     stream = io.BytesIO()
     if transport.rank == source:
         torch.save(state_dict, stream)
-    size = cast("list[int]", transport.gather(stream.tell()))[source]
+    size = transport.gather(stream.tell())[source]
     data = bytearray(stream.getbuffer()) if transport.rank == source else bytearray(size)
     transport.broadcast_(torch.frombuffer(data, dtype=torch.uint8).split(bucket_bytes), source)
     if transport.rank != source:

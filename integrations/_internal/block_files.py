@@ -11,9 +11,9 @@ import torch
 
 from decent_opt.checkpoint.disks import fetch_matching
 from decent_opt.collectives.state import ExchangeState
-from decent_opt.communication import place
+from decent_opt.communication import control, place
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.distributed import connected, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 
 logger = logging.getLogger(__name__)
 
@@ -43,8 +43,7 @@ def load_blocks(exchange: ExchangeState, folder: str | os.PathLike[str], model: 
         if place()[0] == 0 and file.exists():
             logger.warning('%s is ignored, because this run does not use algorithm="blocks".', file.parent)
         return
-    with connected(cpu_only=True) as transport:
-        fetch_matching(file.parent, [file.name], transport)
+    fetch_matching(file.parent, [file.name], control())
     with raise_on_all_ranks():
         try:
             exchange.blocks.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))

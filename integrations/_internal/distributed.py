@@ -10,9 +10,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
-from decent_opt.communication import Transport, agreement, connect, time_limit
+from decent_opt.communication import Transport, agreement, connect, control, time_limit
 from decent_opt.communication.groups import set_time_limit
 from decent_opt.communication.hosts import find_hosts
+from decent_opt.communication.transport import Item
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 
@@ -50,14 +51,13 @@ def raise_on_all_ranks() -> Iterator[dict[str, str]]:
     if not dist.is_initialized():
         yield {}
         return
-    with connected(cpu_only=True) as transport, agreement(transport) as fingerprint:
+    with agreement(control()) as fingerprint:
         yield fingerprint
 
 
-def all_gather_object(item: object) -> list[object]:
+def all_gather_object(item: Item) -> list[Item]:
     """All-gather one object from every rank. Collective."""
-    with connected(cpu_only=True) as transport:
-        return transport.gather(item)
+    return control().gather(item)
 
 
 def group_size(config: DecentConfig) -> int | None:
@@ -72,12 +72,12 @@ def shard_ranks(size: int | None) -> list[list[int]]:
         ConfigError, Disagreement: on every rank, if the ranks cannot be divided into such groups.
     """
     world = dist.get_world_size()
-    with connected(cpu_only=True) as transport:
-        with agreement(transport) as fingerprint:
-            fingerprint["shard_group_size"] = str(size)
-            if size is not None and world % size:
-                raise ConfigError(f"shard_group_size must be a divisor of the {world} ranks, got {size}.")
-        hosts = find_hosts(transport, size)
+    transport = control()
+    with agreement(transport) as fingerprint:
+        fingerprint["shard_group_size"] = str(size)
+        if size is not None and world % size:
+            raise ConfigError(f"shard_group_size must be a divisor of the {world} ranks, got {size}.")
+    hosts = find_hosts(transport, size)
     sizes = [len(ranks) for ranks in hosts]
     if len(set(sizes)) > 1:
         raise ConfigError(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -60,7 +59,7 @@ class DivergenceCheck:
         digest = hash(tuple(checksums(shards).values()))
         names: set[str] = set()
         for transport in self._transports:
-            answers = cast("list[tuple[int, set[str]]]", transport.gather((digest, names)))
+            answers = transport.gather((digest, names))
             names = names.union(*(found for _, found in answers))
             if any(other != digest for other, _ in answers):
                 names.update(differing(transport, shards))

@@ -67,7 +67,7 @@ def run_of_trainer(trainer: Any, group: str) -> Run:
         records = [replace(record, step=before + record.step) for record in optimizer.monitor.records]
         for host in optimizer.rounds.transports[1:]:  # with host_size, the ranks of a host share the traffic
             run.workers //= host.size
-            shares: Any = host.gather([sum(record.bytes_sent.values()) for record in records])
+            shares = host.gather([sum(record.bytes_sent.values()) for record in records])
             records = [replace(r, bytes_sent={-1: sum(sizes)}) for r, *sizes in zip(records, *shares, strict=True)]
         run.name = describe(config)
         run.warmup_steps = before + config.warmup_steps

@@ -117,7 +117,7 @@ def test_nccl_gets_few_channels_and_the_scripts_device(
         mock.patch.object(dist, "get_backend", return_value="nccl"),
         mock.patch.object(dist.distributed_c10d, "_new_process_group_helper", autospec=True) as create,
     ):
-        create.return_value = object(), None
+        create.return_value = mock.Mock(), None
         groups.new_group(None, 400)
         groups.new_group(None, 400, cpu_only=True)
     world_of_one.bound_device_id = None

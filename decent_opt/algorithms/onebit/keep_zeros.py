@@ -10,7 +10,6 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import cast
 
 import numpy as np
 import torch
@@ -35,7 +34,7 @@ def keep_shared_zeros(
     buckets = make_buckets(tensors, PIECE, remainders)
     masks = {span: mask for bucket in buckets for span, mask in _packed_zeros(bucket)}
     checksums = {span: zlib.crc32(mask) for span, mask in masks.items()}
-    gathered = cast("list[dict[Span, int]]", transport.gather(checksums))
+    gathered = transport.gather(checksums)
     yield
     shared = {span for span, checksum in checksums.items() if all(other.get(span) == checksum for other in gathered)}
     for bucket in buckets:

@@ -48,7 +48,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -445,7 +445,7 @@ def are_noise(
     agreement = agreement[agreement.isfinite()]  # Drop the elements for which no worker has a gradient.
     n = round(float(present) * transport.size)
     excess = float((agreement - NOISE - (1 - NOISE) / n).sum()) if n > 1 else 0.0
-    return sum([excess] if shards is None else cast("list[float]", shards.gather(excess))) < 0
+    return sum([excess] if shards is None else shards.gather(excess)) < 0
 
 
 def _add_squares_(

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import cast
 
 import torch
 from torch import Tensor
@@ -190,7 +189,7 @@ def _copy_from_first_(
     Args:
         skip_common: whether to leave out the tensors that have jumped on all ranks.
     """
-    reports = [set(names) for names in cast("list[list[str]]", transport.gather(jumped))]
+    reports = [set(names) for names in transport.gather(jumped)]
     remaining = dict(replica.trainable())
     if skip_common:
         remaining = {name: p for name, p in remaining.items() if not all(name in report for report in reports)}

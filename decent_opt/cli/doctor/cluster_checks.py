@@ -69,7 +69,7 @@ def run() -> bool:
 def report(device: torch.device) -> bool:
     """Print the report and the verdict, and return whether the hosts can train together. Collective."""
     with closing(connect(timeout=_ONE_WAIT, cpu_only=True)) as transport:
-        hosts = ranks_by_name(cast("list[str]", transport.gather(host_name())))
+        hosts = ranks_by_name(transport.gather(host_name()))
         has_nccl = device.type != "cpu"
 
         def by_host(value: str) -> ByHost:
@@ -150,7 +150,7 @@ def _measure(transport: Transport, hosts: list[list[int]], device: torch.device)
     """Print the measurements, and return the bandwidth that the launcher would find and `verdict`'s `link_bits`."""
 
     def max_over_ranks(values: list[float]) -> list[float]:
-        return [max(column) for column in zip(*cast("list[list[float]]", transport.gather(values)), strict=True)]
+        return [max(column) for column in zip(*transport.gather(values), strict=True)]
 
     own = next(ranks for ranks in hosts if transport.rank in ranks)
     world = bandwidth_test.Link(cast("dist.ProcessGroup", dist.group.WORLD), len(own))
@@ -171,7 +171,7 @@ def _measure(transport: Transport, hosts: list[list[int]], device: torch.device)
 
 def _compared(transport: Transport, hosts: Mapping[str, list[int]], own: Mapping[str, str]) -> dict[str, ByHost]:
     """Return each host's value of everything that any host has."""
-    gathered = cast("list[Mapping[str, str]]", transport.gather(own))
+    gathered = transport.gather(own)
     names = dict.fromkeys(name for values in gathered for name in values)
     return {name: {host: gathered[ranks[0]].get(name, "none") for host, ranks in hosts.items()} for name in names}
 
@@ -299,7 +299,7 @@ def measure_link(transport: Transport, device: torch.device, ranks: int) -> Link
 
 def slowest(transport: Transport, seconds: float) -> float:
     """Return the longest of all ranks' times. Collective."""
-    return max(cast("list[float]", transport.gather(seconds)))
+    return max(transport.gather(seconds))
 
 
 def complain(sentence: str) -> None:

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from functools import partial
 from itertools import cycle
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -125,7 +125,7 @@ def _seconds(group: ShardGroup, device: torch.device, call: Callable[[], object]
     for _ in range(_REPEATS):
         call()
     synchronize(device)
-    return max(cast("list[float]", group.control.gather((time.perf_counter() - start) / _REPEATS)))
+    return max(group.control.gather((time.perf_counter() - start) / _REPEATS))
 
 
 def _free_bytes(device: torch.device) -> float:

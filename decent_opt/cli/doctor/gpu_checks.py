@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -135,7 +134,7 @@ def _describe(device: torch.device) -> str:
 def _of_all_ranks(transport: Transport, result: Outcome) -> Outcome:
     """Return rank 0's result if a check has passed on all ranks, and otherwise the failures with their ranks."""
     try:
-        results = cast("list[Outcome]", transport.gather(result))
+        results = transport.gather(result)
     except DecentError as error:
         return False, f"{result[1]}; no result from the other ranks: {error}"
     failures = {rank: found for rank, (passed, found) in enumerate(results) if passed is False}

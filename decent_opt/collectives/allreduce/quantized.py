@@ -25,7 +25,7 @@ from contextlib import contextmanager
 from functools import lru_cache, partial
 from itertools import pairwise
 from numbers import Integral
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -495,7 +495,7 @@ class QuantizedAllReduce:
             return 0.0
         seconds = measure_round_trip(self.transport, self._peers)
         if self.intra_node is not None:  # The transfers also decide the order of the host's collectives.
-            seconds = min(cast(list[float], self.intra_node.gather(seconds)))
+            seconds = min(self.intra_node.gather(seconds))
         return bytes_in_flight(seconds, self.size // self.transport.size)
 
     def _finish_deferred(self) -> None:
@@ -526,7 +526,7 @@ class QuantizedAllReduce:
     def _average_sparse(self, tensor: Tensor) -> None:
         for level in self._levels:
             # A copy, because ranks that are threads would otherwise see this rank overwrite the tensor.
-            parts: list[Tensor] = level.gather(tensor.coalesce().to("cpu", copy=True))  # type: ignore[assignment]
+            parts = level.gather(tensor.coalesce().to("cpu", copy=True))
             tensor.copy_(sum(parts[1:], parts[0]).coalesce() / level.size)
         sizes = [part.indices().nbytes + part.values().nbytes for part in parts]
         sent = dict.fromkeys(self._peers, sizes[self.transport.rank])

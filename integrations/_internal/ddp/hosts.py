@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from contextlib import closing
 from functools import cache, partial
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
 
 import torch
@@ -143,7 +143,7 @@ class DriftGuard:
         trained |= {f"the gradient of {name}": p.grad for name, p in trained.items() if p.grad is not None}
         local_checksums = checksums({name: tensor.detach() for name, tensor in trained.items()})
         inter_node, intra_node = self._rounds.transports
-        first, *others = cast("list[dict[str, int]]", intra_node.gather(local_checksums))
+        first, *others = intra_node.gather(local_checksums)
         mismatches = (name for other in others for name in first | other if first.get(name) != other.get(name))
         for name in filter(None, inter_node.gather(next(mismatches, None))):
             causes = "unfrozen after DDP was created, computed outside DDP, or modified or loaded per rank"
@@ -167,7 +167,7 @@ def _survey(
 ) -> tuple[list[list[int]], str | None]:
     """Return the ranks of each host, and any rank's reason why hosts cannot act as workers, or None."""
     hosts = find_hosts(world, size)
-    obstacles = cast("list[str | None]", world.gather(_obstacle(model, base)))
+    obstacles = world.gather(_obstacle(model, base))
     if len(hosts) == 1:
         return hosts, "all ranks would form a single worker"
     counts = [len(ranks) for ranks in hosts]

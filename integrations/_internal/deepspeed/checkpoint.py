@@ -17,18 +17,19 @@ import secrets
 import shutil
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 
 from decent_opt.checkpoint.disk_full import say_not_saved
 from decent_opt.checkpoint.disks import fetch_matching
+from decent_opt.communication import control
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, options_to_save
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
-from decent_opt.integrations._internal.distributed import all_gather_object, connected, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.state.param_groups import STEP
 from decent_opt.state.saved_options import add_missing_options, saved_method
@@ -162,8 +163,7 @@ class Checkpoints:
     def _fetch_own_replica(self, folder: Path, tag: str) -> None:
         """Fetch this replica's files, if its host has changed places with another. Collective."""
         replica = _folder("", self.decent.rounds.transport.rank) / glob.escape(tag)
-        with connected(cpu_only=True) as transport:
-            fetch_matching(folder, [str(replica / "*.pt")], transport)
+        fetch_matching(folder, [str(replica / "*.pt")], control())
 
     def _read(self, folder: Any, tag: str) -> dict[str, Any] | None:
         """Read the decent-opt state that this rank should load, or return None if there is none."""
@@ -254,7 +254,7 @@ def saved_method_in(folder: Any, tag: Any) -> SavedMethod | None:
                 found = saved_method(load_part(parts[0], mmap=True)["carrier"]["groups"][0])
             elif (file := Path(folder, tag, OPTIONS_FILE)).is_file():
                 found = SavedMethod(json.loads(file.read_text("utf-8")))
-    return cast("SavedMethod | None", next(filter(None, all_gather_object(found)), None))
+    return next(filter(None, all_gather_object(found)), None)
 
 
 def described(tag: str | None) -> str:

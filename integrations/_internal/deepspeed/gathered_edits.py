@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, wraps
-from typing import Any, cast
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -82,7 +82,7 @@ class _Replicas:
     def copy_edits_(self, parameters: list[Any], edited: list[bool]) -> None:
         """Take steps 2 and 3, given which parameters this replica has edited. Collective."""
         sizes = [parameter.ds_numel for parameter in parameters]
-        answers = cast("list[tuple[list[int], list[bool]]]", self._transport.gather((sizes, edited)))
+        answers = self._transport.gather((sizes, edited))
         if any(other != sizes for other, _ in answers):
             raise Disagreement(f"{_RULE}, got different ones. To read in one shard group, pass modifier_rank=None.")
         copied = []

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.disks import begin_shards, fetch_matching
+from decent_opt.communication import control
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
@@ -32,7 +33,7 @@ from decent_opt.integrations._internal.deepspeed.checkpoint import (
     write_latest,
 )
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, written_by
-from decent_opt.integrations._internal.distributed import all_gather_object, connected, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.state.initial_sync import differing
 
@@ -96,8 +97,7 @@ class PlainCheckpoints:
             if tag is not None and load_optimizer_states:
                 _check_single_replica(Path(load_dir), str(tag))
         if tag is not None:  # In stage 0, only rank 0 has written.
-            with connected(cpu_only=True) as transport:
-                fetch_matching(Path(load_dir, tag), ["*mp_rank_*_states.pt", OPTIONS_FILE], transport)
+            fetch_matching(Path(load_dir, tag), ["*mp_rank_*_states.pt", OPTIONS_FILE], control())
         result = load(
             os.fspath(load_dir),
             tag,
@@ -159,8 +159,7 @@ def save_on_all_or_none(
     # An asynchronous writer finishes during a later step, and DeepSpeed updates `latest` then.
     deferred = save_latest and engine.checkpoint_engine.is_decoupled()
     has_files = engine.zero_optimization() or engine.save_non_zero_checkpoint  # Saving experts clears this flag.
-    with connected(cpu_only=True) as transport:
-        begin_shards(folder / tag, ["*mp_rank_*_states.pt"], sharing, transport)
+    begin_shards(folder / tag, ["*mp_rank_*_states.pt"], sharing, control())
     with written_by(engine, writes, folder) as disk_full_errors:
         save(os.fspath(save_dir), tag, client_state or {}, deferred, exclude_frozen_parameters)
     with raise_on_all_ranks():

@@ -19,18 +19,18 @@ from hashlib import blake2b
 from inspect import signature
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import torch.distributed as dist
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import DEEPSPEED_REPARTITIONING
-from decent_opt.communication import agreement
+from decent_opt.communication import agreement, control
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import saved_files
 from decent_opt.integrations._internal.deepspeed.checkpoint import tag_of
 from decent_opt.integrations._internal.deepspeed.partitions import Partition, repartition, repartition_frozen
-from decent_opt.integrations._internal.distributed import connected, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 
 _FROZEN = "frozen_param_fragments"
 _SAMPLE = 1024  # the number of master weights by which hosts compare their copies of a checkpoint
@@ -84,13 +84,13 @@ def _needs_inspection(engine: Any, resumes: bool, module_only: bool) -> bool:
 def _shards_to_convert(engine: Any, load_dir: Any, tag: Any, resumes: bool) -> int | None:
     """Return the saved number of shards, or None if the checkpoint is left to DeepSpeed. Collective."""
     shards = None
-    with connected(cpu_only=True) as transport:
-        with agreement(transport):
-            if (tag := tag_of(load_dir, tag)) is not None:
-                shards = saved_files.saved_shards(engine, Path(load_dir, tag))
-                if resumes:
-                    saved_files.check_method(engine, Path(load_dir, tag), shards)
-        found = cast("list[int | None]", transport.gather(shards))
+    transport = control()
+    with agreement(transport):
+        if (tag := tag_of(load_dir, tag)) is not None:
+            shards = saved_files.saved_shards(engine, Path(load_dir, tag))
+            if resumes:
+                saved_files.check_method(engine, Path(load_dir, tag), shards)
+    found = transport.gather(shards)
     if not engine.zero_optimization():
         return None
     return next((count for count in found if count and count < len(found) and len(found) % count == 0), None)

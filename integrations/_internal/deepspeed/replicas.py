@@ -19,8 +19,8 @@ from torch import Tensor
 from decent_opt._patching import replaced
 from decent_opt.checkpoint.disk_full import is_full
 from decent_opt.checkpoint.disks import ranks_on_disk
+from decent_opt.communication import control
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
-from decent_opt.integrations._internal.distributed import connected
 from decent_opt.worker.averaging import averaged
 
 
@@ -76,8 +76,7 @@ def is_first_here(decent: DecentEngine, folder: Path) -> bool:
 
 def ranks_sharing(folder: Path) -> tuple[int, ...]:
     """Create `folder` and return the ranks whose files this rank sees in it. Collective."""
-    with connected(cpu_only=True) as transport:
-        return ranks_on_disk(folder, transport)
+    return ranks_on_disk(folder, control())
 
 
 @contextmanager

@@ -24,7 +24,7 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt._private_api import FSDP_ALLREDUCE
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
-from decent_opt.communication import agreement, connect, time_limit
+from decent_opt.communication import agreement, connect, control, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.errors import ConfigError, Unsupported
@@ -92,31 +92,29 @@ def attach_to_all_ranks(
     """Do the work of `quantize_all_reduce`, and return the attachment."""
     model = getattr(model, "_orig_mod", model)
     free_gathered(model)
-    with closing(connect(cpu_only=True)) as world:
-        with agreement(world) as fingerprint:
-            settings = _settings(config, options)
-            fingerprint.update(
-                method_fingerprint(settings) | {name: repr(getattr(settings, name)) for name in _COMPARED}
-            )
-            _check_model(model)
-            has_one_replica = settings.keeps_sharding and is_one_replica(model, mesh)
-            fingerprint["replicas"] = "one" if has_one_replica else "those of the mesh"
-        if has_one_replica:
-            return compress_as_sharded(model, settings, monitor)
-        with agreement(world) as fingerprint:
-            _check_values(model, settings)
-            mesh = mesh_of(model) if mesh is None else mesh
-            replicas = mesh.get_group(replicate_dimension(model, mesh))
-            groups = _replicated_groups(model, replicas)
-            FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
-            _check_shard_group_size(settings, mesh.size() // replicas.size())
-            fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
-        with closing(connect(replicas, settings.explicit_timeout or time_limit(replicas))) as transport:
-            # The outer agreement passes a mismatch on to the ranks that hold the other shards.
-            with agreement(world), agreement(transport) as fingerprint:
-                fingerprint.update(_describe_slices(model, groups))
-            if settings.sync_init:
-                broadcast_differing_(transport, _local_tensors(model), bytes_of_buckets(settings))
+    world = control()
+    with agreement(world) as fingerprint:
+        settings = _settings(config, options)
+        fingerprint.update(method_fingerprint(settings) | {name: repr(getattr(settings, name)) for name in _COMPARED})
+        _check_model(model)
+        has_one_replica = settings.keeps_sharding and is_one_replica(model, mesh)
+        fingerprint["replicas"] = "one" if has_one_replica else "those of the mesh"
+    if has_one_replica:
+        return compress_as_sharded(model, settings, monitor)
+    with agreement(world) as fingerprint:
+        _check_values(model, settings)
+        mesh = mesh_of(model) if mesh is None else mesh
+        replicas = mesh.get_group(replicate_dimension(model, mesh))
+        groups = _replicated_groups(model, replicas)
+        FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
+        _check_shard_group_size(settings, mesh.size() // replicas.size())
+        fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
+    with closing(connect(replicas, settings.explicit_timeout or time_limit(replicas))) as transport:
+        # The outer agreement passes a mismatch on to the ranks that hold the other shards.
+        with agreement(world), agreement(transport) as fingerprint:
+            fingerprint.update(_describe_slices(model, groups))
+        if settings.sync_init:
+            broadcast_differing_(transport, _local_tensors(model), bytes_of_buckets(settings))
     stand_in = QuantizedReplicateGroup(groups, replicas)
     adapter = FSDP2Adapter(model, stand_in, compresses_shards=settings.keeps_sharding, supports_local_steps=True)
     attachment = attach(adapter, settings, monitor)

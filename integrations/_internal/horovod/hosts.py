@@ -9,14 +9,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import cast
 
 import torch
 from torch import Tensor
 
 from decent_opt.communication import Traffic, Transport
 from decent_opt.communication.hosts import find_hosts
-from decent_opt.communication.transport import Pending
+from decent_opt.communication.transport import Item, Pending
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -69,7 +68,7 @@ class Subgroup:
         for tensor in tensors:
             tensor.copy_(self._stack(tensor)[source])
 
-    def gather(self, item: object) -> list[object]:
+    def gather(self, item: Item) -> list[Item]:
         items = self._everyone.gather(item)
         return [items[member] for member in self._members]
 
@@ -77,7 +76,7 @@ class Subgroup:
         """Do nothing, because the caller owns the underlying transport."""
 
     def _stack(self, tensor: Tensor) -> Tensor:
-        return torch.stack(cast(list[Tensor], self.gather(tensor.cpu())))
+        return torch.stack(self.gather(tensor.cpu()))
 
 
 @dataclass

@@ -18,7 +18,6 @@ from collections.abc import Iterable
 from concurrent.futures import Future, wait
 from contextlib import nullcontext
 from functools import partial
-from typing import cast
 
 import torch
 from torch import Tensor
@@ -200,16 +199,16 @@ class Reducer:
             fingerprint["bucket_bytes"] = repr(self.bucket_bytes)
             fingerprint.update(method_fingerprint(self.config))
             fingerprint.update(describe(self.parameters))
-        order = cast(list[str], transport.gather(list(self._ready) if transport.rank == 0 else None)[0])
+        order = transport.gather(list(self._ready) if transport.rank == 0 else [])[0]
         self._buckets = self._form_buckets(order)
         self._elements = {names[0]: sum(self.parameters[name].numel() for name in names) for names in self._buckets}
         self._remaining = deque(self._buckets)
         self._connection = transport
         allreduce = QuantizedAllReduce.from_config(self.config, split_by_host(transport, self.host_size), self.monitor)
         if self.config.has_random_blocks:  # so that it draws the same blocks as the other engines
-            allreduce.index(self.parameters[name] for name in cast(list[str], transport.gather(self._names)[0]))
+            allreduce.index(self.parameters[name] for name in transport.gather(self._names)[0])
         if self.sparse is not None:
-            self.sparse.reconnect(max(cast(list[int], transport.gather(self._steps))))
+            self.sparse.reconnect(max(transport.gather(self._steps)))
             allreduce.state.sparse = self.sparse
         if not self.counts_steps:
             allreduce.state.steps.follow_engine()

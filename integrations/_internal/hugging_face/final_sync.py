@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from contextlib import closing, nullcontext
-from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -38,7 +37,7 @@ def _make_equal(rounds: Worker, transport: Transport, model: nn.Module, agreed: 
     now = fingerprints(model)
     tensors = values_of(model)
     changed = {name: value for name, value in now.items() if value != agreed.get(name)}
-    reports = cast("list[tuple[dict[str, int], list[str]]]", transport.gather((changed, list(now))))
+    reports = transport.gather((changed, list(now)))
     if any(names != list(now) for _, names in reports):
         logger.warning("The workers' models differ in structure at the end of train(), so they are not synchronized.")
         return

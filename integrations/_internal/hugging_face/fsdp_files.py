@@ -38,9 +38,10 @@ from decent_opt._private_api import FSDP_EXPORT, FSDP_FILES
 from decent_opt.checkpoint.disk_full import is_full
 from decent_opt.checkpoint.disks import begin_shards
 from decent_opt.checkpoint.unpickling import METADATA
+from decent_opt.communication import control
 from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
-from decent_opt.integrations._internal.distributed import all_gather_object, connected
+from decent_opt.integrations._internal.distributed import all_gather_object
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
@@ -168,8 +169,7 @@ def _save_full(state: Any, file: Path) -> None:
 def _save_shards(save: Callable[[], None], accelerator: Accelerator, folder: Path) -> None:
     """Save with torch.distributed.checkpoint on the first replica that sees each folder, or else on all ranks."""
     sharing = set(ranks_sharing(folder))
-    with connected(cpu_only=True) as transport:
-        begin_shards(folder, [METADATA, "*.distcp"], sharing, transport)
+    begin_shards(folder, [METADATA, "*.distcp"], sharing, control())
     if keeps_sharding(accelerator):
         save()
         return

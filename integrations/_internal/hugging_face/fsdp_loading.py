@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import accelerate.accelerator
 import torch
@@ -82,7 +82,7 @@ def _load(
     # 1.
     names = [name for name in targets if is_readable(weights.get(name)) and weights[name].shape == targets[name].shape]
     checksums = dict(zip(names, to_integers(checksum_of(read(name)) for name in names), strict=True))
-    by_rank = cast("list[dict[str, int]]", world.control.gather(checksums))
+    by_rank = world.control.gather(checksums)
     if by_rank[0].keys() != targets.keys():  # such as torchao's tensor subclasses
         return plain(accelerator, model, full_sd, **options)
     differing = {name for name in targets for ranks in world.hosts if by_rank[ranks[0]].get(name) != by_rank[0][name]}

@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import cast
 
 import torch.distributed as dist
 from torch.distributed.checkpoint import LoadPlan, LoadPlanner, Metadata, TensorStorageMetadata
@@ -18,7 +17,8 @@ from torch.futures import Future
 
 from decent_opt.checkpoint.disks import fetch_files, lost_files
 from decent_opt.checkpoint.unpickling import METADATA, RestrictedReader, parse_metadata
-from decent_opt.integrations._internal.distributed import all_gather_object, connected, raise_on_all_ranks
+from decent_opt.communication import control
+from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 
 
 class CrossHostReader(RestrictedReader):
@@ -26,8 +26,7 @@ class CrossHostReader(RestrictedReader):
 
     def __init__(self, path: str | Path) -> None:
         super().__init__(path)
-        with connected(cpu_only=True) as transport:
-            fetch_files(Path(path), [METADATA], transport)
+        fetch_files(Path(path), [METADATA], control())
         with raise_on_all_ranks():
             self.metadata = parse_metadata(Path(path, METADATA).read_bytes())
 
@@ -37,8 +36,7 @@ class CrossHostReader(RestrictedReader):
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
         indices = {item.storage_index for item in plan.items} & self.storage_data.keys()
         shards = {self.storage_data[index].relative_path for index in indices if self._is_sharded(index)}
-        with connected(cpu_only=True) as transport:
-            fetch_files(Path(self.path), shards, transport)
+        fetch_files(Path(self.path), shards, control())
         fetched = self._fetch_entries({index for index in indices if not self._has_entry(index)})
         with TemporaryDirectory() as folder:
             for number, (index, data) in enumerate(fetched.items()):
@@ -63,16 +61,14 @@ class CrossHostReader(RestrictedReader):
 
     def _fetch_entries(self, missing: set[MetadataIndex]) -> dict[MetadataIndex, bytes]:
         """Return the `missing` entries, each of which the first rank that has it reads. Collective."""
-        wanted = {
-            index for indices in cast("list[set[MetadataIndex]]", all_gather_object(missing)) for index in indices
-        }
+        wanted = {index for indices in all_gather_object(missing) for index in indices}
         if not wanted:
             return {}
         rank = dist.get_rank()
-        held = cast("list[set[MetadataIndex]]", all_gather_object(set(filter(self._has_entry, wanted))))
+        held = all_gather_object(set(filter(self._has_entry, wanted)))
         if lost := wanted.difference(*held):
             raise lost_files(Path(self.path), {self.storage_data[index].relative_path for index in lost})
         with raise_on_all_ranks():
             own = {index: self._read_entry(index) for index in held[rank].difference(*held[:rank])}
-        received = cast("list[dict[MetadataIndex, bytes]]", all_gather_object(own))
+        received = all_gather_object(own)
         return {index: data for entries in received for index, data in entries.items() if index in missing}

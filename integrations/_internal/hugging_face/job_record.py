@@ -6,7 +6,7 @@ A description maps names to text, or to sketches of weights. It omits paths, the
 from __future__ import annotations
 
 import json
-from typing import Any, cast
+from typing import Any
 
 import torch
 
@@ -53,7 +53,7 @@ def describe_job(trainer: Any, transport: Transport, has_fixed_start: bool) -> d
         sketches = {name: sketch_weights(weights, args.device, speaks_for_host) for name, weights in models.items()}
         own = _settings(trainer) | _data(trainer) if speaks_for_host else None
     batch = args.train_batch_size * args.gradient_accumulation_steps
-    answers = cast("list[Any]", transport.gather((own, sketches, batch, args.seed)))
+    answers = transport.gather((own, sketches, batch, args.seed))
     described, sketched, batches, seeds = zip(*answers, strict=True)
     jobs: dict[int, dict[str, Any]] = {rank: job for rank, job in enumerate(described) if job is not None}
     for name in set.intersection(*map(set, sketched)):

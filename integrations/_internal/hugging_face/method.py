@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import json
 import logging
-from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
-from decent_opt.communication import agreement, connect
+from decent_opt.communication import agreement, control
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.method import EntryPoint, SavedMethod, options_to_save, resolve_method
 from decent_opt.config.method_rules import GENERAL_OPTIONS
@@ -94,7 +93,7 @@ def agree_on_config(
     Raises:
         ConfigError, Disagreement: On every rank, if the options of any rank are invalid or the methods differ.
     """
-    with closing(connect(None, timeout, cpu_only=True)) as transport, agreement(transport) as fingerprint:
+    with agreement(control(timeout)) as fingerprint:
         config = allreduce_config(accelerator, source, optimizer, default, saved)
         fingerprint["algorithm"] = "one with local steps" if config is None else repr(config.algorithm)
     resumes_local_steps = saved is not None and saved.has_rounds

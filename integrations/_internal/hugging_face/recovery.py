@@ -16,10 +16,11 @@ import json
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import transformers.trainer
 
@@ -27,7 +28,7 @@ from decent_opt._patching import replaced
 from decent_opt._private_api import RECOVERY
 from decent_opt.checkpoint.disks import fetch_files, fetch_matching, listed, ranks_on_disk
 from decent_opt.checkpoint.manifest import MANIFEST, Manifest, file_checksums, read_manifest
-from decent_opt.communication import Transport, agreement, connect
+from decent_opt.communication import Transport, agreement, control, gather_results
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.errors import ConfigError, Disagreement
@@ -70,14 +71,13 @@ class _Unusable(ConfigError):
 
 def recovery_for(trainer: Any) -> Recovery | None:
     """Return the `Recovery` for one call of `train`, or None without the option. Collective."""
-    with closing(connect(None, trainer.args.ddp_timeout, cpu_only=True)) as transport:
-        with agreement(transport) as fingerprint:
-            is_on = load_options(trainer.decent.config, trainer.accelerator.state.deepspeed_plugin).recovery
-            fingerprint["recovery"] = str(is_on)
-            if is_on:
-                _check_supported(trainer)
-        process.has_recovery |= is_on
-        return Recovery(trainer) if is_on else None
+    with agreement(control(trainer.args.ddp_timeout)) as fingerprint:
+        is_on = load_options(trainer.decent.config, trainer.accelerator.state.deepspeed_plugin).recovery
+        fingerprint["recovery"] = str(is_on)
+        if is_on:
+            _check_supported(trainer)
+    process.has_recovery |= is_on
+    return Recovery(trainer) if is_on else None
 
 
 class Recovery:
@@ -98,25 +98,25 @@ class Recovery:
         """Like `agree_on_resume`, but a rank that has found no checkpoint follows the others."""
         trainer = self._trainer
         problems = []
-        with self._connect() as transport:
-            if not (candidates := _candidates(Path(trainer.args.output_dir), asked, transport)):
-                return agree_on_resume(trainer, asked, trainer.decent.is_sharded)
-            for folder in candidates:
-                if not any(transport.gather((folder / MANIFEST).exists())):  # saved without the option, or on one disk
-                    if any(transport.gather(is_complete(folder) or any(folder.glob(RANDOM_STATES)))):
-                        if found := agree_on_resume(trainer, str(folder), trainer.decent.is_sharded):
-                            self._tell(f"all ranks resume from {found}.")
-                        return found
-                    continue
-                try:
-                    self._resumed = self._assemble(folder, transport)
-                except _Unusable as error:
-                    problems.append(error)
-                    self._tell(str(error))
-                    continue
-                if self._resumed is not None:
-                    return self._continue_run(self._resumed)
-                self._tell(f"{folder} is skipped, because saving it was interrupted.")
+        transport = control(self._trainer.args.ddp_timeout)
+        if not (candidates := _candidates(Path(trainer.args.output_dir), asked, transport)):
+            return agree_on_resume(trainer, asked, trainer.decent.is_sharded)
+        for folder in candidates:
+            if not any(transport.gather((folder / MANIFEST).exists())):  # saved without the option, or on one disk
+                if any(transport.gather(is_complete(folder) or any(folder.glob(RANDOM_STATES)))):
+                    if found := agree_on_resume(trainer, str(folder), trainer.decent.is_sharded):
+                        self._tell(f"all ranks resume from {found}.")
+                    return found
+                continue
+            try:
+                self._resumed = self._assemble(folder, transport)
+            except _Unusable as error:
+                problems.append(error)
+                self._tell(str(error))
+                continue
+            if self._resumed is not None:
+                return self._continue_run(self._resumed)
+            self._tell(f"{folder} is skipped, because saving it was interrupted.")
         if problems:
             raise ConfigError(f"{problems[0]} No earlier checkpoint is usable.")
         self._tell("there is no complete checkpoint, so training starts from the beginning.")
@@ -141,7 +141,7 @@ class Recovery:
     def _assemble(self, folder: Path, transport: Transport) -> _Usable | None:
         """Verify a checkpoint and fetch this rank's files, or return None if no disk has a finished manifest."""
         own = read_manifest(folder)
-        manifests = [one for one in cast("list[Manifest | None]", transport.gather(own)) if one is not None]
+        manifests = [one for one in transport.gather(own) if one is not None]
         if not manifests:
             if any(transport.gather((folder / MANIFEST).is_file() and (folder / MANIFEST).stat().st_size > 0)):
                 raise _Unusable(f"{folder / MANIFEST} must be intact on some host, but is damaged on all.")
@@ -161,7 +161,7 @@ class Recovery:
                 f"exist: {listed(damaged)}."
             )
 
-        surviving = set[str]().union(*cast("list[set[str]]", transport.gather(intact)))
+        surviving = set[str]().union(*transport.gather(intact))
         can_reshard = _can_reshard(self._trainer)
         plan = plan_resume(
             manifest, surviving, transport.rank, transport.size, can_reshard=can_reshard, needs_copy=self._needs_copy
@@ -248,15 +248,15 @@ class Recovery:
         """Save a checkpoint, or return False if all ranks share one disk, which leaves nothing to add."""
         state = self._trainer.state
         best = state.best_model_checkpoint
-        with self._connect() as transport:
-            sharing = ranks_on_disk(folder.parent, transport)
-            if len(sharing) == transport.size and not self._needs_copy:
-                return False
-            if any(transport.gather(folder == self._complete)):  # Overwriting it would leave no checkpoint for a while.
-                return True
-            saving = Saving(lambda: [transport], wait=lambda: None)
-            with saving.checkpoint(folder, _remove):
-                self._save_on_each_disk(folder, save_as_usual, sharing, transport, saving)
+        transport = control(self._trainer.args.ddp_timeout)
+        sharing = ranks_on_disk(folder.parent, transport)
+        if len(sharing) == transport.size and not self._needs_copy:
+            return False
+        if any(transport.gather(folder == self._complete)):  # Overwriting it would leave no checkpoint for a while.
+            return True
+        saving = Saving()
+        with saving.checkpoint(folder, _remove):
+            self._save_on_each_disk(folder, save_as_usual, sharing, transport, saving)
         if self._complete != folder:
             state.best_model_checkpoint = best
         return True
@@ -300,18 +300,17 @@ class Recovery:
         hooks = self._trainer.decent
         names = _files_in(folder)
         checksums = file_checksums(folder, names, sharing, transport)
-        with agreement(transport):
+
+        def own_disk() -> tuple[float, list[tuple[list[int], dict[str, int]]]]:
             if unreadable := names - checksums.keys():
                 raise ConfigError(f"The files in {str(folder)!r} must be readable, but {listed(unreadable)} is not.")
-        disks: Any = transport.gather((list(sharing), checksums) if transport.rank == sharing[0] else None)
+            return time.time(), [(list(sharing), checksums)] if transport.rank == sharing[0] else []
+
+        times, disks = zip(*gather_results(transport, own_disk), strict=True)
         method = saved_method(hooks.rounds.group) if hooks.apart else None
         options = {} if method is None else dict(method.options)
-        now = cast(float, transport.gather(time.time())[0])
         run = self._trainer.state.stateful_callbacks[RECORD]["run"]
-        return Manifest(run=run, time=now, options=options, disks=[disk for disk in disks if disk])
-
-    def _connect(self) -> closing[Transport]:
-        return closing(connect(None, self._trainer.args.ddp_timeout, cpu_only=True))
+        return Manifest(run=run, time=times[0], options=options, disks=list(chain(*disks)))
 
     def _tell(self, message: str) -> None:
         if self._trainer.args.process_index == 0:
@@ -344,10 +343,11 @@ def _candidates(output_dir: Path, asked: Any, transport: Transport) -> list[Path
     path = Path(asked) if asked and asked not in (True, "true", "True") else None
     run_dir = output_dir if path is None else path.parent
     own = {step for folder in run_dir.glob(f"{PREFIX}*") if (step := step_of(folder)) is not None}
-    steps = set[int]().union(*cast("list[set[int]]", transport.gather(own)))
-    limit = max(steps, default=None) if path is None else step_of(path)
-    limits = [one for is_asking, one in cast("list[Any]", transport.gather((bool(asked), limit))) if is_asking]
-    if None in limits:  # Such a folder was renamed, and has no order.
+    answers = transport.gather((own, bool(asked), path))
+    steps = set[int]().union(*(of_rank for of_rank, _, _ in answers))
+    requests = [step_of(named) if named else max(steps, default=None) for _, is_asking, named in answers if is_asking]
+    limits = [step for step in requests if step is not None]
+    if None in requests:  # Such a folder was renamed, and has no order.
         return [path] if all(transport.gather(path is not None and path.parent.is_dir())) and path else []
     if limits and steps and max(limits) not in steps:
         raise ConfigError(f"resume_from_checkpoint must exist on some host, got {PREFIX}{max(limits)}, which none has.")

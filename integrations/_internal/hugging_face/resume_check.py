@@ -16,15 +16,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from decent_opt.checkpoint.copying import path_inside
 from decent_opt.checkpoint.disks import fetch_files, fetch_matching, files_anywhere, local_files, lost_files
 from decent_opt.checkpoint.files import Part, parts_in
 from decent_opt.checkpoint.manifest import MANIFEST
-from decent_opt.communication import Transport, agreement, connect
+from decent_opt.communication import Transport, agreement, control
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.distributed import connected
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -72,32 +71,30 @@ def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> A
         run_dir = Path(trainer.args.output_dir or ".")
     elif asked:
         run_dir = Path(asked).parent
-    transport = connect(None, trainer.args.ddp_timeout, cpu_only=True)
-    try:
-        found = Path(asked) if isinstance(asked, (str, os.PathLike)) and asked else None
-        all_resume = all(transport.gather(run_dir is not None))
-        complete = [name for name in transport.gather(found is not None and is_complete(found) and found.name) if name]
-        if found is not None and complete and step_of(found) is not None and not is_complete(found):
-            found = found.with_name(Path(str(complete[0])).name)  # Only this machine has begun a later save.
-        if not all_resume or not complete:
-            _check_no_lost_host(run_dir, found, is_sharded and not all_resume, transport)
-        if run_dir and all_resume and not complete:
-            steps = [step for steps in transport.gather(_complete_steps(run_dir)) for step in cast("list[int]", steps)]
-            if not steps:
-                return _nothing_complete(run_dir, asked, transport)
-            found = run_dir / f"{PREFIX}{max(steps)}"
-            if asked is not True and transport.rank == 0:
-                logger.warning("%s is incomplete, because saving it was interrupted. Resuming from %s.", asked, found)
-        descriptions = cast("list[str]", transport.gather(_describe_checkpoint(found)))
-        with agreement(transport) as fingerprint:
-            known = [text for text in descriptions if text != _INCOMPLETE] if found is not None else []
-            own = descriptions[transport.rank]
-            fingerprint["resume_from_checkpoint"] = known[0] if known and own == _INCOMPLETE else own
-        if found is not None:
-            _fetch_trainer_files(found, is_sharded, transport)
-        return asked if found is None else str(found)
-    finally:
-        transport.close()
+    transport = control(trainer.args.ddp_timeout)
+    found = Path(asked) if isinstance(asked, (str, os.PathLike)) and asked else None
+    answers = transport.gather((run_dir is not None, found.name if found is not None and is_complete(found) else ""))
+    all_resume = all(resumes for resumes, _ in answers)
+    complete = [name for _, name in answers if name]
+    if found is not None and complete and step_of(found) is not None and not is_complete(found):
+        found = found.with_name(Path(complete[0]).name)  # Only this machine has begun a later save.
+    if not all_resume or not complete:
+        _check_no_lost_host(run_dir, found, is_sharded and not all_resume, transport)
+    if run_dir and all_resume and not complete:
+        steps = [step for steps in transport.gather(_complete_steps(run_dir)) for step in steps]
+        if not steps:
+            return _nothing_complete(run_dir, asked, transport)
+        found = run_dir / f"{PREFIX}{max(steps)}"
+        if asked is not True and transport.rank == 0:
+            logger.warning("%s is incomplete, because saving it was interrupted. Resuming from %s.", asked, found)
+    descriptions = transport.gather(_describe_checkpoint(found))
+    with agreement(transport) as fingerprint:
+        known = [text for text in descriptions if text != _INCOMPLETE] if found is not None else []
+        own = descriptions[transport.rank]
+        fingerprint["resume_from_checkpoint"] = known[0] if known and own == _INCOMPLETE else own
+    if found is not None:
+        _fetch_trainer_files(found, is_sharded, transport)
+    return asked if found is None else str(found)
 
 
 def agree_before_loading(accelerator: Accelerator) -> None:
@@ -172,8 +169,8 @@ def _fetch_trainer_files(checkpoint: Path, is_sharded: bool, transport: Transpor
 
 
 def _fetch_accelerate_files(models: object, folder: str) -> None:
-    with connected(cpu_only=True) as transport:
-        fetch_matching(Path(folder), [*_ACCELERATE_FILES, f"random_states_{transport.rank}.pkl"], transport)
+    transport = control()
+    fetch_matching(Path(folder), [*_ACCELERATE_FILES, f"random_states_{transport.rank}.pkl"], transport)
 
 
 def _check_no_lost_host(run_dir: Path | None, found: Path | None, needs_shards: bool, transport: Transport) -> None:
@@ -181,10 +178,11 @@ def _check_no_lost_host(run_dir: Path | None, found: Path | None, needs_shards: 
     folders = [] if run_dir is None else sorted(run_dir.glob(f"{PREFIX}*"), key=lambda path: step_of(path) or 0)
     written = [folder for folder in (*folders, found) if folder is not None and any(folder.glob(RANDOM_STATES))]
     own = (written[-1], local_files(written[-1], ["*", "*/*"])) if written else None
-    survivors = [one for one in cast("list[tuple[Path, set[str]] | None]", transport.gather(own)) if one]
-    if all(transport.gather(bool(folders or written))) or not survivors:
+    answers = transport.gather((own, bool(folders or written), any(map(is_complete, written))))
+    survivors = [one for one, _, _ in answers if one]
+    if all(has_folder for _, has_folder, _ in answers) or not survivors:
         return
-    has_state = any(transport.gather(any(map(is_complete, written))))
+    has_state = any(has_state for _, _, has_state in answers)
     names = {name for _, files in survivors for name in files}
     ranks = [rank for rank in range(transport.size) if f"rng_state_{rank}.pth" not in names]
     lost = {STATE_FILE, *(_RANK_IN_SHARD.sub(str(rank), name) for rank in ranks for name in names)} - names
@@ -225,12 +223,8 @@ def is_complete(checkpoint: Path) -> bool:
 
 
 def _check_same_on_all_ranks(name: str, found: Callable[[], str], timeout: float | None = None) -> None:
-    transport = connect(None, timeout, cpu_only=True)
-    try:
-        with agreement(transport) as fingerprint:
-            fingerprint[name] = found()
-    finally:
-        transport.close()
+    with agreement(control(timeout)) as fingerprint:
+        fingerprint[name] = found()
 
 
 def _describe_checkpoint(folder: Path | None) -> str:

@@ -8,13 +8,12 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Sequence
-from contextlib import closing
 from pathlib import Path
 from typing import Any, cast
 
 import torch.distributed as dist
 
-from decent_opt.communication import agreement, connect
+from decent_opt.communication import control, gather_results
 from decent_opt.communication.distributed import session_in
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, options_to_save
@@ -63,10 +62,7 @@ def saved_method(folder: str, timeout: float | None, model: int = 0) -> SavedMet
     """Return the method that a checkpoint was saved with, or None for a plain one. This is a collective call."""
     # Checkpoints of earlier releases have no run file, but per-rank parts. A new machine may have neither.
     has_parts = Path(folder, PARTS).is_dir() or any(Path(folder).glob("*/decent_rank_*.pt"))
-    with closing(connect(None, timeout, cpu_only=True)) as transport:
-        with agreement(transport):
-            content = _read(folder)
-        found = cast("list[tuple[dict[str, Any] | None, bool]]", transport.gather((content, has_parts)))
+    found = gather_results(control(timeout), lambda: (_read(folder), has_parts))
     launches = {content.get("launch"): rank for rank, (content, _) in enumerate(found) if content is not None}
     if len(launches) > 1:
         raise Disagreement(
@@ -87,8 +83,7 @@ def saved_without_token_average(folder: str, timeout: float | None) -> bool:
     if saved is None or not saved.has_rounds:
         return False
     content = _read(folder) or {}  # Earlier releases always turned it off, and did not record that.
-    with closing(connect(None, timeout, cpu_only=True)) as transport:
-        return not any(transport.gather(content.get("averages_tokens")))
+    return not any(control(timeout).gather(content.get("averages_tokens")))
 
 
 def _read(folder: str) -> dict[str, Any] | None:

@@ -13,16 +13,16 @@ import secrets
 import time
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from transformers import TrainerCallback
 
 from decent_opt.checkpoint.disks import listed
 from decent_opt.checkpoint.history import Disk, Launch, Save, abandoned_steps, choose_save, next_launch
 from decent_opt.checkpoint.manifest import MANIFEST, read_manifest
-from decent_opt.communication import Transport, agreement, connect
+from decent_opt.communication import Transport, agreement, control
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.job_record import BATCH, TRAINED, describe_job, differences
 from decent_opt.integrations._internal.hugging_face.resume_check import PREFIX, STATE_FILE, step_of
@@ -48,14 +48,13 @@ def same_job(trainer: Any, asked: Any, *, is_recipe: bool = False, export: Seque
     if any(isinstance(callback, _SameJob) for callback in callbacks):  # a recipe with `recovery`
         yield asked
         return
-    with closing(connect(None, trainer.args.ddp_timeout, cpu_only=True)) as transport:
-        guard = _SameJob(trainer, transport, is_recipe, export)
-        checkpoint = guard.select(asked)
-        trainer.add_callback(guard)
-        try:
-            yield checkpoint
-        finally:
-            trainer.remove_callback(guard)
+    guard = _SameJob(trainer, control(trainer.args.ddp_timeout), is_recipe, export)
+    checkpoint = guard.select(asked)
+    trainer.add_callback(guard)
+    try:
+        yield checkpoint
+    finally:
+        trainer.remove_callback(guard)
 
 
 class _SameJob(TrainerCallback):
@@ -70,7 +69,7 @@ class _SameJob(TrainerCallback):
         self._job = describe_job(trainer, transport, has_fixed_start=is_recipe)
         # push_to_hub skips names that start with an underscore.
         own = (_read_disk(self._folder), secrets.token_hex(8), time.strftime("_before_%Y-%m-%d_%H-%M-%S"))
-        self._disks, ids, names = zip(*cast("list[Any]", transport.gather(own)), strict=True)
+        self._disks, ids, names = zip(*transport.gather(own), strict=True)
         self._disk: Disk = self._disks[transport.rank]
         self._id: str = ids[0]
         self._aside: Path = self._folder / f"{names[0]}_{self._id[:4]}"
@@ -84,7 +83,7 @@ class _SameJob(TrainerCallback):
         step = step_of(path) if path and path.parent.resolve() == self._folder.resolve() else None
         is_elsewhere = path is not None and step is None
         own = (step, is_elsewhere, _read_save(path) if path and is_elsewhere else None) if asked else None
-        if not (requests := [request for request in cast("list[Any]", self._transport.gather(own)) if request]):
+        if not (requests := [request for request in self._transport.gather(own) if request]):
             return asked
         steps, elsewhere, found = zip(*requests, strict=True)
         if any(elsewhere):  # That folder is not ours to change.

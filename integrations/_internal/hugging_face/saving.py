@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
 from decent_opt._patching import replaced
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.mixture import own_is_wanted
-from decent_opt.communication import Transport
-from decent_opt.integrations._internal.hugging_face.workers import on_any_rank
+from decent_opt.communication import control
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
 
@@ -30,17 +29,11 @@ class DiskFullError(Exception):
 class Saving:
     """Coordinate a framework's checkpoint writes with the other workers.
 
-    Args:
-        transports: Returns transports that together reach all ranks.
-        wait: A barrier with the framework's timeout, because one rank may write for a long time.
-
     Attributes:
         folder: The folder of the checkpoint being written, or None if no save is in progress.
     """
 
-    def __init__(self, transports: Callable[[], Sequence[Transport]], wait: Callable[[], None]) -> None:
-        self._transports = transports
-        self._wait = wait
+    def __init__(self) -> None:
         self.folder: Path | None = None
 
     @contextmanager
@@ -58,7 +51,7 @@ class Saving:
             self.folder = None
         if full:
             discard(folder)
-            if all(transport.rank == 0 for transport in self._transports()):
+            if control().rank == 0:
                 say_not_saved(folder)
 
     @contextmanager
@@ -79,8 +72,7 @@ class Saving:
             if not is_full(error, self.folder):
                 raise
             full = True
-        self._wait()
-        if on_any_rank(self._transports(), full):
+        if any(control().gather(full)):
             raise DiskFullError
 
 
@@ -116,12 +108,9 @@ def raising_if_not_saved(engine: Any) -> AbstractContextManager[None]:
     return replaced(engine, save_checkpoint=save_checkpoint)
 
 
-def follow_rotation(earlier: list[Path], transports: Sequence[Transport]) -> None:
+def follow_rotation(earlier: list[Path]) -> None:
     """Remove on every machine those of the `earlier` checkpoints that rank 0 has deleted. This is a collective call."""
-    is_main = all(transport.rank == 0 for transport in transports)
-    deleted = [folder.name for folder in earlier if is_main and not folder.exists()]
-    for transport in transports:
-        deleted = [name for names in cast("list[list[str]]", transport.gather(deleted)) for name in names]
+    deleted = control().gather([folder.name for folder in earlier if not folder.exists()])[0]
     for folder in earlier:
         if folder.name in deleted:
             shutil.rmtree(folder, ignore_errors=True)

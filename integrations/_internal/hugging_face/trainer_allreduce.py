@@ -116,12 +116,11 @@ class AllReduceHooks(TrainerHooks):
         if not (self.is_sharded or trainer.is_deepspeed_enabled or has_blocks or self.recovery):
             yield  # Nothing here may be collective, because single ranks save just-in-time checkpoints.
             return
-        with closing(connect(None, args.ddp_timeout, cpu_only=True)) as transport:
-            self._saving = Saving(lambda: [transport], wait=lambda: None)  # The transport's timeout is long enough.
-            with self._saving.checkpoint(folder, partial(shutil.rmtree, ignore_errors=True)):
-                yield
-            if (self.is_sharded or has_blocks) and args.save_total_limit:
-                follow_rotation(earlier, [transport])
+        self._saving = Saving()
+        with self._saving.checkpoint(folder, partial(shutil.rmtree, ignore_errors=True)):
+            yield
+        if (self.is_sharded or has_blocks) and args.save_total_limit:
+            follow_rotation(earlier)
         if trainer.state.best_model_checkpoint == str(folder) and not folder.exists():
             trainer.state.best_model_checkpoint = best
 

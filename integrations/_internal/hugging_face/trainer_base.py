@@ -7,9 +7,9 @@ The mixin calls these hooks without knowing the method. Their defaults leave the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 import transformers.trainer
@@ -20,7 +20,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt._patching import replaced
-from decent_opt.communication import connect
+from decent_opt.communication import control
 from decent_opt.config import Source
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered, gathered_from_cache
@@ -139,17 +139,17 @@ class TrainerHooks:
         run_dir = Path(self.resumed_from).parent
         best = Path(state.best_model_checkpoint or "")
         is_here = step_of(best) is not None and best.is_dir() and best.parent.samefile(run_dir)
-        with closing(connect(None, args.ddp_timeout, cpu_only=True)) as transport:
-            if not (steps := [step for step in transport.gather(is_here and step_of(best)) if step]):
-                return
-            folder = run_dir / f"{PREFIX_CHECKPOINT_DIR}-{cast(int, steps[0]):d}"
-            if not is_here:
-                state.best_model_checkpoint = str(folder)
-            if self.recovery is None or self.recovery.fetch_best(folder, transport):
-                fetch_best_weights(folder, self.is_sharded or self.trainer.is_deepspeed_enabled, transport)
-            else:
-                state.best_model_checkpoint = None
-                state.best_global_step = None
+        transport = control(args.ddp_timeout)
+        if not (steps := [step for step in transport.gather(is_here and step_of(best)) if step]):
+            return
+        folder = run_dir / f"{PREFIX_CHECKPOINT_DIR}-{steps[0]:d}"
+        if not is_here:
+            state.best_model_checkpoint = str(folder)
+        if self.recovery is None or self.recovery.fetch_best(folder, transport):
+            fetch_best_weights(folder, self.is_sharded or self.trainer.is_deepspeed_enabled, transport)
+        else:
+            state.best_model_checkpoint = None
+            state.best_global_step = None
 
     def begin(self) -> None:
         """Finish the setup after everything is constructed and loaded, before the first step."""

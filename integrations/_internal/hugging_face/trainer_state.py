@@ -19,7 +19,7 @@ from transformers import TrainerCallback
 from decent_opt._patching import replaced
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.checkpoint.files import filled, names_in
-from decent_opt.communication import Transport, connect
+from decent_opt.communication import control
 from decent_opt.config import Source
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
@@ -39,7 +39,7 @@ from decent_opt.integrations._internal.hugging_face.token_average import (
     settle_token_average_early,
 )
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
-from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
+from decent_opt.integrations._internal.hugging_face.workers import Workers
 from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.monitoring.job_times import timed_save
@@ -64,15 +64,9 @@ class LocalStepsHooks(TrainerHooks):
         self._workers: Workers | None = None
         self._view: AveragedView | None = None  # Set while the workers' parameters may differ.
         self._synchronized_checksums: dict[str, int] = {}
-        self._all_ranks: Transport | None = None
-        self.saving = Saving(lambda: self.transports, lambda: trainer.accelerator.wait_for_everyone())
+        self.saving = Saving()
         self._epochs_are_watched = False
         self._has_lost_parts = False
-
-    @property
-    def transports(self) -> list[Transport]:
-        """Transports that together reach all ranks. Those of a ZeRO engine reach only one rank per shard group."""
-        return self.rounds.transports if self._all_ranks is None else [self._all_ranks]
 
     def install(self) -> None:
         """Patch the Trainer so that evaluation, saving and callbacks see the averaged model during training."""
@@ -140,8 +134,6 @@ class LocalStepsHooks(TrainerHooks):
     def attach(self) -> None:
         self.count_records(attach_deepspeed(self.trainer.accelerator, self.config).decent.monitor)
         self.connected = True
-        if self.is_sharded and self._all_ranks is None:
-            self._all_ranks = connect(None, self.trainer.args.ddp_timeout, cpu_only=True)
 
     # -- Training lifecycle --------------------------------------------------------------------------------------
 
@@ -186,7 +178,7 @@ class LocalStepsHooks(TrainerHooks):
             self._view = None
         if not self.rounds.alone:
             watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
-            self._epochs_are_watched = on_any_rank(self.transports, watched)  # A callback may be on one rank only.
+            self._epochs_are_watched = any(control().gather(watched))  # A callback may be on one rank only.
             averaged = partial(self.rounds.compressed, self.mixing.averaged)
             self._view = AveragedView(self.model, averaged, lambda: int(self.rounds.group[STEP]))
 
@@ -280,7 +272,7 @@ class LocalStepsHooks(TrainerHooks):
         with self.saving.checkpoint(folder, self.discard):
             yield
         if (self.saves_parts or self.is_sharded) and self.trainer.args.save_total_limit:
-            follow_rotation(earlier, self.transports)
+            follow_rotation(earlier)
         if state.best_model_checkpoint == str(folder) and not folder.exists():
             state.best_model_checkpoint = best
 
@@ -328,7 +320,7 @@ class LocalStepsHooks(TrainerHooks):
         shutil.rmtree(folder, ignore_errors=True)
 
     def _load_part(self, checkpoint: str) -> None:
-        if on_any_rank(self.transports, self._part().there(checkpoint)):  # A new machine has no parts yet.
+        if any(control().gather(self._part().there(checkpoint))):  # A new machine has no parts yet.
             self._part().load(checkpoint)
         elif self.trainer.is_world_process_zero():
             logger.warning(

@@ -16,7 +16,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -113,7 +113,7 @@ def _all_zero(parameters: list[Any], group: ShardGroup) -> set[int]:
         and not local_part(p).view(torch.uint8).any()
         for p in parameters
     ]
-    by_rank = cast("list[list[bool]]", group.control.gather(flags))
+    by_rank = group.control.gather(flags)
     return {id(parameter) for parameter, *of_ranks in zip(parameters, *by_rank, strict=True) if all(of_ranks)}
 
 

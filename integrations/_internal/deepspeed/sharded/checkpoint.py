@@ -13,20 +13,21 @@ from collections.abc import Callable
 from functools import partial
 from inspect import signature
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch.distributed as dist
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO_CHECKPOINTS
 from decent_opt.checkpoint.disks import fetch_files, files_anywhere
+from decent_opt.communication import control
 from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.deepspeed.checkpoint import OPTIONS_FILE, saved_method_in, tag_of
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import save_on_all_or_none
 from decent_opt.integrations._internal.deepspeed.repartition import load_host_checkpoints
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.deepspeed.saved_files import saved_shards
-from decent_opt.integrations._internal.distributed import all_gather_object, connected, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring.job_times import timed_save
 
@@ -84,7 +85,7 @@ def _agree_on_tag(load_dir: Any, tag: Any) -> str | None:
     """
     with raise_on_all_ranks():
         own = tag_of(load_dir, tag)
-    tags = cast("list[str | None]", all_gather_object(own))
+    tags = all_gather_object(own)
     first = next((found for found in tags if found is not None), None)
     with raise_on_all_ranks() as fingerprint:
         fingerprint["tag of the checkpoint"] = repr(first if own is None else own)
@@ -94,22 +95,22 @@ def _agree_on_tag(load_dir: Any, tag: Any) -> str | None:
 def _fetch_own_files(engine: Any, load_dir: Any, tag: str) -> None:
     """Fetch the files that this rank will read, or raise `ConfigError` on every rank if some shards are lost."""
     folder = Path(load_dir, tag)
-    with connected(cpu_only=True) as transport:
-        saved = files_anywhere(folder, ["*_states.pt", OPTIONS_FILE], transport)
-        models = set(fnmatch.filter(saved, Path(engine._get_ckpt_name(load_dir, tag, mp_placeholder="*")).name))
-        fetch_files(folder, models | saved & {OPTIONS_FILE}, transport)
-        needed = set()
-        if fnmatch.filter(saved, Path(engine._get_ckpt_name(load_dir, tag, "*", "*")).name):
-            needed = models or {Path(engine._get_ckpt_name(load_dir, tag)).name}
-        # DeepSpeed 0.18 shards nothing with some settings of stage 1.
-        shards = fnmatch.filter(saved, "*zero_pp_rank_*_optim_states.pt")
-        if shards and hasattr(engine.optimizer, "dp_process_group"):
-            names = {_optimizer_file(engine, load_dir, tag, shard.startswith("bf16_")).name for shard in shards}
-            needed |= names & saved or names
-        is_lacking = not all(transport.gather(needed <= saved))
-        if is_lacking and set(transport.gather(saved_shards(engine, folder))) - {None, engine.seq_dp_world_size}:
-            needed = saved  # There are fewer shards, which are repartitioned or rejected later.
-        fetch_files(folder, needed, transport)
+    transport = control()
+    saved = files_anywhere(folder, ["*_states.pt", OPTIONS_FILE], transport)
+    models = set(fnmatch.filter(saved, Path(engine._get_ckpt_name(load_dir, tag, mp_placeholder="*")).name))
+    fetch_files(folder, models | saved & {OPTIONS_FILE}, transport)
+    needed = set()
+    if fnmatch.filter(saved, Path(engine._get_ckpt_name(load_dir, tag, "*", "*")).name):
+        needed = models or {Path(engine._get_ckpt_name(load_dir, tag)).name}
+    # DeepSpeed 0.18 shards nothing with some settings of stage 1.
+    shards = fnmatch.filter(saved, "*zero_pp_rank_*_optim_states.pt")
+    if shards and hasattr(engine.optimizer, "dp_process_group"):
+        names = {_optimizer_file(engine, load_dir, tag, shard.startswith("bf16_")).name for shard in shards}
+        needed |= names & saved or names
+    is_lacking = not all(transport.gather(needed <= saved))
+    if is_lacking and set(transport.gather(saved_shards(engine, folder))) - {None, engine.seq_dp_world_size}:
+        needed = saved  # There are fewer shards, which are repartitioned or rejected later.
+    fetch_files(folder, needed, transport)
 
 
 def _optimizer_files_to_read(engine: Any, find: Callable[..., Any], load_dir: Any, tag: Any, bf16_mode: bool) -> Any:
