@@ -3,55 +3,76 @@
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+import torch
+import torch.distributed as dist
 from transformers import TrainerCallback
 
-from decent_opt.communication import Transport, connect
+from decent_opt.communication import Transport, control
 from decent_opt.communication.distributed import DistributedTransport
-from decent_opt.communication.votes import start_vote
+
+_LONG_STEP_SECONDS = 5.0  # A round trip of 100 ms adds at most 2% to such a step.
 
 
 @contextmanager
 def saving_on_notice(trainer: Any) -> Iterator[None]:
     """Handle SIGTERM while the Trainer trains in this block. All ranks must call this."""
-    with closing(connect(None, trainer.args.ddp_timeout, cpu_only=True)) as transport, ExitStack() as cleanup:
-        callback = _SaveOnNotice(transport, cleanup)
+    with ExitStack() as cleanup:
+        callback = _SaveOnNotice(control(trainer.args.ddp_timeout), cleanup)
         trainer.add_callback(callback)
         cleanup.callback(trainer.remove_callback, callback)
         yield
 
 
 class _SaveOnNotice(TrainerCallback):
-    """The signal handler and the callback. Each step starts a one-byte vote over gloo, which the next step reads."""
+    """The signal handler and the callback.
+
+    Each short step starts a vote over gloo, which the next step reads. A long step waits for its own vote, which costs
+    a round trip, because another step might use up the notice.
+    """
 
     def __init__(self, transport: Transport, cleanup: ExitStack) -> None:
-        self._transports = [transport] if isinstance(transport, DistributedTransport) else []
+        self._transport = transport
         self._cleanup = cleanup
         self._has_notice = False
-        self._vote: Callable[[], bool] = lambda: False
+        self._step_began = time.monotonic()
+        self._vote: Callable[[], Sequence[int]] = lambda: (False, False)  # on a notice, and on a long step
 
     def __call__(self, *_: object) -> None:
         self._has_notice = True
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         if threading.current_thread() is threading.main_thread():
-            previous = signal.signal(signal.SIGTERM, self)
-            self._cleanup.callback(signal.signal, signal.SIGTERM, previous or signal.SIG_DFL)
+            self._handle(signal.SIGTERM, self)
+            if dist.is_torchelastic_launched():  # Python's handler cannot run while a collective waits for a lost host.
+                self._handle(signal.SIGINT, signal.SIG_DFL)
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        self._step_began = time.monotonic()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        if self._vote():
+        has_notice, steps_are_long = self._vote()
+        own = (self._has_notice, time.monotonic() - self._step_began > _LONG_STEP_SECONDS)
+        if steps_are_long or not isinstance(self._transport, DistributedTransport):
+            result = [any(flags) for flags in zip(*self._transport.gather(own), strict=True)]
+            has_notice = result[0]
+            self._vote = lambda: result
+        else:
+            wait = self._transport.start_maximum_(torch.tensor(own, dtype=torch.uint8, device="cpu"))
+            self._vote = lambda: wait().tolist()
+        if has_notice:
             control.should_save = True
             control.should_evaluate = False
-        self._vote = start_vote(self._transports, self._has_notice)
 
     def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         # This vote blocks, so no rank exits while another writes. It also catches a notice during a regular save.
         self._vote()
-        if start_vote(self._transports, self._has_notice)():
+        if any(self._transport.gather(self._has_notice)):
             if args.local_process_index == 0:
                 is_saved = Path(args.output_dir, f"checkpoint-{state.global_step}").exists()  # A disk may be full.
                 outcome = "Saved" if is_saved else "Failed to save"
@@ -60,6 +81,10 @@ class _SaveOnNotice(TrainerCallback):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         self._vote()
+
+    def _handle(self, number: signal.Signals, handler: Any) -> None:
+        previous = signal.signal(number, handler)
+        self._cleanup.callback(signal.signal, number, previous or signal.SIG_DFL)
 
 
 def _shield_forked_worker() -> None:

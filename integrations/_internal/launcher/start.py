@@ -52,6 +52,7 @@ def run_command(config: str | None, command: Sequence[str], flags: Flags = NO_FL
         export_interface()
         export_srun(command)
         os.environ.setdefault("PET_RDZV_CONF", "read_timeout=300")  # torchrun's 60 s would end the job in an outage.
+        os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "240")  # Its 30 s are too few to save after SIGTERM.
         if MARKER not in os.environ:  # Otherwise an enclosing launcher reports at the end.
             command = [sys.executable, "-S", supervisor.__file__, create_marker(), *command]
     else:  # The supervisor has nothing to report, but it keeps the switch from staying in DeepSpeed's file.
