@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from benchmarks import jsonl
 from benchmarks.jsonl import Row
-from benchmarks.workers import rate
+from benchmarks.schedule import rate
 from decent_opt import Decentralized
 from decent_opt.recipes.support.models import new_model
 from decent_opt.recipes.support.text import Corpus, load_corpus

@@ -28,6 +28,11 @@ def has(path: Path, cell: Row) -> bool:
     return any(cell.items() <= row.items() for row in read(path))
 
 
+def select(rows: Sequence[Row], **cell: Any) -> list[Row]:
+    """Return the rows that have all of these values."""
+    return [row for row in rows if cell.items() <= row.items()]
+
+
 def find(rows: Sequence[Row], cell: Row) -> Row:
     """Return the first row with all the keys and values of `cell`."""
     for row in rows:

@@ -21,9 +21,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt import QuantizedState, quantized_hook
-from decent_opt.config.values import periods_of
-from decent_opt.integrations.ddp import decentralize
+# decent-opt is imported only where it is used, so that the other methods' launches do not pay for that.
 
 
 @dataclass(frozen=True)
@@ -37,6 +35,9 @@ class Trained:
 
 def local_steps(model: nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> Trained:
     """Set up the 1-bit sync, PD-SGDM or CPD-SGDM, with the options of `decentralize`."""
+    from decent_opt.config.values import periods_of
+    from decent_opt.integrations.ddp import decentralize
+
     wrapped = decentralize(model, optimizer, **options)
     return Trained(model, wrapped, max(periods_of(wrapped.rounds.config.period)))
 
@@ -60,6 +61,8 @@ def bf16_hook(state: None, bucket: dist.GradBucket) -> torch.futures.Future[Tens
 
 def quantized(model: nn.Module, optimizer: torch.optim.Optimizer, bits: int, **options: Any) -> Trained:
     """Set up DDP with the quantized all-reduce. Every rank is a worker, because emulated hosts share one hostname."""
+    from decent_opt import QuantizedState, quantized_hook
+
     replica = DistributedDataParallel(model, **options)
     replica.register_comm_hook(QuantizedState(bits, host_size=1), quantized_hook)
     return Trained(replica, optimizer)

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks import jsonl
+from benchmarks.schedule import rate
 from benchmarks.time_to_quality import data, plan, protocol
-from benchmarks.workers import rate
 from decent_opt import Decentralized
 from decent_opt.testing import run_ranks
 

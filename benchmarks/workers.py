@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import math
 import statistics
 import time
 from collections import defaultdict
@@ -32,6 +31,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks import jsonl
+from benchmarks.schedule import rate
 from benchmarks.simulator.local import orthogonal
 from decent_opt import Decentralized
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
@@ -118,11 +118,6 @@ class Muon(torch.optim.AdamW):
             matrix.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update, alpha=group["lr"])
             matrix.grad = None  # so that AdamW skips it
         super().step()
-
-
-def rate(step: int, steps: int) -> float:
-    """Return the learning rate as a fraction of its peak: a warm-up over 10% of the steps and a cosine decay to 5%."""
-    return min(1.0, (step + 1) / (0.1 * steps)) * (0.05 + 0.475 * (1 + math.cos(math.pi * step / steps)))
 
 
 def setup(case: Case, words: int) -> tuple[Model, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:

@@ -21,10 +21,11 @@ from rich.console import Console
 
 from benchmarks import jsonl
 from benchmarks.methods import option
+from benchmarks.schedule import rate
 from benchmarks.simulator import allreduce, ours, rivals
 from benchmarks.simulator.local import Workers
 from benchmarks.simulator.task import Task
-from benchmarks.workers import DDP, Case, rate, table
+from benchmarks.workers import DDP, Case, table
 
 RESULTS = jsonl.RESULTS / "simulator.jsonl"
 RATES = {"adamw": 0.006, "muon": 0.006, "sgd": 0.3}

@@ -6,18 +6,24 @@ An example is a row of `context + 1` integers: the input tokens, followed by the
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 
 import torch
 from torch import Tensor, nn
-from transformers import AutoTokenizer, BertForMaskedLM, BertForSequenceClassification, PreTrainedModel
+from transformers import (
+    AutoTokenizer,
+    BertForMaskedLM,
+    BertForSequenceClassification,
+    GPT2Config,
+    GPT2LMHeadModel,
+    PreTrainedModel,
+)
 
-from benchmarks import real_models
 from benchmarks.time_to_quality.protocol import Job
 from decent_opt.recipes.support.labelled import load_texts
 from decent_opt.recipes.support.text import load_corpus
 
 PAD, CLS, SEP, MASK = 0, 2, 3, 4  # BERT's special tokens in the reduced vocabulary
+NO_DROPOUT = {"attn_pdrop": 0.0, "embd_pdrop": 0.0, "resid_pdrop": 0.0}  # of GPT-2
 MASKED = slice(2, None, 6)  # the positions that a masked language model predicts
 
 
@@ -44,7 +50,7 @@ def prepare(job: Job) -> dict[str, Tensor]:
         new_ids = torch.full_like(counts, tokens.tolist().index(tokenizer.unk_token_id))
         new_ids[tokens] = torch.arange(len(tokens))
         special = [tokenizer.pad_token_id, tokenizer.cls_token_id, tokenizer.sep_token_id, tokenizer.mask_token_id]
-        assert new_ids[special].tolist() == [PAD, CLS, SEP, MASK]
+        assert tokenizer.mask_token is None or new_ids[special].tolist() == [PAD, CLS, SEP, MASK]
         for view in ids:
             view.copy_(new_ids[view])
     return split(*parts, job.validation_sequences) | {"tokens": tokens}
@@ -74,8 +80,10 @@ def model_of(job: Job, tokens: Tensor, seed: int) -> PreTrainedModel:
     """Load or initialize a job's model in float32, without dropout and with embeddings only for `tokens`."""
     torch.manual_seed(seed)
     if job.pretrained is None:
-        sizes = {"context": job.context, "width": job.width, "layers": job.layers}
-        return real_models.model_of(replace(real_models.TASKS["scratch"], **sizes), len(tokens))
+        sizes = {"n_embd": job.width, "n_layer": job.layers, "n_head": 4, "n_positions": job.context}
+        vocabulary = {"vocab_size": len(tokens), "bos_token_id": 0, "eos_token_id": 0}
+        config = GPT2Config(**sizes, **vocabulary, **NO_DROPOUT, activation_function="gelu", use_cache=False)
+        return GPT2LMHeadModel(config)
     no_dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
     if job.classes:
         model = BertForSequenceClassification.from_pretrained(job.pretrained, num_labels=job.classes, **no_dropout)

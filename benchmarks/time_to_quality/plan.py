@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from typing import Any, Literal
+from typing import Literal
 
-from benchmarks.jsonl import Row
+from benchmarks.jsonl import Row, select
 from benchmarks.markdown import markdown
 from benchmarks.time_to_quality import protocol
 from benchmarks.time_to_quality.protocol import ACCUMULATE, JOBS, MBITS, PLAIN, SEEDS, SWEEP, Method, methods_of
@@ -70,11 +70,6 @@ class Run:
         """The optimizer steps to run. A short run follows the learning-rate schedule of a whole one."""
         short = {"time": self.settings.timed_steps, "smoke": SMOKE_STEPS}
         return short.get(self.kind, JOBS[self.job].steps // self.settings.accumulate)
-
-
-def select(rows: Sequence[Row], **cell: Any) -> list[Row]:
-    """Return the rows that have all of these values."""
-    return [row for row in rows if cell.items() <= row.items()]
 
 
 def fingerprint(job: str, method: str) -> str:

@@ -26,11 +26,11 @@ from torch.nn import functional
 from benchmarks.cluster import sent_by_this_host
 from benchmarks.jsonl import Row
 from benchmarks.methods import find
+from benchmarks.schedule import rate
 from benchmarks.sft.rank import multiply
 from benchmarks.time_to_quality import data
 from benchmarks.time_to_quality.plan import Run
 from benchmarks.time_to_quality.protocol import EVALUATIONS, JOBS, Job
-from benchmarks.workers import rate
 
 INITIAL_STEPS = 2  # They fill caches or are sent uncompressed, so they do not count as traffic per step.
 

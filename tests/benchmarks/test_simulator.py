@@ -5,9 +5,10 @@ import copy
 import pytest
 import torch
 
+from benchmarks.schedule import rate
 from benchmarks.simulator import task
 from benchmarks.simulator.__main__ import make, train
-from benchmarks.workers import Case, Model, Muon, rate, sent_bits
+from benchmarks.workers import Case, Model, Muon, sent_bits
 from decent_opt import Decentralized
 from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
 from decent_opt.testing import run_ranks, seeded

@@ -1,0 +1,121 @@
+"""The job, methods and formulas of PROTOCOL.md."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, Literal
+
+from benchmarks import jsonl
+from benchmarks.jsonl import Row
+from benchmarks.time_to_quality.protocol import Job
+
+RESULTS = jsonl.RESULTS / "second_host.jsonl"
+JOB = Job(
+    "Fine-tuning distilgpt2",
+    "distilbert/distilgpt2",
+    hosts=2,
+    steps=128,
+    sequences=2,
+    context=64,
+    vocabulary=4096,
+    validation_sequences=128,
+    first_lr=3e-4,
+)
+TEST_SEQUENCES = 256
+ROUND_TRIPS = {100: 0.02, 1000: 0.0}  # seconds, by Mbit/s
+BATCHES = (2, 4, 8, 16)  # sequences
+LENGTHS = (0.5, 0.7, 1.0)  # one host's tokens, relative to the job's
+MORE_LENGTHS = (0.35, 1.4, 2.0)
+USUAL_LR = 2e-5
+SHORT_STEPS = 16
+UNTIMED = ("tune", "loss")  # kinds of runs
+ALONE = "alone"
+PLAIN = "ddp-bf16"
+
+
+@dataclass(frozen=True)
+class Method:
+    """One row of the table.
+
+    Attributes:
+        config: The options for `decent-opt run`, or None to run without decent-opt.
+        hook: The name in `benchmarks/methods.py` of what the script builds. `{}` stands for the tuned setting.
+        settings: The values that tuning chooses from.
+        accumulate: The number of the job's steps whose batches form one optimizer step.
+    """
+
+    label: str
+    config: dict[str, Any] | None = None
+    hook: str = "ddp:gradient_as_bucket_view=true"
+    settings: tuple[int, ...] = ()
+    accumulate: int = 1
+
+
+_RIVALS_DDP = "gradient_as_bucket_view=true,init_sync=false"
+METHODS = {
+    PLAIN: Method("DDP, bf16 traffic", hook=f"ddp-bf16:{_RIVALS_DDP}"),
+    "accumulate": Method("DDP, bf16 traffic, accumulating 4", hook=f"ddp-bf16:{_RIVALS_DDP}", accumulate=4),
+    "powersgd": Method("PowerSGD, rank {}", hook=f"powersgd:rank={{}},{_RIVALS_DDP}", settings=(2, 8, 32)),
+    "averaging": Method("Model averaging, period {}", hook="averager:period={}", settings=(8, 32, 64)),
+    "allreduce": Method("`allreduce` (default)", {"algorithm": "allreduce"}),
+    "allreduce-accumulate": Method("`allreduce`, accumulating 4", {"algorithm": "allreduce"}, accumulate=4),
+    "bits2": Method("`allreduce`, 2 bits", {"algorithm": "allreduce", "bits": 2}),
+    "bits2-accumulate": Method(
+        "`allreduce`, 2 bits, accumulating 4", {"algorithm": "allreduce", "bits": 2}, accumulate=4
+    ),
+    "sparse": Method("`sparse`", {"algorithm": "sparse"}),
+    "onebit": Method("`onebit`", {"algorithm": "onebit"}),
+    "pd": Method("`pd`", {"algorithm": "pd"}),
+    "cpd": Method("`cpd`", {"algorithm": "cpd"}),
+}
+ON_FOUR_HOSTS = ("powersgd", "averaging", "allreduce", "onebit", "cpd")
+
+
+@dataclass(frozen=True)
+class Run:
+    """One launch.
+
+    Attributes:
+        kind: "time" and "repeat" are timed, "short" is timed and extrapolated, and "loss" and "tune" are not timed.
+        sequences: The sequences per host and optimizer step.
+        setting: The rank or the period of a rival that has one, and otherwise 0.
+        mbit: The link's bandwidth, or 0 for no limit.
+    """
+
+    kind: Literal["tune", "loss", "time", "short", "repeat"]
+    method: str
+    hosts: int
+    sequences: int
+    steps: int
+    lr: float
+    seed: int
+    setting: int = 0
+    mbit: int = 0
+
+    @property
+    def is_timed(self) -> bool:
+        return self.kind not in UNTIMED
+
+
+def seconds_alone(loss: float, schedules: Sequence[Row], of: str = "seconds") -> float:
+    """Return the time, or another cost, in which one host reaches a loss, given its complete schedules."""
+    if not math.isfinite(loss):
+        return 0.0
+    segments = list(pairwise(sorted(schedules, key=lambda row: row["steps"])))
+    short, long = next((segment for segment in segments if segment[1]["loss"] <= loss), segments[-1])
+    position = (loss - short["loss"]) / (long["loss"] - short["loss"])
+    return short[of] * (long[of] / short[of]) ** position
+
+
+def whole_seconds(row: Row) -> float:
+    """Return the time of a timed run, extrapolated if it has taken only some of the job's steps."""
+    missing_steps = JOB.steps - row["steps"] if row["kind"] == "short" else 0
+    return row["seconds"] + missing_steps * row["step_seconds"]
+
+
+def link_seconds(row: Row, mbit: int) -> float:
+    """Return the time that a host's bytes take on a link."""
+    return row["bits"] * row["parameters"] / (mbit * 1e6)

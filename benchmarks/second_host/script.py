@@ -1,0 +1,108 @@
+"""An ordinary fine-tuning script, which knows nothing of decent-opt. It also reads its clock and its traffic."""
+
+from __future__ import annotations
+
+import json
+import statistics
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import transformers
+from torch import Tensor, nn
+
+from benchmarks.cluster import sent_by_this_host
+from benchmarks.methods import find
+from benchmarks.schedule import rate
+from benchmarks.second_host.protocol import METHODS, TEST_SEQUENCES, Run
+
+
+def loss_of(model: nn.Module, examples: Tensor) -> Tensor:
+    """Return the mean loss of predicting each example's next tokens."""
+    logits = model(examples[:, :-1]).logits
+    return nn.functional.cross_entropy(logits.flatten(0, 1), examples[:, 1:].flatten())
+
+
+def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folder: Path) -> list[float]:
+    """Train, save a checkpoint halfway and the model at the end, and return the seconds of each step."""
+    rank = dist.get_rank() if run.hosts > 1 else 0
+    order = torch.randperm(len(examples), generator=torch.Generator().manual_seed(run.seed))
+    batches = examples[order[: run.steps * run.hosts * run.sequences]].unflatten(0, (run.steps, run.hosts, -1))
+    optimizer = torch.optim.AdamW(model.parameters(), run.lr, fused=True)
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, run.steps))
+    wrapped = model
+    if run.hosts > 1:
+        wrapped = find(METHODS[run.method].hook.format(run.setting)).make(model, optimizer).model
+
+    def wait_for_all_hosts() -> None:
+        if run.hosts > 1:
+            dist.barrier()
+
+    seconds = []
+    for step, batch in enumerate(batches[:, rank], 1):
+        began = time.monotonic()
+        loss_of(wrapped, batch).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+        seconds.append(time.monotonic() - began)
+        if step == run.steps // 2:
+            wait_for_all_hosts()
+            if rank == 0:
+                torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, folder / "checkpoint.pt")
+    wait_for_all_hosts()
+    if rank == 0:
+        model.save_pretrained(folder / "final")
+    wait_for_all_hosts()
+    return seconds
+
+
+@torch.no_grad()
+def score(run: Run, model: nn.Module, examples: Tensor) -> float:
+    """Return the mean loss. Each host evaluates an equal share of the examples."""
+    own = examples.chunk(run.hosts)[dist.get_rank() if run.hosts > 1 else 0]
+    loss = torch.stack([loss_of(model, batch) for batch in own.split(8)]).mean() / run.hosts
+    if run.hosts > 1:
+        dist.all_reduce(loss)
+    return round(loss.item(), 5)
+
+
+def main(settings: str, launched: str, inputs: str, output: str) -> None:
+    """Do the run that `settings` (JSON) describes, and write its result.
+
+    Args:
+        launched: The time of the launch, by `time.monotonic`.
+        inputs: The folder with the pretrained model and the splits.
+    """
+    run = Run(**json.loads(settings))
+    folder = Path(output).parent
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    torch.set_flush_denormal(True)  # Adam's moments of rare tokens decay to denormal numbers, which are slow.
+    if run.hosts > 1:
+        dist.init_process_group("gloo")
+    splits = torch.load(Path(inputs, "splits.pt"))
+    model = transformers.AutoModelForCausalLM.from_pretrained(inputs).train()
+
+    step_seconds = train(run, model, splits["train"], folder)
+    row = {
+        "seconds": round(time.monotonic() - float(launched), 2),
+        "cpu_seconds": round(time.process_time(), 2),
+        "step_seconds": round(statistics.median(step_seconds), 4),
+        "parameters": model.num_parameters(),
+        "bits": round(8 * sent_by_this_host() / model.num_parameters(), 2),
+    }
+    final = transformers.AutoModelForCausalLM.from_pretrained(folder / "final")
+    row["loss"] = score(run, final, splits["validation"] if run.kind == "tune" else splits["test"][:TEST_SEQUENCES])
+    if run.hosts == 1 or dist.get_rank() == 0:
+        Path(output).write_text(json.dumps(row), "utf-8")
+    if run.hosts > 1:
+        dist.barrier()
+        dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
