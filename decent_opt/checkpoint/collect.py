@@ -10,7 +10,7 @@ import json
 import os
 import socket
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, cast
 
@@ -256,8 +256,5 @@ def _saving_ranks(
     if isinstance(optimizer, Decentralized) and optimizer.place_among_survivors is not None:
         yield optimizer.rounds.transport
         return
-    transport = to_all(process_group, cpu_only=cpu_only)
-    try:
+    with closing(to_all(process_group, cpu_only=cpu_only)) as transport:
         yield transport
-    finally:
-        transport.close()

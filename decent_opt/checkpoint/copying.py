@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.communication import Pending, Transport
+from decent_opt.communication.connect import disconnecting_on_error
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.progress import Progress
 
@@ -88,13 +89,14 @@ def copy_between_ranks(
     in_flight: deque[_InFlight] = deque()
     copier.remove_partial_files()
     try:
-        for turn in _schedule(copies, helpers):
-            in_flight.append(copier.begin(turn))
-            if len(in_flight) == _WINDOW and not copier.finish(in_flight.popleft()):
-                break
-        while in_flight:
-            copier.finish(in_flight.popleft())
-        failures = transport.gather(copier.failure)
+        with disconnecting_on_error():
+            for turn in _schedule(copies, helpers):
+                in_flight.append(copier.begin(turn))
+                if len(in_flight) == _WINDOW and not copier.finish(in_flight.popleft()):
+                    break
+            while in_flight:
+                copier.finish(in_flight.popleft())
+            failures = transport.gather(copier.failure)
     finally:
         copier.remove_partial_files()
     if reasons := "; ".join(f"rank {rank}: {failure}" for rank, failure in enumerate(failures) if failure):

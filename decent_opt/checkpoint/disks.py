@@ -23,6 +23,7 @@ from typing import NamedTuple
 from decent_opt.checkpoint.copying import Copy, copy_between_ranks, path_inside
 from decent_opt.checkpoint.sharing import stop_marking, who_sees
 from decent_opt.communication import Transport, agreement, gather_results
+from decent_opt.communication.hosts import host_name
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.wording import format_bytes
@@ -105,9 +106,9 @@ def fetch_files(
     if all(own <= files.keys() for own, files in zip(needed, found, strict=True)):
         return
 
-    places = transport.gather((min(ranks_on_disk(folder, transport)), socket.gethostname()))
-    disk_of = [disk for disk, _ in places]
-    hosts = [host for _, host in places]
+    places = transport.gather((min(ranks_on_disk(folder, transport)), socket.gethostname(), host_name()))
+    disk_of = [disk for disk, _, _ in places]
+    hosts = [host for _, host, _ in places]
     lacking = {(name, disk_of[rank]) for rank, own in enumerate(needed) for name in own - found[rank].keys()}
     copies = []
     for name, target in sorted(lacking):

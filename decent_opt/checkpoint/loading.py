@@ -13,6 +13,7 @@ import json
 import logging
 import os
 from collections.abc import Sequence
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,6 +32,7 @@ from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.resized import resized
 from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
+from decent_opt.communication.connect import disconnecting_on_error
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, options_to_save, running_name
 from decent_opt.errors import ConfigError
@@ -88,8 +90,8 @@ def load(
     path, bare_model = Path(folder), None if model is None else bare(model)
     asked = {"model": bare_model, "optimizer": optimizer, "hook": hook}
     keys = [name for name, given in asked.items() if given is not None]
-    transport = to_all(process_group, cpu_only=True)
-    try:
+    guard = disconnecting_on_error() if process_group is None else nullcontext()
+    with closing(to_all(process_group, cpu_only=True)) as transport, guard:
         transport.gather("has written what it writes")
         found = find(path, transport)
         saved_options = json.loads(found.about.options)
@@ -115,8 +117,6 @@ def load(
                 worker.resume_at(state.get("step", worker.steps))
             if hook is not None:
                 hook.load_state_dict(state["hook"])
-    finally:
-        transport.close()
     if isinstance(optimizer, Decentralized):
         config = optimizer.rounds.config  # On every rank, because the first access connects.
         if transport.rank == 0:

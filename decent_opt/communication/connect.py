@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
@@ -48,7 +50,7 @@ def connect(
             would otherwise silently train its own model, which is a common mistake with launchers.
     """
     check_group(process_group)
-    seconds = float(timeout) if isinstance(timeout, (int, float)) and 0 < timeout < 1e9 else 300.0
+    seconds = _seconds(timeout)
     transport: LoopbackTransport | None = getattr(_thread, "transport", None)
     if transport is not None:
         return transport.of_its_own(seconds)
@@ -81,7 +83,7 @@ def control(timeout: float | None = None) -> Transport:
     """
     if getattr(_thread, "transport", None) is not None or not (dist.is_available() and dist.is_initialized()):
         return connect(None, timeout)
-    seconds = patience(timeout or time_limit() or 0.0)
+    seconds = patience(_seconds(timeout or time_limit()))
     world = dist.group.WORLD
     if world in _controls and _controls[world].has_failed:
         DistributedTransport.close(_controls.pop(world))
@@ -89,6 +91,21 @@ def control(timeout: float | None = None) -> Transport:
         _controls[world] = _Control(None, seconds, cpu_only=True, carries="the files of a checkpoint")
     _controls[world].wait_up_to(max(seconds, _controls[world].timeout))
     return _controls[world]
+
+
+@contextmanager
+def disconnecting_on_error() -> Iterator[None]:
+    """Close the control transport if a block of several votes raises, maybe on this rank alone.
+
+    Ranks that wait for this one then fail at once, and never take its next vote for an answer to theirs. The next
+    call of `control` connects again, so our own code must not catch the error and go on with a transport that it holds.
+    """
+    try:
+        yield
+    except BaseException:
+        if dist.is_available() and dist.is_initialized() and (transport := _controls.pop(dist.group.WORLD, None)):
+            DistributedTransport.close(transport)
+        raise
 
 
 def place(process_group: dist.ProcessGroup | None = None) -> tuple[int, int]:
@@ -100,6 +117,10 @@ def place(process_group: dist.ProcessGroup | None = None) -> tuple[int, int]:
     if dist.is_available() and dist.is_initialized():
         return dist.get_rank(process_group), dist.get_world_size(process_group)
     return 0, 1
+
+
+def _seconds(timeout: object) -> float:
+    return float(timeout) if isinstance(timeout, (int, float)) and 0 < timeout < 1e9 else 300.0
 
 
 class _Control(DistributedTransport):

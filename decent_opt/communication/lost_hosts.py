@@ -33,8 +33,8 @@ def report_silence(seconds: Mapping[str, float]) -> None:
             del _due[host]
     if overdue := {host: silence for host, silence in seconds.items() if silence >= _due.get(host, SILENT_SECONDS)}:
         logger.warning(
-            "decent-opt: %s has not answered for %.0f s, so it is down or the network is. The job continues if it "
-            "returns before a timeout. Otherwise, %s",
+            "decent-opt: %s has not answered for %.0f s, so it is down or the network is. It may return before a "
+            "timeout. If the job cannot continue without it, %s",
             " and ".join(overdue),
             min(overdue.values()),
             _HOW_TO_RESUME,

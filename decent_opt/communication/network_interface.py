@@ -17,7 +17,7 @@ import socket
 import struct
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any
@@ -29,8 +29,6 @@ from decent_opt.communication.transport import Transport
 
 VARIABLE = "GLOO_SOCKET_IFNAME"
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
-# gloo otherwise reads its peers' addresses from the store one by one, in three round trips each.
-_BATCHED_LOOKUP = "GLOO_ENABLE_STORE_V2_API"
 ROUTES = Path("/proc/net/route")  # Linux only; elsewhere gloo keeps its default
 
 # From Linux's sockios.h and if.h.
@@ -45,17 +43,21 @@ _peers: set[str] = set()  # Addresses of other machines. They outlast the store,
 @contextmanager
 def told_to_gloo() -> Iterator[None]:
     """Make gloo groups created inside the context use an interface that reaches the other machines, if any."""
-    added = {}
-    if _many_machines() and (name := missing_interface(_other_machine())) is not None:
-        added[VARIABLE] = name
-    if _BATCHED_LOOKUP not in os.environ:
-        added[_BATCHED_LOOKUP] = "1"
-    os.environ.update(added)
+    name = missing_interface(_other_machine()) if _many_machines() else None
+    with nullcontext() if name is None else default_variable(VARIABLE, name):
+        yield
+
+
+@contextmanager
+def default_variable(name: str, value: str) -> Iterator[None]:
+    """Set an environment variable inside the context, unless the user has set it."""
+    is_ours = name not in os.environ
+    os.environ.setdefault(name, value)
     try:
         yield
     finally:
-        for variable in added:
-            del os.environ[variable]
+        if is_ours:
+            del os.environ[name]
 
 
 def first_machine() -> str:

@@ -41,7 +41,7 @@ class _SaveOnNotice(TrainerCallback):
         self._cleanup = cleanup
         self._has_notice = False
         self._step_began = time.monotonic()
-        self._vote: Callable[[], Sequence[int]] = lambda: (False, False)  # on a notice, and on a long step
+        self._vote: Callable[[], Sequence[int]] = lambda: (False, True)  # on a notice, and on long steps
 
     def __call__(self, *_: object) -> None:
         self._has_notice = True
@@ -52,12 +52,10 @@ class _SaveOnNotice(TrainerCallback):
             if dist.is_torchelastic_launched():  # Python's handler cannot run while a collective waits for a lost host.
                 self._handle(signal.SIGINT, signal.SIG_DFL)
 
-    def on_step_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        self._step_began = time.monotonic()
-
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         has_notice, steps_are_long = self._vote()
         own = (self._has_notice, time.monotonic() - self._step_began > _LONG_STEP_SECONDS)
+        self._step_began = time.monotonic()
         if steps_are_long or not isinstance(self._transport, DistributedTransport):
             result = [any(flags) for flags in zip(*self._transport.gather(own), strict=True)]
             has_notice = result[0]

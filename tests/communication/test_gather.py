@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import random
+import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -13,9 +14,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from decent_opt.communication import connect, control, gather_results, groups
+from decent_opt.communication import RollCall, SurvivorsTransport, connect, control, gather_results, groups
 from decent_opt.communication.gather import gather_by_host
-from decent_opt.errors import Disagreement
+from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.testing import run_ranks
 
 pytestmark = pytest.mark.timeout(60)
@@ -125,3 +126,15 @@ def test_a_result_that_fails_on_one_rank_raises_on_all():
             gather_results(connect(), lambda: 1 / rank)
 
     run_ranks(run, 2, "loopback")
+
+
+def regroup_late(rank):
+    with closing(connect()) as transport, closing(RollCall(transport, 4.0)) as roll_call:
+        _, store = roll_call.survivors(PeerLost("lost", rank=None, round=1))
+        time.sleep(2 * roll_call.reach * (rank == 0))
+        with closing(SurvivorsTransport(store, rank, 2, 4.0)) as survivors:
+            return survivors.gather(rank)
+
+
+def test_survivors_wait_longer_than_their_stores_timeout(ranks):
+    assert ranks.run(regroup_late, 2) == [[0, 1]] * 2

@@ -46,3 +46,12 @@ def test_one_rank_per_host_warns(marker, caplog, monkeypatch):
     monkeypatch.setenv("LOCAL_RANK", "1")
     lost_hosts.report_silence({LOST: 100})
     assert not caplog.messages
+
+
+def test_a_restart_forgets_the_lost_host(marker, capsys):
+    lost_hosts.report_silence({LOST: 40})
+    with open(marker, "a") as events:
+        events.write("rank\nactive\n")
+    capsys.readouterr()
+    report_if_inactive(marker, ["torchrun"])
+    assert not capsys.readouterr().err

@@ -18,7 +18,6 @@ def step_of_save(rank, long_steps):
     callback = preemption._SaveOnNotice(control(), ExitStack())
     flow = SimpleNamespace(should_save=False)
     for step in range(1, 10):
-        callback.on_step_begin(None, None, flow)
         if (rank, step) == (1, NOTICE_STEP):
             callback()
         with mock.patch.object(preemption, "_LONG_STEP_SECONDS", -1 if rank == 0 and step in long_steps else 60):

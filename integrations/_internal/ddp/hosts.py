@@ -7,7 +7,6 @@ all ranks is changed to average gradients only within its host.
 from __future__ import annotations
 
 import logging
-from contextlib import closing
 from functools import cache, partial
 from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
@@ -20,12 +19,12 @@ from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import DDP_HOSTS
-from decent_opt.checkpoint.collect import to_all
 from decent_opt.checkpoint.layout import bare
 from decent_opt.communication import Hosts, Transport, agreement
 from decent_opt.communication.distributed import time_limit
 from decent_opt.communication.hosts import find_hosts, groups_of
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.distributed import connected
 from decent_opt.state.checksums import checksums
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.sharding import needs_closure
@@ -51,8 +50,8 @@ def choose_hosts(model: nn.Module, optimizer: Optimizer, size: int | str | None)
     """
     if size in (None, 1) or not dist.is_initialized():
         return None, {}
-    with closing(to_all(None, cpu_only=True)) as world:
-        # A rank that did not set the option answers this from its worker's configuration handshake.
+    # A rank that did not set the option answers from its worker's handshake, which does not use the control transport.
+    with connected(cpu_only=True) as world:
         with agreement(world) as fingerprint:
             fingerprint["host_size"] = repr(size)
         hosts, obstacle = _survey(world, model, optimizer, size)

@@ -29,6 +29,7 @@ from decent_opt._private_api import RECOVERY
 from decent_opt.checkpoint.disks import fetch_files, fetch_matching, listed, ranks_on_disk
 from decent_opt.checkpoint.manifest import MANIFEST, Manifest, file_checksums, read_manifest
 from decent_opt.communication import Transport, agreement, control, gather_results
+from decent_opt.communication.connect import disconnecting_on_error
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.errors import ConfigError, Disagreement
@@ -94,6 +95,7 @@ class Recovery:
 
     # -- Resuming ------------------------------------------------------------------------------------------------
 
+    @disconnecting_on_error()
     def find(self, asked: Any) -> Any:
         """Like `agree_on_resume`, but a rank that has found no checkpoint follows the others."""
         trainer = self._trainer

@@ -23,6 +23,7 @@ from decent_opt.checkpoint.disks import fetch_files, fetch_matching, files_anywh
 from decent_opt.checkpoint.files import Part, parts_in
 from decent_opt.checkpoint.manifest import MANIFEST
 from decent_opt.communication import Transport, agreement, control
+from decent_opt.communication.connect import disconnecting_on_error
 from decent_opt.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ _ACCELERATE_FILES = (
 _INCOMPLETE = f"a folder without {STATE_FILE}"
 
 
+@disconnecting_on_error()
 def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> Any:
     """Return the checkpoint to resume from for `train(resume_from_checkpoint=asked)`. This is a collective call.
 

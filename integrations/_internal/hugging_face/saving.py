@@ -15,6 +15,7 @@ from decent_opt._patching import replaced
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.communication import control
+from decent_opt.communication.connect import disconnecting_on_error
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
 
@@ -70,7 +71,8 @@ class Saving:
             raise
         except Exception as error:
             if not is_full(error, self.folder):
-                raise
+                with disconnecting_on_error():
+                    raise
             full = True
         if any(control().gather(full)):
             raise DiskFullError

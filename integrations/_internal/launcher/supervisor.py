@@ -77,10 +77,10 @@ def report_if_inactive(marker: str, command: Sequence[str], code: int | None = N
     except FileNotFoundError:
         return
     Path(marker).unlink()
-    last_lines = [unquote(event.removeprefix("last:")) for event in events if event.startswith("last:")]
-    if last_lines and last_lines[-1]:
-        print(last_lines[-1], file=sys.stderr)
-        return
+    # Ranks that torchrun has restarted no longer know of an earlier loss.
+    last = next((event for event in reversed(events) if event == "rank" or event.startswith("last:")), "")
+    if line := unquote(last.partition(":")[2]):
+        print(line, file=sys.stderr)
     missing = [event.removeprefix("missing:") for event in events if event.startswith("missing:")]
     if missing and missing[-1]:
         print(

@@ -1,4 +1,4 @@
-"""What a Trainer's save waits for on a long link does not grow with the number of ranks."""
+"""The votes of a save take few round trips with any number of ranks, and sharing their transport causes no hang."""
 
 import sys
 from collections import Counter
@@ -6,11 +6,16 @@ from contextlib import ExitStack
 from unittest import mock
 
 import pytest
+import torch
 import torch.distributed as dist
+from accelerate import Accelerator
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
-from decent_opt.communication import DistributedTransport
+from decent_opt.communication import DistributedTransport, control
 from decent_opt.communication.groups import GROUP_DESCRIPTION
+from decent_opt.errors import Disagreement, PeerLost
+from decent_opt.integrations._internal.hugging_face.saving import Saving
+from decent_opt.integrations.accelerate import prepare
 from tests.helpers.combinations import quick
 from tests.helpers.own_layout import launcher
 from tests.integrations.hugging_face import sharded_trainer as small
@@ -77,3 +82,28 @@ def test_a_save_connects_no_group_and_takes_few_round_trips(deepspeed_ranks, tmp
     few, many = found
     assert few["round trips"] > 0
     assert many["gathers"] == few["gathers"]
+
+
+def fail_while_saving(rank, folder):
+    control()
+    discarded = []
+    with pytest.raises(PeerLost if rank else PermissionError), Saving().checkpoint(folder, discarded.append):
+        mock.Mock(side_effect=None if rank else PermissionError)()
+    assert not discarded
+    return control().gather(rank)
+
+
+def test_an_error_in_one_ranks_save_reaches_the_others_at_once(deepspeed_ranks, tmp_path):
+    assert deepspeed_ranks.run(fail_while_saving, 2, (tmp_path,), timeout=60) == [[0, 1]] * 2
+
+
+def prepare_with_different_hosts(rank):
+    control()
+    model = torch.nn.Linear(4, 4)
+    config = {"algorithm": "pd"} | ({"host_size": 2} if rank else {})
+    with launched(), pytest.raises(Disagreement):
+        prepare(Accelerator(cpu=True), model, torch.optim.SGD(model.parameters(), 0.1), config=config)
+
+
+def test_ranks_with_different_options_meet_although_the_control_transport_exists(deepspeed_ranks):
+    deepspeed_ranks.run(prepare_with_different_hosts, 2, timeout=60)
