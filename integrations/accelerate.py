@@ -25,7 +25,6 @@ from torch import Tensor, nn
 
 from decent_opt._patching import in_integration
 from decent_opt.checkpoint.collect import averaged_state
-from decent_opt.communication import control
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.layers import Layers, as_layers
 from decent_opt.config.merge import merge
@@ -44,7 +43,7 @@ from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMe
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding, preparing_by_host
-from decent_opt.integrations._internal.hugging_face.workers import Workers
+from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.optim import Decentralized
 
 __all__ = ["attach_deepspeed", "averaged", "check_accelerator", "decentralized", "prepare", "shard_within_hosts"]
@@ -255,7 +254,7 @@ class _SavedState:
         self.parts.clear(folder)
 
     def _note(self, models: list[nn.Module], folder: str) -> None:
-        if not any(control().gather(self.parts.there(folder))):
+        if not on_any_rank(self.optimizer.rounds.transports, self.parts.there(folder)):
             raise ConfigError(
                 f"The folder passed to load_state must be one that save_state wrote after prepare(), got {folder!r}, "
                 f'which does not contain {self.parts.name}. Resume a plain checkpoint with algorithm="allreduce", or '

@@ -1,6 +1,11 @@
-"""Set up the workers for the Trainer and Accelerate: one per rank, or one per host with `host_size`."""
+"""Set up the workers for the Trainer and Accelerate: one per rank, or one per host with `host_size`.
+
+A framework acts on every rank, so its decisions must be agreed among all ranks, even when the workers are hosts.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -8,6 +13,7 @@ from torch.optim import Optimizer
 
 from decent_opt._private_api import DDP_HOSTS
 from decent_opt.checkpoint.layout import bare
+from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.integrations._internal.ddp.hosts import (
     DriftGuard,
@@ -63,3 +69,10 @@ class Workers:
         settle_buckets(ddp)
         wait_as_long_as(None, rounds)
         self._guard = DriftGuard(ddp, rounds)
+
+
+def on_any_rank(transports: Sequence[Transport], answer: bool) -> bool:
+    """Return whether `answer` is true on any rank that the transports reach together. This is a collective call."""
+    for transport in transports:
+        answer = any(transport.gather(answer))
+    return answer
