@@ -11,6 +11,7 @@ ranks, and a full disk ends it on all of them at the same turn.
 from __future__ import annotations
 
 import os
+import sys
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -198,6 +199,8 @@ def _write(partial: Path, chunk: _Chunk, message: memoryview) -> None:
     with partial.open("r+b") as stream:
         stream.seek(chunk.start)
         stream.write(message[_CRC_BYTES:])
+        if sys.platform == "linux":  # This starts writing to the disk, which the final fsync would otherwise wait for.
+            os.posix_fadvise(stream.fileno(), chunk.start, chunk.size, os.POSIX_FADV_DONTNEED)
 
 
 def _publish(partial: Path, folder: Path, copy: Copy) -> None:
