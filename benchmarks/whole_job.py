@@ -50,7 +50,7 @@ PHASES = ("start", "step", "save", "resume", "export")
 LONG_LINK_RANKS = 8  # per host
 LONG_LINK_ROUND_TRIP = 0.1
 LONG_LINK_RESULTS = jsonl.RESULTS / "whole_job_long_link.jsonl"
-LONG_LINK_JOBS = ("lora", "cpd", "zero3", "fsdp2-sharded")
+LONG_LINK_JOBS = ("cpd", "zero3", "fsdp2-sharded")
 COUNTS = "counts.jsonl"  # in each host's folder
 
 

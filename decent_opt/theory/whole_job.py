@@ -13,6 +13,12 @@ from decent_opt.theory.time import Job, Link
 
 COMPRESSED_AVERAGE_BITS = 4.3  # per parameter, of `worker/compressed_average.py` on two hosts
 
+# Round trips in which our control messages are awaited, from `benchmarks/whole_job.py --long-link`. A start connects
+# about four groups between the hosts, and gloo connects their ranks one after the other.
+START_ROUND_TRIPS = 70
+START_ROUND_TRIPS_PER_RANK = 7
+SAVE_ROUND_TRIPS = 45
+
 
 @dataclass(frozen=True)
 class OutsideSteps:
@@ -50,7 +56,12 @@ def outside_steps(job: Job, link: Link, method: Method, hosts: int) -> OutsideSt
         save = (remote + 1) * job.gathered_bytes
 
     rate = link.all_reduce_rate or link.rate
-    return OutsideSteps(start / rate, start / rate + read / link.rate, save / rate, save / rate + written / link.rate)
+    round_trip = 2 * link.latency if is_ours else 0.0  # The frameworks' own round trips are not known.
+    start_seconds = start / rate + (START_ROUND_TRIPS + START_ROUND_TRIPS_PER_RANK * job.workers) * round_trip
+    save_seconds = save / rate + SAVE_ROUND_TRIPS * round_trip
+    return OutsideSteps(
+        start_seconds, start_seconds + read / link.rate, save_seconds, save_seconds + written / link.rate
+    )
 
 
 def _plain_start_bytes(job: Job, method: Method, remote: float, has_loader: bool) -> float:

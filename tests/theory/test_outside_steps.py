@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 
+from benchmarks import jsonl
+from benchmarks.whole_job import LONG_LINK_RANKS, LONG_LINK_RESULTS, LONG_LINK_ROUND_TRIP
 from decent_opt.theory.methods import Method, in_layout, methods
 from decent_opt.theory.time import Job, Link
 from decent_opt.theory.whole_job import outside_steps
@@ -41,3 +43,12 @@ def test_local_steps_average_the_replicas_and_save_the_moments_of_each_worker(fa
         method for method in methods(JOB) if method.local_steps and method.options and method.family == family
     )
     assert bits(JOB, method) == pytest.approx((0, 32, average, average + 16 + 2 * 32))
+
+
+@pytest.mark.parametrize("row", jsonl.read(LONG_LINK_RESULTS), ids=lambda row: row["job"])
+def test_the_latency_of_a_start_and_a_save_is_that_of_the_benchmark(row: jsonl.Row) -> None:
+    job = Job(2 * LONG_LINK_RANKS, 1e3, 1.0, LONG_LINK_RANKS, pretrained=True)
+    method = next(method for method in methods(job) if method.is_default)
+    found = outside_steps(job, Link(1e9, LONG_LINK_ROUND_TRIP / 2), method, job.hosts)
+    assert found.start_local / 2 < row["start"]["seconds"] < 2 * found.start_local  # Engines connect 4 to 9 groups.
+    assert found.save_local == pytest.approx(row["save"]["seconds"], rel=0.3)
