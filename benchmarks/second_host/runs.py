@@ -33,7 +33,7 @@ def write_inputs(folder: Path) -> None:
         JOB.pretrained, use_cache=False, activation_function="gelu_pytorch_tanh", **data.NO_DROPOUT
     )
     model.lm_head.weight.data = model.lm_head.weight.data[splits["tokens"]]
-    model.config.vocab_size = JOB.vocabulary
+    model.config.update({"vocab_size": JOB.vocabulary, "bos_token_id": None, "eos_token_id": None})
     model.save_pretrained(folder)
     torch.save(splits, folder / "splits.pt")
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import transformers
+from safetensors.torch import load_model, save_model
 from torch import Tensor, nn
 
 from benchmarks.cluster import sent_by_this_host
@@ -55,7 +56,7 @@ def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folde
                 torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, folder / "checkpoint.pt")
     wait_for_all_hosts()
     if rank == 0:
-        model.save_pretrained(folder / "final")
+        save_model(model, folder / "model.safetensors")
     wait_for_all_hosts()
     return seconds
 
@@ -95,7 +96,8 @@ def main(settings: str, launched: str, inputs: str, output: str) -> None:
         "parameters": model.num_parameters(),
         "bits": round(8 * sent_by_this_host() / model.num_parameters(), 2),
     }
-    final = transformers.AutoModelForCausalLM.from_pretrained(folder / "final")
+    final = transformers.AutoModelForCausalLM.from_pretrained(inputs)
+    load_model(final, folder / "model.safetensors")
     row["loss"] = score(run, final, splits["validation"] if run.kind == "tune" else splits["test"][:TEST_SEQUENCES])
     if run.hosts == 1 or dist.get_rank() == 0:
         Path(output).write_text(json.dumps(row), "utf-8")

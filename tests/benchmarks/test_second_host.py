@@ -1,0 +1,87 @@
+"""The benchmark of the speed-up over one host follows its protocol."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+
+from benchmarks import jsonl
+from benchmarks.jsonl import select
+from benchmarks.second_host import plan, report, runs
+from benchmarks.second_host.protocol import ALONE, JOB, METHODS, PLAIN, Run, seconds_alone
+
+# The bits per parameter and step, and the steps that a method needs relative to plain training.
+MADE_UP = {ALONE: (0, 1), PLAIN: (16, 1), "cpd": (0.1, 1.25), "onebit": (1, 1.1), "powersgd": (1, 1.5)}
+
+
+def made_up(batch: list[Run], inputs: Path) -> list[jsonl.Row]:
+    """Return rows of a job whose best rate is outside of the first grid, and whose steps have a fixed cost."""
+    rows = []
+    for run in batch:
+        bits, factor = MADE_UP.get(run.method, (8, 1))
+        tokens = run.steps * run.hosts * run.sequences
+        loss = 9 - 0.2 * math.log2(tokens / factor) + abs(math.log2(run.lr / 1.2e-3)) / 100
+        loss += run.sequences * run.hosts / 100 * (run.sequences * run.hosts > 4) + (run.setting not in (0, 8)) / 10
+        compute = 0.2 + 0.4 * run.sequences
+        step = compute + (bits * 46 / run.mbit if run.mbit else 0)
+        times = {"seconds": run.steps * step, "cpu_seconds": run.steps * compute, "step_seconds": step}
+        sizes = {"parameters": 46 * 10**6, "bits": bits * run.steps}
+        rows.append(asdict(run) | times | sizes | {"loss": loss, "cpu": "any", "other_load": 0})
+    return rows
+
+
+@pytest.fixture(scope="module")
+def rows(tmp_path_factory: pytest.TempPathFactory) -> list[jsonl.Row]:
+    folder = tmp_path_factory.mktemp("second_host")
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(runs, "measure", made_up)
+        patches.setattr(runs, "require_comparable_times", list)
+        runs.measure_missing(folder / "runs.jsonl", lambda run: True, folder)
+    return jsonl.read(folder / "runs.jsonl")
+
+
+def test_one_hosts_time_is_interpolated_in_its_logarithm() -> None:
+    schedules = [{"steps": 4, "loss": 2.5, "seconds": 400}, {"steps": 1, "loss": 4, "seconds": 100}]
+    schedules.append({"steps": 2, "loss": 3, "seconds": 200})
+    found = [seconds_alone(loss, schedules) for loss in (5, 4, 3.5, 2.75, 2, math.nan)]
+    assert found == pytest.approx([50, 100, 100 * 2**0.5, 200 * 2**0.5, 800, 0])
+
+
+def test_tuning_finds_the_rate_the_batch_and_the_rivals_settings(rows: list[jsonl.Row]) -> None:
+    assert not plan.missing(rows)
+    assert {plan.best_lr(rows, batch) for batch in (2, 4, 8, 16)} == {4 * JOB.first_lr}
+    assert plan.batch_alone(rows) == 4
+    assert plan.run_of(rows, "powersgd", 100).setting == 8
+    trials = Counter(row["method"] for row in select(rows, kind="tune"))
+    assert trials["powersgd"] == trials["averaging"] == 3 and not any(
+        METHODS[name].config for name in trials if name != ALONE
+    )
+
+
+def test_the_best_two_of_ours_and_the_best_rival_get_three_seeds(rows: list[jsonl.Row]) -> None:
+    seeds = {runs[0]["method"]: len(runs) for runs in report.ranking(rows, 100)}
+    assert seeds.keys() == METHODS.keys()
+    assert {method for method, count in seeds.items() if count == 3} == {"cpd", "onebit", "powersgd"}
+
+
+def test_the_speed_up_counts_the_additional_steps_and_the_extrapolated_time(rows: list[jsonl.Row]) -> None:
+    one_host = JOB.steps * (0.2 + 0.4 * 4)
+    cpd, *_ = plan.timed_rows(rows, "cpd", 100)
+    assert cpd["speedup"] == pytest.approx(one_host / 1.25 / (JOB.steps * (1 + 0.046)), rel=0.01)
+    (plain,) = plan.timed_rows(rows, PLAIN, 100)
+    assert plain["speedup"] == pytest.approx(one_host / (JOB.steps * (1 + 16 * 0.46)))
+
+
+def test_the_report_shows_every_row_and_marks_what_is_missing_or_extrapolated(
+    rows: list[jsonl.Row], tmp_path: Path
+) -> None:
+    page = report.tables(rows)
+    assert "partial" not in page and page.count(" † |") == 1
+    assert "partial" in report.tables([row for row in rows if row["method"] != "cpd"])
+    report.draw(rows, tmp_path / "chart.svg")
+    chart = (tmp_path / "chart.svg").read_text("utf-8")
+    assert chart.count(">one host<") == chart.count(">cpd<") == chart.count(">DDP, bf16 traffic<") == 2
