@@ -39,6 +39,9 @@ def advice_for_run(
     is_steady = measurement.steady.steps >= _STEADY_STEPS
     costs = measurement.steady if is_steady else measurement.timed
     seconds_per_byte = measurement.bandwidth.seconds_per_byte()
+    hosts = measurement.network.machines or measurement.network.hosts
+    if is_steady and (sentence := one_host_advice(method, usage, costs, hosts, seconds_per_byte)) is not None:
+        return sentence
     # Nothing speaks for the plain engine if its bytes were not all counted, or if the run measures it anyway.
     if plain_sends_more or (_can_compare(method, usage) and Switch.COMPARE.is_on):
         if seconds_per_byte is None or not is_steady:
@@ -90,6 +93,22 @@ def plain_ddp_advice(usage: Usage, costs: Costs, seconds_per_byte: float, info: 
         return sentence
     how = "run the command without `decent-opt run`" if usage is Usage.LAUNCHER else "train without decent-opt"
     return f"{sentence}; {how}"
+
+
+def one_host_advice(
+    method: Method, usage: Usage, costs: Costs, hosts: int, seconds_per_byte: float | None
+) -> str | None:
+    """Return the advice to use one host if it would compute the batches of all hosts sooner, or else None."""
+    compute = max(0.0, costs.seconds - costs.wait_seconds - costs.codec_seconds)
+    if hosts < 2 or (1 + NEGLIGIBLE) * hosts * compute >= costs.seconds:
+        return None
+    condition = "if the model fits one host, " if method.has_weights else ""
+    sentence = (
+        f"{condition}one host with {hosts} times the gradient accumulation would probably be faster, because the "
+        f"{hosts} hosts compute only {compute / costs.seconds:.0%} of the time"
+    )
+    remedy = None if seconds_per_byte is None else _bandwidth_advice(method, usage, costs, seconds_per_byte)
+    return f"{sentence}. With all hosts, {remedy or 'use more tokens per step'}"
 
 
 def foreign_traffic_notice(replicas_option: str | None) -> str:

@@ -29,7 +29,7 @@ from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.monitoring import RoundRecord, announcements, optimizer_steps, report
 from decent_opt.monitoring.activity import ENABLED
-from decent_opt.monitoring.advice import advice
+from decent_opt.monitoring.advice import advice, one_host_advice
 from decent_opt.monitoring.engine_info import DDP, HOROVOD, HSDP, UNKNOWN, EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage
 from decent_opt.monitoring.report import RunReport
@@ -675,3 +675,22 @@ def test_the_waiting_share_agrees_with_the_clock_at_100_mbit(algorithm: str, tmp
     measured = json.loads(file.read_text())
     least, most = measured["idle_share"]
     assert least - 0.1 < measured["decent/wait_share"] < most + 0.1, measured
+
+
+@pytest.mark.parametrize(
+    ("hosts", "wait", "is_advised"),
+    [(1, 0.9, False), (2, 0.09, False), (2, 0.12, True), (4, 0.25, False), (4, 0.4, True)],
+)
+def test_one_host_is_advised_if_it_would_compute_all_batches_sooner(hosts: int, wait: float, is_advised: bool) -> None:
+    costs = Costs(steps=1, seconds=0.1 + wait, wait_seconds=wait, sent_bytes=1000, plain_bytes=8000)
+    sentence = one_host_advice(Method("allreduce", 4), Usage.LAUNCHER, costs, hosts, None)
+    assert (sentence is not None) == is_advised
+    if is_advised:
+        assert sentence.startswith(f"one host with {hosts} times the gradient accumulation would probably be faster")
+        sharded = one_host_advice(Method("allreduce", 4, has_weights=True), Usage.LAUNCHER, costs, hosts, wait / 1000)
+        assert sharded.startswith("if the model fits one host") and "With all hosts, bandwidth limits" in sharded
+
+
+def test_a_run_that_mostly_waits_is_told_of_one_host(capsys: pytest.CaptureFixture[str]) -> None:
+    Simulated().train(50, compute=0.1, wait=0.3)
+    assert "advice: one host with 2 times the gradient accumulation would probably be faster" in lines(capsys)[-1]
