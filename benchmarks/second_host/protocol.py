@@ -57,7 +57,7 @@ class Method:
 _RIVALS_DDP = "gradient_as_bucket_view=true,init_sync=false"
 METHODS = {
     PLAIN: Method("DDP, bf16 traffic", hook=f"ddp-bf16:{_RIVALS_DDP}"),
-    "accumulate": Method("DDP, bf16 traffic, accumulating 4", hook=f"ddp-bf16:{_RIVALS_DDP}", accumulate=4),
+    "accumulate": Method("DDP, bf16, accumulating 4", hook=f"ddp-bf16:{_RIVALS_DDP}", accumulate=4),
     "powersgd": Method("PowerSGD, rank {}", hook=f"powersgd:rank={{}},{_RIVALS_DDP}", settings=(2, 8, 32)),
     "averaging": Method("Model averaging, period {}", hook="averager:period={}", settings=(8, 32, 64)),
     "allreduce": Method("`allreduce` (default)", {"algorithm": "allreduce"}),

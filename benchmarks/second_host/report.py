@@ -59,7 +59,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     """Save a panel per bandwidth, with a bar per method and a line at one host."""
     figure = Figure(figsize=(10, 4.6))
     # The rounding errors of an automatic layout could change the file's element IDs.
-    figure.subplots_adjust(left=0.225, right=0.99, bottom=0.16, top=0.83, wspace=0.9)
+    figure.subplots_adjust(left=0.235, right=0.99, bottom=0.16, top=0.83, wspace=0.9)
     figure.suptitle("How much sooner do two hosts reach the same loss than one?", fontweight="bold")
     caption = (
         "Blue: decent-opt. Gray: torch alone. Whole runs of distilgpt2 on CPUs. Lines: three seeds. † Extrapolated."

@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 SILENT_SECONDS = 35.0  # two unanswered probes
 _HOW_TO_RESUME = (
-    "stop it on all hosts, restart or replace the lost one, and launch it again to resume from the last checkpoint. "
+    "restart or replace that host, and launch the job again on all hosts to resume from the last checkpoint. "
     'See "Survive a lost host" in docs/checkpoint.md.'
 )
 
@@ -34,7 +34,7 @@ def report_silence(seconds: Mapping[str, float]) -> None:
     if overdue := {host: silence for host, silence in seconds.items() if silence >= _due.get(host, SILENT_SECONDS)}:
         logger.warning(
             "decent-opt: %s has not answered for %.0f s, so it is down or the network is. It may return before a "
-            "timeout. If the job cannot continue without it, %s",
+            "timeout. If the job cannot continue without it, stop the job, %s",
             " and ".join(overdue),
             min(overdue.values()),
             _HOW_TO_RESUME,
