@@ -9,6 +9,8 @@ import time
 import trl.trainer.utils  # noqa: F401
 from transformers import DefaultFlowCallback
 
+from decent_opt.recipes.support import preemption
+
 
 def give_notice(self, args, state, control, **others):
     if state.global_step + 1 == step:
@@ -21,6 +23,7 @@ if __name__ == "__main__":
     for name, module in list(sys.modules.items()):
         if name.startswith("trl.") and "_use_triton" in vars(module):
             module._use_triton = lambda device: False
+    preemption._LONG_STEP_SECONDS = 3600  # The saved step must not depend on the machine's load.
     torchrun = os.getppid()
     step = int(sys.argv[1])
     DefaultFlowCallback.on_step_begin = give_notice
