@@ -14,21 +14,48 @@ import os
 import shutil
 import sys
 import tempfile
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
+from transformers import AutoTokenizer, GPT2LMHeadModel
 
-from benchmarks import jsonl, real_models, torchrun
+from benchmarks import jsonl, torchrun
 from benchmarks.cluster import Cluster, why_not
 from benchmarks.markdown import markdown
 from benchmarks.sft.rank import multiply, take_gpu_code_paths
+from benchmarks.time_to_quality.data import NO_DROPOUT
+from decent_opt.recipes.support.text import batch, load_corpus
 
 RESULTS = jsonl.RESULTS / "inexact_resume.jsonl"
-TASK = replace(real_models.TASKS["finetune"], steps=100, eval_tokens=4096)
+MODEL = "distilbert/distilgpt2"
+HOSTS = 2
+STEPS = 100
+SEQUENCES = 2  # per host and step
+CONTEXT = 64
+HELD_OUT_TOKENS = 4096
+TIME_LIMIT = 8 * 3600.0
 RATES = (1e-6, 2e-5)
+
+
+def load(seed: int) -> tuple[Any, Tensor, Tensor]:
+    """Return the model, the batches (hosts, steps, sequences, context) and the held-out windows."""
+    torch.manual_seed(seed)
+    corpus = load_corpus(tokenizer=AutoTokenizer.from_pretrained(MODEL))
+    model = GPT2LMHeadModel.from_pretrained(MODEL, use_cache=False, **NO_DROPOUT).train()
+    windows = corpus.validation_windows(CONTEXT, HELD_OUT_TOKENS, HOSTS)
+    drawn = [
+        batch(corpus.shard(host, HOSTS), seed, host, step, SEQUENCES, CONTEXT)
+        for host in range(HOSTS)
+        for step in range(STEPS)
+    ]
+    batches = torch.stack(drawn).unflatten(0, (HOSTS, STEPS))
+    # Keeping only the tokens that occur halves the cost of distilgpt2.
+    used = torch.cat([batches.flatten(), windows.flatten()]).unique()
+    model.lm_head.weight.data = model.lm_head.weight.data[used]
+    return model, torch.searchsorted(used, batches), torch.searchsorted(used, windows)
 
 
 def run_rank(rate: float, seed: int, resumes: bool) -> None:
@@ -40,17 +67,17 @@ def run_rank(rate: float, seed: int, resumes: bool) -> None:
     operators.impl("mm", multiply, "CPU")
     operators.impl("addmm", lambda bias, left, right: bias + multiply(left, right), "CPU")
     torch.set_flush_denormal(True)
-    model, batches, windows = real_models.load(TASK, seed)
+    model, batches, windows = load(seed)
     model.config.vocab_size = len(model.lm_head.weight)
     losses = []
 
     class Evaluation(TrainerCallback):
         @torch.no_grad()
         def on_train_begin(self, *_: Any, **__: Any) -> None:
-            ids = windows.chunk(TASK.workers)[dist.get_rank()]
+            ids = windows.chunk(HOSTS)[dist.get_rank()]
             loss = model(ids, labels=ids).loss
             dist.all_reduce(loss)
-            losses.append(float(loss) / TASK.workers)
+            losses.append(float(loss) / HOSTS)
 
         on_train_end = on_train_begin
 
@@ -58,11 +85,11 @@ def run_rank(rate: float, seed: int, resumes: bool) -> None:
     zero = {"stage": 3, "reduce_bucket_size": 10**7, "overlap_comm": False}
     arguments = TrainingArguments(
         "out",
-        max_steps=TASK.steps,
-        save_steps=TASK.steps // 2,
-        warmup_steps=TASK.steps // 10,
+        max_steps=STEPS,
+        save_steps=STEPS // 2,
+        warmup_steps=STEPS // 10,
         learning_rate=rate,
-        per_device_train_batch_size=TASK.sequences,
+        per_device_train_batch_size=SEQUENCES,
         bf16=True,
         seed=seed,
         disable_tqdm=True,
@@ -70,7 +97,7 @@ def run_rank(rate: float, seed: int, resumes: bool) -> None:
     )
     data: Any = [{"input_ids": ids, "labels": ids} for ids in batches.flatten(0, 2)]
     trainer = Trainer(model.bfloat16(), arguments, train_dataset=data, callbacks=[Evaluation()])
-    trainer.train(resume_from_checkpoint=f"out/checkpoint-{TASK.steps // 2}" if resumes else None)
+    trainer.train(resume_from_checkpoint=f"out/checkpoint-{STEPS // 2}" if resumes else None)
     Path("losses.json").write_text(json.dumps(losses), "utf-8")
     dist.destroy_process_group()
 
@@ -78,16 +105,16 @@ def run_rank(rate: float, seed: int, resumes: bool) -> None:
 def measure(rate: float, seed: int) -> dict[str, float]:
     """Return the held-out losses of the uninterrupted job and of the recovered one."""
     prefix = [*torchrun.LAUNCHER, "--config", '{"recovery": true}', "--"]
-    real_models.load(TASK, seed)  # The emulated hosts cannot download.
+    load(seed)  # The emulated hosts cannot download.
     losses = []
-    with tempfile.TemporaryDirectory() as folder, Cluster(TASK.workers, name=f"do{os.getpid()}i") as cluster:
-        disks = [Path(tempfile.mkdtemp(dir=folder)) for _ in range(TASK.workers)]
+    with tempfile.TemporaryDirectory() as folder, Cluster(HOSTS, name=f"do{os.getpid()}i") as cluster:
+        disks = [Path(tempfile.mkdtemp(dir=folder)) for _ in range(HOSTS)]
         for launch in ("start", "resume"):
             program = ["-m", "benchmarks.inexact_resume", str(rate), str(seed), launch]
             hosts = [
                 torchrun.start(cluster, i, disk, prefix, program, HF_HUB_OFFLINE="1") for i, disk in enumerate(disks)
             ]
-            if not torchrun.succeed(hosts, real_models.TIME_LIMIT):
+            if not torchrun.succeed(hosts, TIME_LIMIT):
                 raise SystemExit("inexact_resume: a job has failed; its output is above")
             losses += json.loads((disks[0] / "losses.json").read_text("utf-8"))
             shutil.rmtree(disks[1] / "out")

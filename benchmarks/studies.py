@@ -32,7 +32,7 @@ from benchmarks.time_to_quality.protocol import EVALUATIONS, JOBS, PLAIN, RESULT
 from benchmarks.workers import ALLREDUCE, RATES, Case
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.theory.evidence import Study, studies
-from decent_opt.theory.methods import CYCLIC, quantized_key
+from decent_opt.theory.methods import CPD, CYCLIC, quantized_key
 from decent_opt.theory.time import steps_to_equal_loss
 
 OUTPUT = Path(__file__).resolve().parents[1] / "decent_opt" / "theory" / "studies.json"
@@ -176,15 +176,17 @@ def blocks() -> Iterator[Run]:
 
 
 def time_to_quality() -> Iterator[Run]:
-    """Yield the runs of `time_to_quality`, except `cpd` and `blocks`, which the planner offers with other options."""
+    """Yield the runs of `time_to_quality`, except `blocks`, which the planner offers with other options."""
     kinds = {"finetune": "masked tokens", "classify": TOPICS, "scratch": TEXT}
     names = {
         PLAIN: (DDP, 1),
         "ddp-bf16": ("bf16", 1),
         "powersgd-4": ("powersgd", 1),
         "allreduce": (quantized_key(4), 1),
+        "bits2": (quantized_key(2), 1),
         "sparse": (CYCLIC, 1),
         "onebit": ("common", 1),
+        "cpd": (CPD, 8),
         "pd": ("parameters", 8),
     }
     for row in jsonl.read(RESULTS):
@@ -198,6 +200,20 @@ def time_to_quality() -> Iterator[Run]:
             curve = [score["loss"] for score in row["validation"]]
             gap = curve[EVALUATIONS // job.hosts - 1] - curve[-1]
             yield Run(task, ALONE, 1, row["seed"], row["test"]["loss"] + gap, RESULTS.name)
+
+
+def onebit_from_scratch() -> Iterator[Run]:
+    """Yield the runs of `onebit_scratch.py` on more workers than its job has, with the plain run of the same batch."""
+    job = JOBS["scratch"]
+    file = "onebit_scratch.jsonl"
+    for row in jsonl.select(jsonl.read(jsonl.RESULTS / file), corrections=True):
+        if row["workers"] > job.hosts:
+            plain = jsonl.find(
+                jsonl.read(RESULTS), {"kind": "quality", "job": "scratch", "method": PLAIN, "seed": row["seed"]}
+            )
+            task = Task(TEXT, "adamw", False, plain["parameters"], job.steps, row["workers"])
+            yield Run(task, "common", 1, row["seed"], row["test_loss"], file)
+            yield Run(task, DDP, 1, row["seed"], plain["test"]["loss"], file)
 
 
 def fitted(runs: list[Run]) -> list[Study]:
@@ -230,7 +246,7 @@ def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
 
 
 def main() -> None:
-    readers = (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks, time_to_quality)
+    readers = (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks, time_to_quality, onebit_from_scratch)
     runs = [run for read in readers for run in read()]
     found = merged(studies(), fitted(runs))
     OUTPUT.write_text("[\n" + ",\n".join(json.dumps(vars(study)) for study in found) + "\n]\n", "utf-8")

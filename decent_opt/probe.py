@@ -31,6 +31,7 @@ from decent_opt.compression import make_compressor
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.errors import ConfigError
 from decent_opt.theory.plan import plan
+from decent_opt.theory.soonest import soonest
 from decent_opt.theory.time import Job, Link, Processor
 from decent_opt.topology import make_topology
 
@@ -161,8 +162,10 @@ def report(found: Measurement, job: Job, device: torch.device, explain: bool = F
         crowd = max(1.0, int(os.environ.get("LOCAL_WORLD_SIZE", "1")) / (os.cpu_count() or 1))
     else:
         memory = torch.cuda.get_device_properties(device).total_memory
-    rows = plan(job, link, Processor(nbytes / found.copy, crowd, memory), found.codec / found.copy)
-    show(rows, job, memory, explain=explain)
+    processor = Processor(nbytes / found.copy, crowd, memory)
+    sign_codec = found.codec / found.copy
+    rows = plan(job, link, processor, sign_codec)
+    show(rows, job, memory, explain=explain, choice=soonest(rows, job, link, processor, sign_codec))
 
 
 if __name__ == "__main__":

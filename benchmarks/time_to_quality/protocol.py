@@ -133,6 +133,7 @@ def methods_of(job: Job) -> dict[str, Method]:
     ours = {
         "allreduce": Method("`allreduce` (default)", {"algorithm": "allreduce"}),
         "allreduce-accumulate": Method("`allreduce`, accumulating 4", {"algorithm": "allreduce"}, accumulate=4),
+        "bits2": Method("`allreduce`, 2 bits", {"algorithm": "allreduce", "bits": 2}),
         "sparse": Method("`sparse`", {"algorithm": "sparse"}),
         "onebit": Method("`onebit`", {"algorithm": "onebit"}, timed_steps=88),  # Its first 64 steps block.
         "cpd": Method("`cpd`", {"algorithm": "cpd"}),

@@ -33,3 +33,10 @@ def in_bytes(count: float) -> str:
             return f"{count:.3g} {unit}"
         count /= 1000
     return f"{count:.4g} TB"
+
+
+def parameter_count(number: float) -> str:
+    """Return a number of parameters, such as 8.03B, 18.5M or 416K."""
+    if number >= 1e9:
+        return f"{rounded(number / 1e9, 3)}B"
+    return f"{rounded(number / 1e6, 3)}M" if number >= 1e6 else f"{rounded(number / 1e3, 3)}K"

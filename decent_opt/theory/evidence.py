@@ -109,6 +109,20 @@ def studies_at(method: str, period: int) -> list[Study]:
     return [study for study in found if study.period == tested]
 
 
+def worst_study(job: Job, method: str, period: int, workers: int) -> Study | None:
+    """Return the comparable study in which a method needed the most steps, or None if there is none.
+
+    A study is comparable if it has the job's optimizer, and fine-tunes if the job does. Studies count up to the job's
+    number of workers, rounded up to one that was tested. Beyond twice the largest such number, none does.
+    """
+    kind = (method, period, job.optimizer, job.pretrained)
+    found = [study for study in studies() if (study.method, study.period, study.optimizer, study.pretrained) == kind]
+    if not any(workers <= 2 * study.workers for study in found):
+        return None
+    most_workers = min((study.workers for study in found if study.workers >= workers), default=workers)
+    return max((study for study in found if study.workers <= most_workers), key=lambda study: study.factor)
+
+
 def growth(found: Sequence[Study]) -> float | None:
     """Return the steepest slope of log(factor) against the period in any task, or None if none has two periods."""
     series = defaultdict[tuple[object, ...], list[Study]](list)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, SPARSE_EXCHANGE, slow_exchange
+from decent_opt.config.default_exchange import CPD_EXCHANGE, DEFAULT_EXCHANGE, SPARSE_EXCHANGE, slow_exchange
 from decent_opt.theory import host_memory, memory
 from decent_opt.theory.collectives import Group
 from decent_opt.theory.message_sizes import gradient_bits, to_other_hosts
@@ -38,6 +38,9 @@ QUANTIZED_BITS = (4, 3, 2)
 DEFAULT_BITS = 4
 LOSSLESS = "allreduce, lossless"
 CYCLIC = "cyclic"  # the key of the preset `sparse`, because the studies' "sparse" is a variant of the 1-bit sync
+
+CPD = "cpd"  # the key of the preset, whereas the studies' "signs" also corrects Adam's second moment
+PRESET_BITS = 2
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
@@ -146,6 +149,12 @@ class Method:
         return self.options.get("bits") == DEFAULT_BITS and (self.caches_on_host or not self.sharded)
 
     @property
+    def is_preset(self) -> bool:
+        """Whether it changes the training with no more than a method's name, or with `bits`, as in the benchmarks."""
+        keys = (quantized_key(PRESET_BITS), CYCLIC, CPD)
+        return "cache_device" not in self.options and (self.key in keys or (self.key, self.period) == ("common", 1))
+
+    @property
     def kind(self) -> str:
         """The method that this is a variant of. The plan shows the best variant of each."""
         return "allreduce" if self.quantized and not self.is_sparse else self.key
@@ -192,8 +201,8 @@ def leaving(topology: str, workers: int, group: int) -> float:
         return 2 * group * (workers - group) / workers
     if topology == "auto" and workers <= 5:
         return group * (workers - group)
-    if workers == 2:
-        return 1
+    if workers <= 2:
+        return workers - 1
     if topology == ONE_PEER:  # to the peer at distance 1, then 2, 4, ...
         hops = [2**power for power in range((workers - 1).bit_length())]
         return sum(min(hop, group, workers - hop) for hop in hops) / len(hops)
@@ -259,7 +268,7 @@ def _layout_memory(job: Job, method: Method) -> float:
 def _for_trainer(found: list[Method]) -> Iterator[Method]:
     """Adapt the methods to a Trainer, which groups ranks by `host_size` and then needs one of torch's optimizers."""
     for method in found:
-        if method.mixes == "ranks" or not method.options or method.quantized:
+        if method.mixes == "ranks" or not method.options or method.quantized or method.key == CPD:
             yield method
         elif not method.local_adamw:
             shards = {"shard_state": True} if method.sharded else {}
@@ -404,8 +413,8 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
         period = f", period {parts}" if parts > 1 else ""
         in_parts = {"period": parts, "parts": parts} if parts > 1 else {}
         sent = leaving(DEFAULT_EXCHANGE["topology"], workers, group) * job.nbytes / 32
-        yield Method(
-            f"cpd{period}",
+        gossip = Method(
+            f"cpd, period {parts}",
             Exchange(sent, 1, cpd_codec * held / job.nbytes, "hides", parts, in_step=in_step),
             memory.signs(held, neighbours(DEFAULT_EXCHANGE["topology"], workers)),
             "signs",
@@ -413,6 +422,9 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
             parts,
             mixes,
         )
+        yield gossip
+        if parts == CPD_EXCHANGE["parts"] and group == 1:  # The preset makes each host one worker.
+            yield replace(gossip, name="cpd", key=CPD, options={"algorithm": "cpd"})
         sent = leaving("common", workers, group) * job.nbytes / 32 * memory.sign_bits(adam)
         yield Method(
             f"onebit{period}",

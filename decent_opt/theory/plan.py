@@ -1,7 +1,7 @@
 """Estimate the step time, traffic and memory of each method for a job.
 
-`methods` lists the candidates, `evidence` has the measured losses, and `recommendation` decides. The formulas are in
-`time`, `message_sizes`, `memory`, `host_memory` and `overhead`.
+`methods` lists the candidates, `evidence` has the measured losses, and `recommendation` and `soonest` decide. The
+formulas are in `time`, `message_sizes`, `memory`, `host_memory` and `overhead`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CO
     baseline. Sharding across hosts is planned, at every number of bits, if the job must shard or the default does not
     fit with DDP.
     """
-    rows = [_row(job, link, processor, method) for method in methods(job, sign_codec)]
+    rows = [row_of(job, link, processor, method) for method in methods(job, sign_codec)]
     if any(row.method.is_default and not (row.method.sharded or row.too_large) for row in rows):
         rows = [row for row in rows if not row.method.cached]
     if not processor.is_gpu:
@@ -103,7 +103,7 @@ def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method
     return best.method.name, own.to_loss / best.to_loss
 
 
-def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
+def row_of(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     """Return a method's estimates, with `to_loss` still in seconds per step of DDP."""
     run = _as_run(job, method)
     rate = link.all_reduce_rate or link.rate

@@ -1,6 +1,6 @@
 """Decide from the planner's estimates between the default of `decent-opt run` and plain training.
 
-Methods that change the training are never recommended, because their loss was measured only on small models.
+`soonest` then compares the result with fewer hosts, and with the methods that change the training.
 """
 
 from __future__ import annotations
@@ -82,12 +82,14 @@ class Row:
 
 
 class Verdict(str, Enum):
-    """What the estimates say about the default."""
+    """What the estimates say about the default. Only `soonest` finds fewer hosts or another method."""
 
     DEFAULT = "default"
     PLAIN = "plain"
     UNDECIDED = "undecided"
     NOTHING_FITS = "nothing fits"
+    FEWER_HOSTS = "fewer hosts"
+    OTHER_METHOD = "other method"
 
 
 def verdict(rows: Sequence[Row]) -> Verdict:

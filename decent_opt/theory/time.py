@@ -247,6 +247,10 @@ class Link:
         sockets = min(payload, SOCKETS)
         return cls(sockets, latency, payload if rdma else sockets, inside, trees)
 
+    def bus(self, gpus: int) -> Link:
+        """Return the link between the GPUs of a single host. NCCL uses its bus, and gloo shares its sockets."""
+        return Link(min(self.inside, SOCKETS / gpus), self.latency, self.inside, self.inside)
+
 
 @dataclass(frozen=True)
 class Processor:

@@ -71,7 +71,8 @@ RECIPES = {
         [f"{TORCHRUN} sft.py --data chats.jsonl --decent_opt allreduce --output_dir runs/sft"],
         ["data/sample_chats.jsonl", *ZERO, *SFT_CONFIGS, *LAUNCH],
         jobs=[
-            _job(f"sft_{name}") for name in ("135m_laptop", "8b_lora", "8b_zero3", "8b_sparse", "1.7b_cpd", "72b_zero3")
+            _job(f"sft_{name}")
+            for name in ("135m_laptop", "8b_lora", "8b_zero3", "8b_sparse", "8b_cpd", "1.7b_cpd", "72b_zero3")
         ],
     ),
     "dpo": Recipe(

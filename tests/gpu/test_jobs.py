@@ -25,7 +25,11 @@ from tests.recipes.small_jobs import JOBS, SAVED_STEP, STEPS, copy_small_job
 pytestmark = [pytest.mark.gpu, pytest.mark.long, pytest.mark.timeout(900)]
 emulated = pytest.mark.emulated
 
-WITH_LOCAL_PEERS = ("sft_8b_sparse", "sft_72b_zero3")  # one job per engine; the others have one rank per host
+WITH_LOCAL_PEERS = (
+    "sft_8b_sparse",
+    "sft_8b_cpd",
+    "sft_72b_zero3",
+)  # one job per layout; the others have one rank per host
 IN_GPU_SUITE = ("sft_8b_sparse", "sft_8b_lora")
 
 

@@ -23,6 +23,8 @@ from decent_opt.recipes.support import job_model
 from decent_opt.recipes.support.catalogue import HERE
 from decent_opt.recipes.support.job_checks import check_training_options
 from decent_opt.recipes.support.job_file import JobParser, parse_job
+from decent_opt.theory.evidence import worst_study
+from decent_opt.theory.time import Job
 from tests.recipes.sft_runs import ALPACA
 from tests.recipes.small_jobs import JOBS
 from tests.recipes.toys import chat_tokenizer, write_chat_model, write_lines
@@ -71,7 +73,8 @@ def test_the_header_plans_this_job_and_it_fits(name: str) -> None:
     is_sharded = "fsdp" in job or "deepspeed" in job
     assert job["decent_opt"].get("recovery") or job["use_cpu"]
     method = DecentConfig.load(job["decent_opt"]).model_copy(update={"host_size": None, "recovery": False})
-    rows = [row for row in planned["rows"] if row["layout"] == ("fully sharded" if is_sharded else "replicated")]
+    layout = "host shards" if job["decent_opt"]["algorithm"] == "cpd" else "fully sharded"
+    rows = [row for row in planned["rows"] if row["layout"] == (layout if is_sharded else "replicated")]
     row = next(
         row for row in rows if row["config"] and DecentConfig.load(row["config"]).model_dump() == method.model_dump()
     )
@@ -79,6 +82,12 @@ def test_the_header_plans_this_job_and_it_fits(name: str) -> None:
     if job.get("use_cpu"):
         assert 2 * row["gpu_memory_bytes"] < 8e9  # half of the laptop's memory
         return
+
+    if (fewest := planned["ways"]["fewest_hosts"]) is not None:
+        nearest = row["nearest_run"]
+        study = worst_study(Job(**planned["job"]), nearest["method"], nearest["period"], 2)
+        steps = max(1.0, study.factor) if row["changes_training"] else 1.0
+        assert 1.2 * steps * row["seconds_per_step"] < fewest["seconds_per_step"]
 
     hosts, gpus, gpu_gb, rate, host_gb = map(int, re.findall(r"\d+", header.cluster))
     by_hand, by_slurm = sorted(starts)

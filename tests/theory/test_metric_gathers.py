@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 from decent_opt.cli import app
 from decent_opt.theory.methods import SIGN_CODEC, methods
-from decent_opt.theory.plan import _row
+from decent_opt.theory.plan import row_of
 from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, Job, Link, Processor
 
 LATENCY = 0.05
@@ -31,14 +31,14 @@ LORA = "plan --parameters 8.2B --lora 16 --tokens 49152 --micro-batch 1536 --hos
 def test_every_method_waits_for_trls_metrics(trl, per_micro_batch, cluster, processor, hops):
     job = replace(JOB, **cluster)
     for method in methods(job, SIGN_CODEC):
-        without, with_trl = (_row(one, LINK, processor, method).seconds for one in (job, replace(job, trl=trl)))
+        without, with_trl = (row_of(one, LINK, processor, method).seconds for one in (job, replace(job, trl=trl)))
         gathers = 16 * per_micro_batch - (trl == "dpo" and method.period == 1)  # DPO has no labels to count.
         assert with_trl - without == pytest.approx(gathers * hops * LATENCY), method.name
 
 
 def test_the_trainer_gathers_once_per_step():
     ddp = next(method for method in methods(JOB, SIGN_CODEC) if method.key == "ddp")
-    without, with_trainer = (_row(replace(JOB, trainer=used), LINK, GPU, ddp).seconds for used in (False, True))
+    without, with_trainer = (row_of(replace(JOB, trainer=used), LINK, GPU, ddp).seconds for used in (False, True))
     assert with_trainer - without == pytest.approx(LATENCY)
 
 

@@ -97,7 +97,7 @@ def test_steps_to_equal_loss_are_those_of_ddp_and_of_one_worker_alone_at_the_end
 SPEEDS = Path(__file__).parents[2] / "benchmarks" / "results" / "speed.jsonl"
 BENCHMARKED = {
     "onebit": "onebit",
-    "cpd": "cpd",
+    "cpd": "cpd, period 1",
     "cpd:period=2,parts=2": "cpd, period 2",
     "cpd:period=4,parts=4": "cpd, period 4",
     "pd": "pd, period 8",

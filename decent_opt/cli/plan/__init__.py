@@ -13,7 +13,7 @@ from decent_opt.errors import ConfigError
 
 
 def plan(*args: Any, **kwargs: Any) -> None:
-    """Estimate whether decent-opt speeds up your job, and by how much.
+    """Estimate the soonest way to finish your job: how many hosts, and which method.
 
     \b
     decent-opt plan --parameters 8B --gpu h100 --tokens 1M \\
@@ -26,6 +26,7 @@ def plan(*args: Any, **kwargs: Any) -> None:
     from decent_opt.cli.plan.job import read_scenario
     from decent_opt.cli.plan.output import as_data, show, show_command, wrapped, write_row
     from decent_opt.theory.plan import plan as ranked
+    from decent_opt.theory.soonest import soonest
 
     options = Options(*args, **kwargs)
     try:
@@ -33,32 +34,40 @@ def plan(*args: Any, **kwargs: Any) -> None:
         job = scenario.job
         processor = scenario.processor
         rows = ranked(job, scenario.link, processor)
+        choice = soonest(rows, job, scenario.link, processor)
 
         count = len(rows)
         places = Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True)
-        place = 1 if options.row is None else int(places.read(options.row))
+        row = choice.best.row if options.row is None else rows[int(places.read(options.row)) - 1]
         written = []
         if options.picture is not None:
             from decent_opt.cli.plan.plot import draw  # imports matplotlib
 
             written.append(draw(replace(job, single_host=False), scenario.link_of, processor, options.picture))
         if options.write is not None:  # last, because a file that is left behind would make the corrected command fail
-            written.append(write_row(rows[place - 1], options.write, job.trainer or job.uses_zero))
+            written.append(write_row(row, options.write, job.trainer or job.uses_zero))
     except ConfigError as error:
         typer.echo(wrapped(f"decent-opt: {error}"), err=True)
         raise typer.Exit(2) from None
     if warning := unit_warning(scenario.micro_tokens):
         typer.echo(wrapped(warning), err=True)
     if options.as_json:
-        typer.echo(json.dumps(as_data(rows, job), indent=2))
+        typer.echo(json.dumps(as_data(rows, job, choice), indent=2))
     else:
         show(
-            rows, job, processor.memory, options.show_all, scenario.assumptions, processor.host_memory, options.explain
+            rows,
+            job,
+            processor.memory,
+            options.show_all,
+            scenario.assumptions,
+            processor.host_memory,
+            options.explain,
+            choice,
         )
         if not options.show_all:
             typer.echo(f"--all lists all {count} rows with their numbers, and --row N prints the command of one.")
         if options.row is not None and options.write is None:
-            show_command(rows[place - 1], rows, job)
+            show_command(row, rows, job)
     for sentence in written:
         typer.echo(sentence, err=options.as_json)
 

@@ -13,7 +13,7 @@ from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN
 from decent_opt.integrations._internal.launcher.comparison import CERTAIN_GAIN, CLEAR_GAIN, PLAIN_STEPS
 from decent_opt.theory import message_sizes
 from decent_opt.theory.host_memory import SLAB, cache_budget
-from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, MEGATRON_INSTANCES, SHARDED_DDP, Method, methods
+from decent_opt.theory.methods import BF16_HOOK, CPD, DEFAULT_BITS, MEGATRON_INSTANCES, SHARDED_DDP, Method, methods
 from decent_opt.theory.plan import memory_per_gpu, memory_per_host, missing_resources, split_micro_batches
 from decent_opt.theory.recommendation import (
     ERROR,
@@ -75,7 +75,7 @@ def _config_flag(method: Method, always: bool) -> str:
         needed = {name: value for name, value in method.options.items() if implied.get(name) != value}
         options = {"algorithm": "allreduce"} | needed if always else needed
     else:
-        options = method.options | ({"host_size": "auto"} if method.mixes == "hosts" else {})
+        options = method.options | ({"host_size": "auto"} if method.mixes == "hosts" and method.key != CPD else {})
     if not options:
         return ""
     if options.keys() == {"algorithm"}:

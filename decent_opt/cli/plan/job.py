@@ -26,7 +26,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.theory.plan import micro_batches
 from decent_opt.theory.plan import plan as ranked
 from decent_opt.theory.recommendation import default_row
-from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, SOCKETS, Job, Link, Processor
+from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, Job, Link, Processor
 from decent_opt.theory.workload import UTILIZATION, Gpu, ModelShape
 
 ONE_MACHINE = 126e9  # bits per second each way between GPUs on 16 lanes of PCIe 3.0; NVLink has more
@@ -64,7 +64,9 @@ def read_scenario(options: Options) -> Scenario:
         inside = card.interconnect if card else "pcie" if bits is None and per_host == 1 else "nvlink"
     rdma = _has_rdma(options.network, bits) and on_gpu
     link_of = _links(options.latency, inside, rdma, on_gpu)
-    link = _bus(link_of(ONE_MACHINE), ranks, on_gpu) if bits is None else link_of(bits)
+    link = link_of(bits or ONE_MACHINE)
+    if bits is None and on_gpu:
+        link = link.bus(ranks)
     processor = _processor(card, options.memory, on_gpu)
     if options.host_memory is not None:
         processor = replace(processor, host_memory=ask.HOST_MEMORY.read(options.host_memory))
@@ -273,10 +275,3 @@ def _links(latency: str | None, inside: str, rdma: bool, on_gpu: bool) -> Callab
     known = INSIDE.get(normalized("inside", inside))
     between_gpus = LINK_SHARE * ask.INSIDE.read(inside) / 8 if known is None else known
     return lambda bits: Link.nominal(bits, seconds, between_gpus, rdma, trees=on_gpu)
-
-
-def _bus(link: Link, ranks: int, on_gpu: bool) -> Link:
-    """Return the link between the ranks of a single host. NCCL uses its bus, and gloo shares its sockets."""
-    if not on_gpu:
-        return link
-    return Link(min(link.inside, SOCKETS / ranks), link.latency, link.inside, link.inside)

@@ -7,6 +7,7 @@ import math
 import shlex
 import textwrap
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,6 @@ from rich.table import Table
 from decent_opt.cli.plan.advice import (
     ENGINES,
     WIDTH,
-    answer,
     command,
     comparison,
     comparison_cost,
@@ -39,7 +39,8 @@ from decent_opt.cli.plan.advice import (
     ways_to_fit,
     weight_range,
 )
-from decent_opt.cli.tables import in_bytes, rounded
+from decent_opt.cli.plan.verdict import costs, headline, on_hosts, verdict_of
+from decent_opt.cli.tables import in_bytes, parameter_count, rounded
 from decent_opt.config.sources import VARIABLE, short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.theory.evidence import FAR, OTHER, studies_at
@@ -55,6 +56,7 @@ from decent_opt.theory.recommendation import (
     own_baseline,
     verdict,
 )
+from decent_opt.theory.soonest import Choice, Way
 from decent_opt.theory.time import Job
 
 OPTIMIZERS = {"adamw": "AdamW", "sgd": "SGD", "muon": "Muon"}
@@ -68,6 +70,7 @@ def show(
     notes: Sequence[str] = (),
     host_memory: float = math.inf,
     explain: bool = False,
+    choice: Choice | None = None,
 ) -> None:
     """Print the recommendation, its command and a table of the estimates.
 
@@ -77,24 +80,31 @@ def show(
         notes: The caller's own assumptions.
         host_memory: The free bytes of one host.
         explain: Whether to add the assumptions, and the faster methods that change the training.
+        choice: The result of `soonest`. Without it, the first row is recommended.
     """
     best = rows[0]
+    choice = choice or _first_row(rows, job)
+    is_first_row = choice.best.row is best
     explain = explain or show_all
-    _say(answer(rows, job))
-    if (line := _recommended_command(rows, job)) is not None:
+    _say(headline(choice, rows))
+    if (line := _recommended_command(choice, rows)) is not None:
         typer.echo(textwrap.indent(line, "  "))
-        _say(setup(best.method, job))
-        _say(host_costs(best, job))
+        _say(setup(choice.best.row.method, choice.best.job))
+        _say(host_costs(choice.best.row, choice.best.job))
+        _say(costs(choice))
+    if line is not None and is_first_row:
         _say(other_gain(rows, job), comparison_cost(rows, job))
         _say(idle_warning(rows), remedy_evidence(rows, job))
     _say(ways_to_fit(rows, job, memory, host_memory))
     typer.echo()
-    _print(ranking(rows, show_all) if explain else _overview(rows))
+    _print(ranking(rows, show_all, choice) if explain else _overview(rows, choice))
     typer.echo()
     _say(_accuracy(rows), "" if job.activations else "Memory excludes activations (--activations).")
-    if best_baseline(rows) is own_baseline(rows):  # The first line's speedup depends on the micro-batches.
+    if is_first_row and best_baseline(rows) is own_baseline(
+        rows
+    ):  # The first line's speedup depends on the micro-batches.
         _say(micro_batch_caveat(rows, job))
-    _say(comparison(best, job))
+    _say(comparison(best, job) if is_first_row else "")
     if not explain:
         _say("--explain adds the assumptions, and any faster methods that change the training.")
         return
@@ -140,7 +150,14 @@ def _command_of(row: Row, rows: Sequence[Row], job: Job) -> str | None:
     return command(method, job, always=any(other.steps_aside for other in rows))
 
 
-def _recommended_command(rows: Sequence[Row], job: Job) -> str | None:
+def _first_row(rows: Sequence[Row], job: Job) -> Choice:
+    return Choice(Way(job, rows[0]), Way(job, rows[0]))
+
+
+def _recommended_command(choice: Choice, rows: Sequence[Row]) -> str | None:
+    job = choice.best.job
+    if choice.best.row is not rows[0]:
+        return command(choice.best.row.method, job)
     found = verdict(rows)
     if found is Verdict.NOTHING_FITS:
         return None
@@ -190,8 +207,6 @@ def _show_changes(rows: Sequence[Row], job: Job, show_all: bool) -> None:
     )
     for row in wanted:
         _say(_other_period(row, rows))
-    if any(row.method.name == "cpd" for row in wanted):
-        _say("cpd sends the whole model at every step here, and `--config cpd` an eighth. Take its command from --row.")
     _say(_caveat_of_local_steps(job) if show_all else "")
 
 
@@ -266,15 +281,19 @@ def _describe(job: Job, memory: float) -> str:
     )
 
 
-def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
+def as_data(rows: Sequence[Row], job: Job, choice: Choice | None = None) -> dict[str, Any]:
     """Return the plan for `--json`, with times in seconds and sizes in bytes."""
+    choice = choice or _first_row(rows, job)
+    ways = {"best": choice.best, "all_hosts_unchanged": choice.unchanged, "fewest_hosts": choice.fewest}
     return {
-        "answer": rows[0].method.name,
-        "recommendation": answer(rows, job),
-        "verdict": verdict(rows).value,
+        "answer": choice.best.row.method.name,
+        "recommendation": headline(choice, rows),
+        "verdict": verdict_of(choice, rows).value,
+        "costs": costs(choice) or None,
+        "ways": {name: way and _way_as_data(way) for name, way in ways.items()},
         "launcher_compares": any(row.compares for row in rows),
         "error": ERROR,
-        "command": _recommended_command(rows, job),
+        "command": _recommended_command(choice, rows),
         "baseline": best_baseline(rows).method.name,
         "own_baseline": own_baseline(rows).method.name,
         "tradeoff": tradeoff(rows) or None,
@@ -311,6 +330,16 @@ def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
     }
 
 
+def _way_as_data(way: Way) -> dict[str, Any]:
+    return {
+        "method": way.row.method.name,
+        "hosts": way.hosts,
+        "seconds_per_step": way.row.seconds,
+        "steps_factor": way.steps_factor,
+        "seconds_to_loss": way.seconds,
+    }
+
+
 def _say(*sentences: str) -> None:
     """Print the sentences that are not empty as one paragraph."""
     if text := " ".join(filter(None, sentences)):
@@ -326,26 +355,42 @@ def _print(table: Table) -> None:
 LAYOUTS = {"ranks": "replicated", "hosts": "DDP in host", "shards": "host shards", "world": "fully sharded"}
 
 
-def _overview(rows: Sequence[Row]) -> Table:
-    """Return the short table of the default and of plain training."""
+def _overview(rows: Sequence[Row], choice: Choice) -> Table:
+    """Return the short table of the verdict, the fewest hosts, the default and plain training."""
     shown = _table(["method", "layout"], ["s/step", "memory/GPU", "sent/step"])
-    for row in _shortlist(rows):
+    lines = [*((_name(row, rows), row) for row in _shortlist(rows)), *_other_ways(choice)]
+    for name, row in sorted(lines, key=lambda line: line[1].method is not choice.best.row.method):
         seconds = "out of memory" if row.too_large else rounded(row.seconds, 3)
-        shown.add_row(_name(row, rows), layout(row.method, rows), seconds, in_bytes(row.needs), in_bytes(row.sent))
+        shown.add_row(name, layout(row.method, rows), seconds, in_bytes(row.needs), in_bytes(row.sent))
     return shown
 
 
-def ranking(rows: Sequence[Row], show_all: bool = True) -> Table:
+def ranking(rows: Sequence[Row], show_all: bool = True, choice: Choice | None = None) -> Table:
     """Return the table of the default and of plain training, with speedups and the numbers that `--row` takes."""
     baseline = best_baseline(rows)
     wanted = rows if show_all else _shortlist(rows)
     shown = _table(["#", "method", "layout"], ["s/step", "speedup", "memory/GPU", "sent/step"])
+    for name, row in _other_ways(choice) if choice else ():
+        if not row.method.changes_training:
+            sizes = in_bytes(row.needs), in_bytes(row.sent)
+            shown.add_row("", name, layout(row.method, rows), rounded(row.seconds, 3), speedup(row, baseline), *sizes)
     for place, row in enumerate(rows, 1):
         if row in wanted and not row.method.changes_training:
             gain = "out of memory" if row.too_large else speedup(row, baseline)
             sizes = in_bytes(row.needs), in_bytes(row.sent)
             shown.add_row(f"{place}", _name(row, rows), layout(row.method, rows), rounded(row.seconds, 3), gain, *sizes)
     return shown
+
+
+def _other_ways(choice: Choice) -> list[tuple[str, Row]]:
+    """Return the names and rows of the verdict and of the fewest hosts, unless they are the plan's first row."""
+    found = {}
+    for way in (choice.best, choice.fewest):
+        if way is not None and way.row is not choice.unchanged.row:
+            where = "" if way.hosts == choice.unchanged.hosts else f" on {on_hosts(way)}"
+            row = replace(way.row, sent=0.0) if way.hosts == 1 else way.row  # Nothing leaves the host.
+            found[f"{way.row.method.key if way.row.method.is_default else way.row.method.name}{where}"] = row
+    return list(found.items())
 
 
 def _shortlist(rows: Sequence[Row]) -> list[Row]:
@@ -428,13 +473,6 @@ def to_loss(row: Row, baseline: Row, with_range: bool = False) -> str:
             ends = (times(baseline.to_loss / end).removesuffix("x") for end in (most, least))
             return "-".join(dict.fromkeys(ends)) + "x"
     return times(baseline.to_loss / row.to_loss)
-
-
-def parameter_count(number: float) -> str:
-    """Return a number of parameters, such as 8.03B, 18.5M or 416K."""
-    if number >= 1e9:
-        return f"{rounded(number / 1e9, 3)}B"
-    return f"{rounded(number / 1e6, 3)}M" if number >= 1e6 else f"{rounded(number / 1e3, 3)}K"
 
 
 def _table(text_columns: Sequence[str], number_columns: Sequence[str]) -> Table:

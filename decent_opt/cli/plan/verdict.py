@@ -1,0 +1,74 @@
+"""The first lines of `decent-opt plan`: the soonest way to the loss, and what it costs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from decent_opt.cli.plan.advice import answer, spoken, times
+from decent_opt.cli.tables import parameter_count, rounded
+from decent_opt.theory.recommendation import WORTH_IT, Row, Verdict, verdict
+from decent_opt.theory.soonest import Choice, Way
+
+
+def verdict_of(choice: Choice, rows: Sequence[Row]) -> Verdict:
+    """Return the kind of a choice."""
+    if choice.best.row is rows[0]:
+        return verdict(rows)
+    return Verdict.OTHER_METHOD if choice.best.row.method.changes_training else Verdict.FEWER_HOSTS
+
+
+def headline(choice: Choice, rows: Sequence[Row]) -> str:
+    """Return the recommendation as one sentence."""
+    best = choice.best
+    everyone = choice.unchanged
+    found = verdict_of(choice, rows)
+    if found is Verdict.FEWER_HOSTS:
+        ratio = everyone.seconds / best.seconds
+        result = f"take an estimated {times(ratio)} as long" if ratio > WORTH_IT else "be no faster, by this estimate"
+        return f"Use {on_hosts(best)}: {_name(everyone)} on all {everyone.hosts} would {result}."
+    if found is Verdict.OTHER_METHOD:
+        rival = min(filter(None, [choice.fewest, everyone]), key=lambda way: way.seconds)
+        where = "" if best.hosts == everyone.hosts else f" on {on_hosts(best)}"
+        other = _name(rival) if rival is everyone else on_hosts(rival)
+        gain = times(rival.seconds / best.seconds)
+        return f"Use {_name(best)}{where}: it reaches the same loss an estimated {gain} as fast as {other}."
+    return answer(rows, best.job)
+
+
+def costs(choice: Choice) -> str:
+    """Return what following the recommendation costs, or else what the fewest hosts would."""
+    best = choice.best
+    sentences = []
+    if best.hosts < choice.unchanged.hosts:
+        more = rounded(choice.unchanged.hosts / best.hosts, 3)
+        sentences.append(f"Multiply your gradient accumulation by {more} to keep the batch.")
+    if (study := best.study) is not None:
+        steps = (
+            f"it needed {best.steps_factor - 1:.0%} more steps and data" if best.steps_factor >= 1.005 else "it kept up"
+        )
+        sentences.append(
+            f"This changes the training. In its worst comparable test, with {parameter_count(study.parameters)} "
+            f"parameters on {study.workers} hosts, {steps}, which the estimate includes. Check the loss on your model."
+        )
+    elif best.row is not choice.unchanged.row:
+        sentences.append("More hosts need more tokens per step or a faster network to pay.")
+    elif (fewest := choice.fewest) is not None:
+        ratio = rounded(fewest.seconds / best.seconds)
+        sentences.append(f"{on_hosts(fewest).capitalize()} would take an estimated {ratio} times as long.")
+    return " ".join(sentences)
+
+
+def on_hosts(way: Way) -> str:
+    """Return "one host" or "3 hosts"."""
+    return "one host" if way.hosts == 1 else f"{way.hosts} hosts"
+
+
+def _name(way: Way) -> str:
+    method = way.row.method
+    if method.baseline:
+        return spoken(method, way.job)
+    if method.is_default:
+        return "the default"
+    return f"`{method.options['algorithm']}`" + (
+        f" with {method.options['bits']} bits" if "bits" in method.options else ""
+    )
