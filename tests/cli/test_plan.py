@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import subprocess
 import sys
 from functools import cache
@@ -17,7 +16,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from torch.distributed.run import get_args_parser
 from typer.testing import CliRunner, Result
 
 from benchmarks.cluster import Cluster, wait_for, why_not
@@ -25,13 +23,13 @@ from decent_opt.cli import app
 from decent_opt.cli.plan.advice import command
 from decent_opt.cli.plan.output import parameter_count, wrapped
 from decent_opt.config import DecentConfig
-from decent_opt.run import read_arguments
 from decent_opt.theory import soonest
 from decent_opt.theory.evidence import studies_at
 from decent_opt.theory.methods import methods
 from decent_opt.theory.plan import plan
 from decent_opt.theory.time import Job
 from decent_opt.topology import make_topology
+from tests.cli.plan_commands import launched
 from tests.helpers.ports import reserve_port
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -79,21 +77,6 @@ def asked(line: str) -> tuple[str, dict[str, Any]]:
         assert ("--compare" in found["command"]) == (found["verdict"] == "undecided" and not found["launcher_compares"])
         launched(found["command"])
     return text, found | {"by_name": {row["method"]: row for row in found["rows"]}}
-
-
-def launched(line: str) -> tuple[DecentConfig | None, str, str]:
-    """Parse a command with the launcher's and torchrun's own parsers; return its options, hosts and ranks per host."""
-    words = shlex.split(line.replace("\\\n", "").replace("$NODE_RANK", "0"))
-    config = None
-    if words[0] == "decent-opt":
-        given = read_arguments(words[2:])
-        assert given.is_command
-        config = DecentConfig.load(given.config or "allreduce")
-        words = [given.script, *given.flags]
-    assert words[0] == "torchrun"
-    torchrun = get_args_parser().parse_args(words[1:])
-    assert torchrun.training_script == "train.py"
-    return config, torchrun.nnodes, torchrun.nproc_per_node
 
 
 def first_change(rows: list[dict[str, Any]]) -> int:

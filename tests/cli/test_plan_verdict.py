@@ -9,14 +9,17 @@ import shlex
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
 from decent_opt.cli import app
 from decent_opt.config import DecentConfig
 from decent_opt.theory.evidence import studies, worst_study
 from decent_opt.theory.recommendation import WORTH_IT
 from decent_opt.theory.time import Job
-from tests.cli.test_plan import ROOT, launched, runner
+from tests.cli.plan_commands import launched
 
+ROOT = Path(__file__).resolve().parents[2]
+runner = CliRunner(env={"COLUMNS": "120", "NO_COLOR": "1", "TERM": "dumb"})
 TWO_GPUS = "--parameters 1.7B --gpu a100 --tokens 64K --hosts 2 --bandwidth 100mbit"
 TWO_NODES = "--parameters 8B --engine zero3 --gpu h100 --tokens 512K --hosts 2 --gpus-per-host 8 --bandwidth 1gbit"
 MODELS = [

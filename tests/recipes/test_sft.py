@@ -115,13 +115,14 @@ def with_notice(rank: int, step: int, *args: Any) -> str:
             signal.raise_signal(signal.SIGTERM)
 
     handler = signal.getsignal(signal.SIGTERM)
-    with mock.patch("transformers.DefaultFlowCallback.on_step_begin", give_notice):
+    short_steps = mock.patch("decent_opt.recipes.support.preemption._LONG_STEP_SECONDS", 3600)  # after the first one
+    with mock.patch("transformers.DefaultFlowCallback.on_step_begin", give_notice), short_steps:
         answer = on_a_host(rank, *args)
     assert signal.getsignal(signal.SIGTERM) == handler
     return answer
 
 
-@pytest.mark.parametrize(("hosts", "step", "saved"), [("ab", 1, 2), ("ab", 3, 3), ("a", 1, 2)])
+@pytest.mark.parametrize(("hosts", "step", "saved"), [("ab", 1, 1), ("ab", 2, 3), ("ab", 3, 3), ("a", 1, 1)])
 def test_a_notice_to_one_rank_stops_all(
     hosts: str, step: int, saved: int, ranks: RankPool, model: str, tmp_path: Path
 ) -> None:
