@@ -98,7 +98,7 @@ def disconnecting_on_error() -> Iterator[None]:
     """Close the control transport if a block of several votes raises, maybe on this rank alone.
 
     Ranks that wait for this one then fail at once, and never take its next vote for an answer to theirs. The next
-    call of `control` connects again, so our own code must not catch the error and go on with a transport that it holds.
+    call of `control` connects again, so a caller that catches the error must not reuse the closed transport.
     """
     try:
         yield
