@@ -73,6 +73,7 @@ def session_pool() -> Iterator[RankPool]:
 def ranks(session_pool: RankPool) -> Iterator[RankPool]:
     """Yield the session's pool, and release its process groups after the module so that idle ranks use no CPU time."""
     yield session_pool
+    _replace_patched_ranks(session_pool)
     session_pool.release_groups()
     _replace_leaking_ranks(session_pool, MAX_THREADS_BETWEEN_MODULES)
 
@@ -175,6 +176,17 @@ def _rewrite_helper_assertions() -> None:
 def _folder_of(item: pytest.Item) -> str:
     """Return the name of the top-level folder in `tests/` that contains a test."""
     return item.nodeid.removeprefix("tests/").partition("/")[0]
+
+
+def _replace_patched_ranks(pool: RankPool) -> None:
+    """Stop a pool's ranks if a test has left a patch in torch, so that no other module's results depend on it.
+
+    For example, ZeRO-3 leaves its own `linear` behind, which changes the order of the gradients in DDP's buckets.
+    """
+    if pool._world is not None:
+        size, _ = pool._world  # Another size would need a new process group.
+        if any(pool.run(preload.replaced_functions, size)):
+            pool._stop()
 
 
 def _replace_leaking_ranks(pool: RankPool, max_threads: int) -> None:

@@ -155,7 +155,6 @@ ON_GLOO: list[dict[str, Any]] = [
 
 def until_the_stop(rank: int, folder: str, stop: int, part: int) -> None:
     """Several runs, one after the other: each as if nothing happened, and another one that is saved."""
-    torch.set_num_threads(1)  # as in the new processes, whatever earlier tests did: BatchNorm's sums depend on it
     for number, options in enumerate(ON_GLOO[part::3]):
         torch.save(straight(rank, options, stop, 2 * stop), f"{folder}/{number} {rank}.pt")
         saved(rank, options, f"{folder}/{number}", stop)

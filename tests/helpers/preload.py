@@ -12,6 +12,7 @@ import os
 import sys
 from contextlib import suppress
 from importlib import import_module
+from inspect import isroutine
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,7 @@ FRAMEWORKS = [
     "deepspeed.runtime.zero.muon.muon_optimizer",  # Its `torch.compile` imports Inductor and builds Dynamo's tables.
 ]
 _VARIABLE = "FORK_SERVER_MODULES"
+_functions_at_fork: list[tuple[object, str, object]] = []
 
 
 def start_fork_server(modules: list[str]) -> None:
@@ -53,6 +55,20 @@ def start_fork_server(modules: list[str]) -> None:
         multiprocessing.forkserver.ensure_running()
 
 
+def replaced_functions(rank: int) -> list[str]:
+    """Return the names of torch's functions and methods that this rank has replaced since it was forked."""
+    return [name for owner, name, function in _functions_at_fork if vars(owner).get(name) is not function]
+
+
+def _remember_functions() -> None:
+    import torch
+
+    modules = (torch, torch.distributed, torch.nn.functional)
+    classes = (torch.Tensor, torch.nn.Module, torch.nn.parallel.DistributedDataParallel)
+    for owner in (*modules, *classes):
+        _functions_at_fork.extend((owner, name, value) for name, value in vars(owner).items() if isroutine(value))
+
+
 def _preload(modules: list[str]) -> None:
     gc.disable()  # Collections would take a fifth of the time and find almost nothing.
     import_module("tests.helpers.gloo_average").repair_reduce_scatter()
@@ -66,6 +82,7 @@ def _preload(modules: list[str]) -> None:
     # The first `from_pretrained` compiles the patterns of all architectures.
     with suppress(Exception):
         sys.modules["transformers.conversion_mapping"].get_checkpoint_conversion_mapping("llama")
+    _remember_functions()
     gc.freeze()
     gc.enable()
 

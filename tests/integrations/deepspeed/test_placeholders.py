@@ -23,5 +23,5 @@ def gather_after_casts(rank):
         torch.testing.assert_close(*found)
 
 
-def test_a_placeholder_has_the_dtype_of_the_all_gather_after_a_cast(ranks):
-    ranks.run(gather_after_casts, 4, timeout=200)
+def test_a_placeholder_has_the_dtype_of_the_all_gather_after_a_cast(deepspeed_ranks):
+    deepspeed_ranks.run(gather_after_casts, 4, timeout=200)
