@@ -18,7 +18,7 @@ JOB = Job(
     "distilbert/distilgpt2",
     hosts=2,
     steps=128,
-    sequences=2,
+    sequences=4,
     context=64,
     vocabulary=4096,
     validation_sequences=128,
@@ -26,7 +26,7 @@ JOB = Job(
 )
 TEST_SEQUENCES = 256
 ROUND_TRIPS = {100: 0.02, 1000: 0.0}  # seconds, by Mbit/s
-BATCHES = (2, 4, 8, 16)  # sequences
+BATCHES = (8, 16, 32)  # sequences
 LENGTHS = (0.5, 0.7, 1.0)  # one host's tokens, relative to the job's
 MORE_LENGTHS = (0.35, 1.4, 2.0)
 USUAL_LR = 2e-5

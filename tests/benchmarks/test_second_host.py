@@ -25,8 +25,8 @@ def made_up(batch: list[Run], inputs: Path) -> list[jsonl.Row]:
         bits, factor = MADE_UP.get(run.method, (8, 1))
         tokens = run.steps * run.hosts * run.sequences
         loss = 9 - 0.2 * math.log2(tokens / factor) + abs(math.log2(run.lr / 1.2e-3)) / 100
-        loss += run.sequences * run.hosts / 100 * (run.sequences * run.hosts > 4) + (run.setting not in (0, 8)) / 10
-        compute = 0.2 + 0.4 * run.sequences
+        loss += run.sequences * run.hosts / 100 * (run.sequences * run.hosts > 8) + (run.setting not in (0, 8)) / 10
+        compute = 0.2 + 0.2 * run.sequences
         step = compute + (bits * 46 / run.mbit if run.mbit else 0)
         times = {"seconds": run.steps * step, "cpu_seconds": run.steps * compute, "step_seconds": step}
         sizes = {"parameters": 46 * 10**6, "bits": bits * run.steps}
@@ -53,8 +53,8 @@ def test_one_hosts_time_is_interpolated_in_its_logarithm() -> None:
 
 def test_tuning_finds_the_rate_the_batch_and_the_rivals_settings(rows: list[jsonl.Row]) -> None:
     assert not plan.missing(rows)
-    assert {plan.best_lr(rows, batch) for batch in (2, 4, 8, 16)} == {4 * JOB.first_lr}
-    assert plan.batch_alone(rows) == 4
+    assert {plan.best_lr(rows, batch) for batch in (8, 16, 32)} == {4 * JOB.first_lr}
+    assert plan.batch_alone(rows) == 8
     assert plan.run_of(rows, "powersgd", 100).setting == 8
     trials = Counter(row["method"] for row in select(rows, kind="tune"))
     assert trials["powersgd"] == trials["averaging"] == 3 and not any(
@@ -69,7 +69,7 @@ def test_the_best_two_of_ours_and_the_best_rival_get_three_seeds(rows: list[json
 
 
 def test_the_speed_up_counts_the_additional_steps_and_the_extrapolated_time(rows: list[jsonl.Row]) -> None:
-    one_host = JOB.steps * (0.2 + 0.4 * 4)
+    one_host = JOB.steps * (0.2 + 0.2 * 8)
     cpd, *_ = plan.timed_rows(rows, "cpd", 100)
     assert cpd["speedup"] == pytest.approx(one_host / 1.25 / (JOB.steps * (1 + 0.046)), rel=0.01)
     (plain,) = plan.timed_rows(rows, PLAIN, 100)
