@@ -65,6 +65,13 @@ def why_not() -> str | None:
     return None
 
 
+def raise_on_termination() -> None:
+    """Make SIGTERM and SIGHUP raise `KeyboardInterrupt`, so that a cluster's `with` block removes it."""
+    for end in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(end) != signal.SIG_IGN:  # as under nohup
+            signal.signal(end, signal.default_int_handler)
+
+
 @dataclass(frozen=True)
 class Cluster:
     """An emulated cluster, which may or may not be running.

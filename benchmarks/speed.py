@@ -16,7 +16,6 @@ import argparse
 import fcntl
 import json
 import os
-import signal
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -24,7 +23,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks import jsonl
-from benchmarks.cluster import Cluster, wait_for, why_not
+from benchmarks.cluster import Cluster, raise_on_termination, wait_for, why_not
 from benchmarks.methods import METHODS, find
 from benchmarks.step_time import OPTIMIZERS
 
@@ -66,8 +65,7 @@ def measure_missing(cells: Sequence[jsonl.Row], output: Path, seconds: float = 3
     missing = [cell for cell in cells if not jsonl.has(output, cell)]
     if missing and (reason := why_not()) is not None:
         raise SystemExit(f"speed: {reason}")
-    for end in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(end, lambda number, _: sys.exit(128 + number))  # An exception, so that the cluster is removed.
+    raise_on_termination()
     for cell in missing:
         with cluster_of(cell["hosts"], cell["mbit"]) as cluster:
             numbers = measure(cluster, cell, seconds, limit)

@@ -4,6 +4,7 @@
 
 A method whose loss is higher than DDP's after equal steps needs more steps. The conversion from loss to steps is
 calibrated with a single worker, which sees 1/n of the data and is assumed to need n times the steps to match DDP.
+`second_host` needs no such assumption, because it has complete schedules of several lengths.
 
 New data changes the output of `decent-opt plan`, which `tests/cli/test_plan.py` compares with the example in
 docs/plan.md. A study stays in the file until newer runs replace it. The studies of the 1-bit sync with 16 and 32
@@ -27,6 +28,10 @@ from rich.table import Table
 
 from benchmarks import jsonl
 from benchmarks.methods import averager, find
+from benchmarks.second_host.plan import FAST, SLOW, schedules
+from benchmarks.second_host.protocol import PLAIN as BF16_DDP
+from benchmarks.second_host.protocol import RESULTS as SECOND_HOST
+from benchmarks.second_host.protocol import seconds_alone
 from benchmarks.simulator.task import SIZES as SIMULATOR_SIZES
 from benchmarks.time_to_quality.protocol import EVALUATIONS, JOBS, PLAIN, RESULTS
 from benchmarks.workers import ALLREDUCE, RATES, Case
@@ -62,6 +67,15 @@ class Run(NamedTuple):
 
 
 TEXT, TOPICS, PICTURES = "language model", "classify texts", "classify pictures"
+# The planner's method and period for each of our rows in the two main benchmarks.
+PRESETS = {
+    "allreduce": (quantized_key(4), 1),
+    "bits2": (quantized_key(2), 1),
+    "sparse": (CYCLIC, 1),
+    "onebit": ("common", 1),
+    "cpd": (CPD, 8),
+    "pd": ("parameters", 8),
+}
 SIZES = {"causal_lm": 426_624, "workers": 416_000, "adam_gap": 240_000}
 
 
@@ -178,17 +192,7 @@ def blocks() -> Iterator[Run]:
 def time_to_quality() -> Iterator[Run]:
     """Yield the runs of `time_to_quality`, except `blocks`, which the planner offers with other options."""
     kinds = {"finetune": "masked tokens", "classify": TOPICS, "scratch": TEXT}
-    names = {
-        PLAIN: (DDP, 1),
-        "ddp-bf16": ("bf16", 1),
-        "powersgd-4": ("powersgd", 1),
-        "allreduce": (quantized_key(4), 1),
-        "bits2": (quantized_key(2), 1),
-        "sparse": (CYCLIC, 1),
-        "onebit": ("common", 1),
-        "cpd": (CPD, 8),
-        "pd": ("parameters", 8),
-    }
+    names = {PLAIN: (DDP, 1), "ddp-bf16": ("bf16", 1), "powersgd-4": ("powersgd", 1), **PRESETS}
     for row in jsonl.read(RESULTS):
         if row["kind"] != "quality" or row["method"] not in names:
             continue
@@ -214,6 +218,22 @@ def onebit_from_scratch() -> Iterator[Run]:
             task = Task(TEXT, "adamw", False, plain["parameters"], job.steps, row["workers"])
             yield Run(task, "common", 1, row["seed"], row["test_loss"], file)
             yield Run(task, DDP, 1, row["seed"], plain["test"]["loss"], file)
+
+
+def second_host(rows: Sequence[jsonl.Row]) -> Iterator[Study]:
+    """Yield the studies of `second_host`. One host's schedules of several lengths convert a loss into steps."""
+
+    def steps_alone(run: jsonl.Row) -> float:
+        return seconds_alone(run["loss"], schedules(rows, run["seed"]), of="steps")
+
+    for plain in jsonl.select(rows, kind="time", method=BF16_DDP, mbit=FAST):
+        for name, (method, period) in PRESETS.items():
+            if runs := jsonl.select(rows, kind="time", method=name, mbit=SLOW):
+                factor = steps_alone(plain) / statistics.mean(map(steps_alone, runs))
+                task = Task(TEXT, "adamw", True, plain["parameters"], plain["steps"], plain["hosts"])
+                gap = jsonl.find(runs, {"seed": plain["seed"]})["loss"] - plain["loss"]
+                found = {"seeds": len(runs), "source": SECOND_HOST.name, "loss_gap": round(gap, 3)}
+                yield Study(method, period, round(factor, 3), **task._asdict(), **found)
 
 
 def fitted(runs: list[Run]) -> list[Study]:
@@ -248,7 +268,7 @@ def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
 def main() -> None:
     readers = (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks, time_to_quality, onebit_from_scratch)
     runs = [run for read in readers for run in read()]
-    found = merged(studies(), fitted(runs))
+    found = merged(studies(), [*fitted(runs), *second_host(jsonl.read(SECOND_HOST))])
     OUTPUT.write_text("[\n" + ",\n".join(json.dumps(vars(study)) for study in found) + "\n]\n", "utf-8")
     table = Table(*Study.__annotations__)
     for study in found:

@@ -13,12 +13,11 @@ Hugging Face.
 from __future__ import annotations
 
 import argparse
-import signal
 import tempfile
 from pathlib import Path
 
 from benchmarks import jsonl
-from benchmarks.cluster import why_not
+from benchmarks.cluster import raise_on_termination, why_not
 from benchmarks.second_host import plan, report
 from benchmarks.second_host.protocol import RESULTS, Run
 
@@ -50,9 +49,7 @@ def main() -> None:
         raise SystemExit(f"second_host: {reason}")
     from benchmarks.second_host import runs  # The report needs none of its dependencies.
 
-    for end in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(end) != signal.SIG_IGN:  # as under nohup
-            signal.signal(end, signal.default_int_handler)  # An exception, so that the cluster is removed.
+    raise_on_termination()
     with tempfile.TemporaryDirectory() as folder:
         runs.write_inputs(Path(folder))
         runs.measure_missing(options.output, is_wanted, Path(folder))

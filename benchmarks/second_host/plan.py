@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
+from statistics import median
 
 from benchmarks.jsonl import Row, select
 from benchmarks.second_host.protocol import (
@@ -59,6 +60,11 @@ def run_of(rows: Sequence[Row], method: str, mbit: int, hosts: int = JOB.hosts) 
 def schedules(rows: Sequence[Row], seed: int) -> list[Row]:
     """Return one host's complete schedules with a seed."""
     return select(rows, kind="time", method=ALONE, seed=seed)
+
+
+def host_step_seconds(rows: Sequence[Row]) -> float:
+    """Return the time in which one of two hosts would compute its step, if it were as fast per token as one alone."""
+    return median(row["step_seconds"] * JOB.sequences / row["sequences"] for row in select(rows, kind="time", hosts=1))
 
 
 def timed_rows(rows: Sequence[Row], method: str, mbit: int) -> list[Row]:

@@ -10,9 +10,9 @@ import matplotlib
 from matplotlib.figure import Figure
 
 from benchmarks.jsonl import Row, select
-from benchmarks.markdown import markdown
+from benchmarks.markdown import markdown, spread
 from benchmarks.second_host import plan
-from benchmarks.second_host.plan import SLOW, schedules, timed_rows
+from benchmarks.second_host.plan import SLOW, host_step_seconds, schedules, timed_rows
 from benchmarks.second_host.protocol import (
     ALONE,
     JOB,
@@ -24,8 +24,11 @@ from benchmarks.second_host.protocol import (
     seconds_alone,
 )
 from benchmarks.time_to_quality.protocol import SEEDS
-from benchmarks.time_to_quality.report import OTHERS, OURS, spread
+from decent_opt.theory.workload import GPU_MODELS, UTILIZATION, ModelShape
 
+OURS = "#1f6feb"
+OTHERS = "#6e7781"
+GPU_HOSTS = ((1, "rtx4090", 32768), (1, "a100", 32768), (8, "a100", 32768), (8, "h100", 32768), (8, "h100", 131072))
 LINKS = {100: "100 Mbit/s, round trip of 20 ms", 1000: "1 Gbit/s"}
 INTRODUCTION = """# The second host: all results
 
@@ -51,7 +54,7 @@ def tables(rows: Sequence[Row]) -> str:
     for mbit in ROUND_TRIPS:
         parts += [f"## Two hosts, {LINKS[mbit]}", _table([_timed_line(rows, runs) for runs in ranking(rows, mbit)])]
     parts += ["## The loss at equal tokens", _equal_tokens(rows), "## Four hosts", _four_hosts(rows)]
-    parts += ["## One host", *_one_host(rows)]
+    parts += ["## One host", *_one_host(rows), "## GPU clusters with the same ratio", *_same_ratio(rows)]
     return "\n\n".join(parts) + "\n"
 
 
@@ -152,6 +155,27 @@ def _one_host(rows: Sequence[Row]) -> list[str]:
         change = again["seconds"] / before["seconds"] - 1
         parts.append(f"Repeated after all other runs, a schedule's time changed by {change:+.1%}.")
     return [*parts, f"All times are from this CPU: {first['cpu']}."]
+
+
+def _same_ratio(rows: Sequence[Row]) -> list[str]:
+    """Calculate the bandwidths at which GPU hosts compute as long per bit of traffic as the benchmark's hosts."""
+    bits = {mbit: host_step_seconds(rows) * mbit * 1e6 / rows[0]["parameters"] for mbit in ROUND_TRIPS}
+    model = ModelShape.typical(1e9)  # Compute and traffic both grow with its size.
+    lines = []
+    for gpus, name, tokens in GPU_HOSTS:
+        seconds = model.step_seconds(GPU_MODELS[name], tokens, frozen=False)
+        line = {"Each host has": f"{gpus} x {name.upper()}", "Tokens per GPU and step": f"{tokens:,}"}
+        lines.append(
+            line
+            | {f"Like {mbit:,} Mbit/s": f"{bits[mbit] * model.parameters / seconds / 1e9:.2g} Gbit/s" for mbit in bits}
+        )
+    ratios = " and ".join(f"{bits[mbit]:.2g}" for mbit in bits)
+    text = (
+        f"While a host computes one step, the two links carry {ratios} bits per parameter. A GPU host has the same "
+        f"ratio at the bandwidths below, whatever the model's size. They are calculated for training all weights at "
+        f"{UTILIZATION:.0%} of the peak bf16 throughput. Twice the tokens need half the bandwidth."
+    )
+    return [text, markdown(lines)]
 
 
 def _table(lines: Sequence[dict[str, str]]) -> str:

@@ -10,13 +10,11 @@ the model from Hugging Face, and a machine that does nothing else. docs/benchmar
 from __future__ import annotations
 
 import argparse
-import signal
-import sys
 from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks import jsonl
-from benchmarks.cluster import why_not
+from benchmarks.cluster import raise_on_termination, why_not
 from benchmarks.sft.job import measure
 from benchmarks.sft.studies import RESULTS, STUDIES
 from benchmarks.sft.tables import table
@@ -30,8 +28,7 @@ def main() -> None:
     for name in options.studies:
         if name not in STUDIES:
             parser.error(f"a study must be one of {', '.join(STUDIES)}, got {name!r}")
-    for end in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(end, lambda number, _: sys.exit(128 + number))  # An exception, so that the cluster is removed.
+    raise_on_termination()
 
     for name in options.studies:
         for job in STUDIES[name]:

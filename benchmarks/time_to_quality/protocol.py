@@ -14,10 +14,7 @@ RESULTS = jsonl.RESULTS / "time_to_quality.jsonl"
 SEEDS = (0, 1, 2)
 TUNING_SEED = 100
 BETAS = (0.2, 0.6, 0.8, 0.9, 0.95, 0.975)  # Each doubles the momentum's horizon.
-MBITS = (100, 1000)
 EVALUATIONS = 20
-TOLERANCE = 0.01  # of the target: relative for a loss, absolute for an accuracy
-STEADY_STEPS = 16  # at the end of a timed run; a multiple of every method's period
 PLAIN = "plain"
 ACCUMULATE = "accumulate"
 
@@ -99,7 +96,6 @@ class Method:
         hook: The name in `benchmarks/methods.py` of DDP with one of torch's hooks. It replaces the job's layout.
         accumulate: The number of the job's steps whose batches form one optimizer step.
         is_alone: Whether one host trains on the batches of all hosts.
-        timed_steps: The optimizer steps of a timed run. The last `STEADY_STEPS` must come after any initial phase.
     """
 
     label: str
@@ -108,7 +104,6 @@ class Method:
     accumulate: int = 1
     is_alone: bool = False
     seeds: tuple[int, ...] = SEEDS
-    timed_steps: int = 40
 
 
 SWEEP = {
@@ -125,7 +120,7 @@ def methods_of(job: Job) -> dict[str, Method]:
     plain_hook = None if job.is_sharded else "ddp-bf16"
     rivals = {
         PLAIN: Method("Plain, bf16 traffic", hook=plain_hook),
-        ACCUMULATE: Method("Plain, accumulating 4", hook=plain_hook, accumulate=4, timed_steps=24),
+        ACCUMULATE: Method("Plain, accumulating 4", hook=plain_hook, accumulate=4),
         "alone": Method("One host, whole batch", is_alone=True),
         "powersgd-4": Method("DDP, PowerSGD rank 4", hook="powersgd:rank=4"),
         "powersgd-16": Method("DDP, PowerSGD rank 16", hook="powersgd:rank=16"),
@@ -135,7 +130,7 @@ def methods_of(job: Job) -> dict[str, Method]:
         "allreduce-accumulate": Method("`allreduce`, accumulating 4", {"algorithm": "allreduce"}, accumulate=4),
         "bits2": Method("`allreduce`, 2 bits", {"algorithm": "allreduce", "bits": 2}),
         "sparse": Method("`sparse`", {"algorithm": "sparse"}),
-        "onebit": Method("`onebit`", {"algorithm": "onebit"}, timed_steps=88),  # Its first 64 steps block.
+        "onebit": Method("`onebit`", {"algorithm": "onebit"}),
         "cpd": Method("`cpd`", {"algorithm": "cpd"}),
         "pd": Method("`pd`", {"algorithm": "pd"}, seeds=SEEDS[:1]),
         "blocks": Method("`blocks`", {"algorithm": "blocks"}, seeds=SEEDS[:1]),
@@ -165,26 +160,3 @@ def untried(first_lr: float, trials: Sequence[Row]) -> list[tuple[float, float]]
     pairs = [(center["lr"] * factor, beta) for beta in betas for factor in (1, 2, 0.5)]
     tried = {(trial["lr"], trial["beta1"]) for trial in trials}
     return [pair for pair in pairs if pair not in tried]
-
-
-def steps_to_target(run: Row, plain: Row) -> int | None:
-    """Return the optimizer step from which a run stays within `TOLERANCE` of `plain`'s final score, or None."""
-    final = plain["validation"][-1]
-    reached = None
-    for score in reversed(run["validation"]):
-        if "accuracy" in final:
-            is_good = round(final["accuracy"] - score["accuracy"], 6) <= TOLERANCE
-        else:
-            is_good = score["loss"] <= (1 + TOLERANCE) * final["loss"]
-        if not is_good:
-            break
-        reached = score["step"]
-    return reached
-
-
-def seconds_until(step: int, timed: Row) -> float:
-    """Return the time to train for `step` optimizer steps and finish, extrapolated beyond the end of a timed run."""
-    clock = timed["clock"]
-    measured = min(step, len(clock) - 1)
-    steady = (clock[-1] - clock[-1 - STEADY_STEPS]) / STEADY_STEPS
-    return clock[measured] + (step - measured) * steady + timed["finish_seconds"]

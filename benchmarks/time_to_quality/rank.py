@@ -1,16 +1,14 @@
-"""The program of one host: an ordinary DDP or FSDP2 script that also reads its clock and its traffic.
+"""The program of one host: an ordinary DDP or FSDP2 script that also reads its traffic.
 
 It copies its weights during training and scores the copies afterward. Evaluating the live model would make the
-launcher average the replicas, which would give the methods with local steps synchronizations that nobody times.
+launcher average the replicas, which would give the methods with local steps additional synchronizations.
 """
 
 from __future__ import annotations
 
 import copy
-import gc
 import json
 import sys
-import time
 import warnings
 from pathlib import Path
 from typing import Any
@@ -40,7 +38,6 @@ def train(run: Run, model: nn.Module, batches: Tensor) -> tuple[Row, dict[int, l
     job = JOBS[run.job]
     parameters = model.num_parameters()
     uses_fsdp = job.is_sharded and run.settings.hook is None and not run.settings.is_alone
-    began = time.monotonic()
 
     if uses_fsdp:
         for module in (*model.bert.encoder.layer, model):
@@ -52,8 +49,7 @@ def train(run: Run, model: nn.Module, batches: Tensor) -> tuple[Row, dict[int, l
         wrapped = find(run.settings.hook or "ddp").make(model, optimizer).model
 
     snapshots = {}
-    clock = [time.monotonic() - began]
-    counters = [(sent_by_this_host(), time.process_time())]
+    counters = [sent_by_this_host()]
     for step, examples in enumerate(batches[: run.steps], 1):
         with torch.autocast("cpu", torch.bfloat16, enabled=job.is_sharded and not uses_fsdp):
             loss = functional.cross_entropy(*data.predict(job, wrapped, examples))
@@ -62,22 +58,16 @@ def train(run: Run, model: nn.Module, batches: Tensor) -> tuple[Row, dict[int, l
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
-        if run.has_curve and step % (len(batches) // EVALUATIONS) == 0:
+        if run.kind == "quality" and step % (len(batches) // EVALUATIONS) == 0:
             snapshots[step] = local_weights(model)
-        clock.append(time.monotonic() - began)
-        counters.append((sent_by_this_host(), time.process_time()))
+        counters.append(sent_by_this_host())
     dist.barrier()  # With local steps, the launcher averages the replicas here.
-    finish_seconds = time.monotonic() - began - clock[-1]
     snapshots[run.steps] = local_weights(model)
 
-    totals = torch.tensor(counters, dtype=torch.float64)
-    dist.all_reduce(totals)
+    sent = torch.tensor(counters[-1] - counters[INITIAL_STEPS])
+    dist.all_reduce(sent)
     counted = run.hosts * (run.steps - INITIAL_STEPS) * run.settings.accumulate
-    sent, cpu_seconds = ((totals[-1] - totals[INITIAL_STEPS]) / counted).tolist()
-    row = {"parameters": parameters, "bits": round(8 * sent / parameters, 4), "cpu_per_step": round(cpu_seconds, 4)}
-    if run.mbit:
-        row |= {"clock": [round(seconds, 4) for seconds in clock], "finish_seconds": round(finish_seconds, 4)}
-    return row, snapshots
+    return {"parameters": parameters, "bits": round(8 * sent.item() / counted / parameters, 4)}, snapshots
 
 
 @torch.no_grad()
@@ -140,16 +130,14 @@ def main(settings: str, data_file: str, output: str) -> None:
     model = data.model_of(job, splits["tokens"], run.seed)
     scored = copy.deepcopy(model).eval()
     _operators = use_float32_kernels(model) if job.is_sharded else None
-    gc.freeze()  # One collection of all imported objects would take as long as several timed steps.
     dist.init_process_group("gloo")
     dist.barrier()
 
     row, snapshots = train(run, model, batches[:, dist.get_rank()])
-    if run.kind != "time":
-        row["validation"] = []
-        for step, weights in snapshots.items():
-            load_weights(scored, weights)
-            row["validation"].append({"step": step} | score(job, scored, splits["validation"]))
+    row["validation"] = []
+    for step, weights in snapshots.items():
+        load_weights(scored, weights)
+        row["validation"].append({"step": step} | score(job, scored, splits["validation"]))
     if run.kind == "quality":
         row["test"] = score(job, scored, splits["test"])
     if dist.get_rank() == 0:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import jsonl
+from benchmarks import jsonl, studies
 from benchmarks.jsonl import select
 from benchmarks.second_host import plan, report, runs
 from benchmarks.second_host.protocol import ALONE, JOB, METHODS, PLAIN, Run, seconds_alone
@@ -82,6 +82,13 @@ def test_the_report_shows_every_row_and_marks_what_is_missing_or_extrapolated(
     page = report.tables(rows)
     assert "partial" not in page and page.count(" † |") == 1
     assert "partial" in report.tables([row for row in rows if row["method"] != "cpd"])
+    # A host's step of 0.9 s carries 1.96 bits per parameter. An H100 takes 6 * 32,768 / (0.4 * 989e12) s per parameter.
+    assert "| 8 x H100 | 32,768 | 3.9 Gbit/s | 39 Gbit/s |" in page
     report.draw(rows, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text("utf-8")
     assert chart.count(">one host<") == chart.count(">cpd<") == chart.count(">DDP, bf16 traffic<") == 2
+
+
+def test_the_planners_data_has_the_steps_that_a_method_needs(rows: list[jsonl.Row]) -> None:
+    factors = {study.method: study.factor for study in studies.second_host(rows)}
+    assert (factors["cpd"], factors["common"], factors["parameters"]) == pytest.approx((1.25, 1.1, 1), abs=0.002)

@@ -1,4 +1,4 @@
-"""The benchmark of the time to a target quality follows its protocol."""
+"""The benchmark of the quality at equal steps follows its protocol."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import torch
 
 from benchmarks import jsonl
 from benchmarks.cluster import why_not
+from benchmarks.markdown import spread
 from benchmarks.speed import ROOT
 from benchmarks.studies import blocks, fine_tuning, fitted, time_to_quality
 from benchmarks.time_to_quality import data, plan, protocol, report, runs
@@ -23,17 +24,16 @@ from tests.recipes import launching
 STORED = jsonl.read(RESULTS)
 
 
-def curve(*values: float, metric: str = "loss") -> jsonl.Row:
-    return {"validation": [{"step": 10 * index, "loss": 1.0, metric: value} for index, value in enumerate(values, 1)]}
+def curve(*values: float) -> jsonl.Row:
+    return {"validation": [{"step": 10 * index, "loss": value} for index, value in enumerate(values, 1)]}
 
 
 def made_up(run: plan.Run, folder: Path) -> jsonl.Row:
-    """Return a row whose loss is lowest outside of the first grid. `cpd` misses the target."""
+    """Return a row whose loss is lowest outside of the first grid."""
     best_lr = 4 * run.settings.accumulate * JOBS[run.job].first_lr
-    loss = 1 + abs(math.log(run.lr / best_lr)) + abs(run.beta1 - 0.9) + (run.method == "cpd") + run.seed / 10
+    loss = 1 + abs(math.log(run.lr / best_lr)) + abs(run.beta1 - 0.9) + run.seed / 10
     score = {"loss": loss, "accuracy": 1 / loss}
-    times = {"clock": list(range(run.steps + 1)), "finish_seconds": 0, "other_load": 0}
-    return asdict(run) | times | {"validation": [{"step": run.steps} | score], "test": score, "bits": 1}
+    return asdict(run) | {"validation": [{"step": run.steps} | score], "test": score, "bits": 1}
 
 
 def test_only_the_final_validation_score_selects() -> None:
@@ -58,22 +58,9 @@ def test_rivals_see_the_same_examples(hosts: int, accumulate: int) -> None:
     assert torch.equal(data.batches_of(JOBS["classify"], train, 0, hosts, accumulate).flatten(), plain.flatten())
 
 
-def test_a_run_must_stay_at_the_target() -> None:
-    assert protocol.steps_to_target(curve(2.0, 2.03, 2.01, 2.0), curve(2.0)) == 30
-    assert protocol.steps_to_target(curve(2.0, 2.03), curve(2.0)) is None
-    assert protocol.steps_to_target(curve(2.0, math.nan), curve(2.0)) is None
-    assert protocol.steps_to_target(curve(0.939, 0.94, metric="accuracy"), curve(0.95, metric="accuracy")) == 20
-
-
-def test_the_time_counts_the_start_and_the_finish_once() -> None:
-    timed = {"clock": [5, *range(15, 55, 2)], "finish_seconds": 3}
-    assert protocol.seconds_until(1, timed) == 5 + 10 + 3
-    assert protocol.seconds_until(100, timed) == 5 + 10 + 99 * 2 + 3
-
-
-def test_a_seed_that_misses_the_target_is_not_averaged_away() -> None:
-    assert report.spread([1, 2, 6], ".0f") == "3 (1 to 6)"
-    assert report.spread([1, None, 6], ".0f") == "not reached in 1 of 3"
+def test_a_seed_that_diverges_is_not_averaged_away() -> None:
+    assert spread([1, 2, 6], ".0f") == "3 (1 to 6)"
+    assert spread([1, math.nan, 6], ".0f") == "diverged"
 
 
 def test_runs_resume_until_the_report_is_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,9 +78,6 @@ def test_runs_resume_until_the_report_is_complete(tmp_path: Path, monkeypatch: p
     assert plan.tuned(rows, "scratch", "sparse") == (4 * JOBS["scratch"].first_lr, 0.9)
     assert plan.tuned(rows, "scratch", "accumulate") == (16 * JOBS["scratch"].first_lr, 0.9)
     assert "partial" not in report.tables(rows)
-    assert "off by +0.0%" in report.tables(rows)
-    report.draw(rows, tmp_path / "chart.svg")
-    assert "not reached in 3 of 3" in (tmp_path / "chart.svg").read_text("utf-8")
 
 
 def test_only_separate_ranges_of_several_seeds_differ() -> None:
@@ -109,33 +93,14 @@ def test_stored_runs_are_complete_and_have_the_present_settings() -> None:
         assert len(plan.select(STORED, **{name: row[name] for name in plan.Run.__annotations__})) == 1
 
 
-def test_the_tables_and_the_readmes_chart_show_the_stored_runs(tmp_path: Path) -> None:
+def test_the_tables_show_the_stored_runs() -> None:
     assert RESULTS.with_suffix(".md").read_text("utf-8") == report.tables(STORED)
-    chart = RESULTS.with_suffix(".svg")
-    report.draw(STORED, tmp_path / chart.name)
-    assert chart.read_text("utf-8") == (tmp_path / chart.name).read_text("utf-8")
-    assert f"]({chart.relative_to(ROOT).as_posix()})" in (ROOT / "README.md").read_text("utf-8")
 
 
 def test_the_planner_has_the_stored_losses() -> None:
     known = {study for study in studies() if study.source == RESULTS.name}
     found = fitted([*fine_tuning(), *blocks(), *time_to_quality()])  # The first two calibrate the conversion to steps.
     assert known and known == {study for study in found if study.source == RESULTS.name}
-
-
-def test_no_timed_run_is_faster_than_its_bytes_allow() -> None:
-    for row in plan.select(STORED, kind="time"):
-        accumulate = protocol.methods_of(JOBS[row["job"]])[row["method"]].accumulate
-        bits = row["bits"] * row["parameters"] * accumulate * len(row["clock"][3:])
-        assert row["clock"][-1] - row["clock"][2] > bits / (row["mbit"] * 1e6), row["method"]
-
-
-def test_times_are_not_added_to_those_of_another_cpu(tmp_path: Path) -> None:
-    for row in STORED:
-        if row["kind"] != "check":
-            jsonl.append(tmp_path / "runs.jsonl", row | {"cpu": "another"})
-    with pytest.raises(SystemExit, match="one kind of CPU"):
-        runs.measure_missing(tmp_path / "runs.jsonl", lambda run: run.kind == "check", tmp_path)
 
 
 @pytest.mark.long
