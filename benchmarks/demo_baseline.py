@@ -1,6 +1,6 @@
-"""Tune the learning rate and momentum of the demo's plain rows, so that no method wins against an untuned baseline.
+"""Tune the learning rate and beta1 of the demo's plain row, so that no method wins against an untuned baseline.
 
-    python -m benchmarks.demo_baseline    print the best pair for each optimizer
+    python -m benchmarks.demo_baseline    print the best pair
 
 The search is that of `time_to_quality`, with another seed than the demo's. Each run appends a row to
 `benchmarks/results/demo_baseline.jsonl`, and stored runs are not repeated. Delete that file after you change the demo.
@@ -16,25 +16,17 @@ from decent_opt.recipes import demo
 from decent_opt.testing import RankPool
 
 RESULTS = jsonl.RESULTS / "demo_baseline.jsonl"
-WORKERS = 4
-
-
-def trials_of(optimizer: str) -> list[jsonl.Row]:
-    """Return an optimizer's stored runs."""
-    return [row for row in jsonl.read(RESULTS) if row["optimizer"] == optimizer]
 
 
 def main() -> None:
     with RankPool(timeout=600, preload=[demo.__name__]) as pool:
-        for plain in (demo.ADAMW, demo.SGD):
-            while pairs := untried(plain.lr, trials_of(plain.optimizer)):
-                lr, momentum = pairs[0]
-                settings = replace(plain, lr=lr, momentum=momentum, steps=demo.STEPS, seed=TUNING_SEED, eval_every=0)
-                loss = pool.run(demo.train_row, WORKERS, (settings, plain.optimizer))[0]["loss"]
-                trial = {"optimizer": plain.optimizer, "lr": lr, "beta1": momentum}
-                jsonl.append(RESULTS, trial | {"validation": [{"loss": round(loss, 5)}]})
-            best = best_trial(trials_of(plain.optimizer))
-            print(f"{plain.optimizer}: learning rate {best['lr']:g}, momentum {best['beta1']:g}")
+        while pairs := untried(demo.ADAMW.lr, jsonl.read(RESULTS)):
+            lr, beta1 = pairs[0]
+            settings = replace(demo.ADAMW, lr=lr, momentum=beta1, steps=demo.STEPS, seed=TUNING_SEED, eval_every=0)
+            loss = pool.run(demo.train_row, demo.HOSTS, (settings, "tuning"))[0]["loss"]
+            jsonl.append(RESULTS, {"lr": lr, "beta1": beta1, "validation": [{"loss": round(loss, 5)}]})
+    best = best_trial(jsonl.read(RESULTS))
+    print(f"learning rate {best['lr']:g}, beta1 {best['beta1']:g}")
 
 
 if __name__ == "__main__":

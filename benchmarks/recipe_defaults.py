@@ -109,14 +109,14 @@ def run_one(rank: int, task: str, method: str, change: Change, seed: int) -> Run
 
 
 def plain_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
-    """Run the recipe plain_loop. It sets no options and hard-codes seed 0, so both are patched in."""
-    given = {"period": 8, "topology": "ring"} | (SIGNS if method == "cpd" else {})
+    """Run the recipe plain_loop. It has no flags for the options and the seed, so both are patched in."""
+    given = {"period": 8, "topology": "ring", "config": None} | (SIGNS if method == "cpd" else {}) | change
     reported: list[Run] = []
     draw, seeded = recipe.batch, torch.manual_seed
     with (
         mock.patch.object(recipe, "batch", lambda shard, _, *place: draw(shard, seed, *place)),
         mock.patch.object(torch, "manual_seed", side_effect=lambda _: seeded(seed)),
-        mock.patch.object(recipe, "decentralize", lambda *args, **own: decentralize(*args, **own | given | change)),
+        mock.patch.object(recipe, "decentralize", lambda *args, **own: decentralize(*args, **own | given)),
         mock.patch.object(recipe, "report", lambda runs, folder: reported.extend(runs)),
     ):
         recipe.main(recipe.Settings(method="ddp" if method == "ddp" else "pd"))

@@ -518,6 +518,7 @@ NAMES: dict[str, dict[str, str]] = {
         "load_split": "recipes.support.tables:load_split",
         "read_columns": "recipes.support.tables:read_columns",
     },
+    "recipes.text_classification": {"method_of": "recipes.support.methods:method_of"},
     "recipes.support.text": {
         "find": "recipes.support.files:find",
         "read_columns": "recipes.support.tables:read_columns",

@@ -26,7 +26,6 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.optim import LocalAdamW
 from decent_opt.recipes.api import (
-    GOSSIP,
     AllReduce,
     Corpus,
     Run,
@@ -34,9 +33,9 @@ from decent_opt.recipes.api import (
     counted_all_reduce,
     device_of,
     flag,
+    is_periodic,
     load_corpus,
     method_flag,
-    method_of,
     name_of,
     new_model,
     one_first,
@@ -63,10 +62,10 @@ RATES = {"sgd": (0.5, 0.05, 0.5), "adamw": (1e-3, 5e-5, 5e-4)}
 class Settings:
     """The settings of a run, with one field per command line flag."""
 
-    method: str = method_flag(ddp="plain DDP")
+    method: str | None = method_flag(None, ddp="plain DDP")
     period: int | None = period_flag()
     topology: str | None = topology_flag()
-    warmup_steps: int = flag(0, "initial steps with an exact all-reduce; 0: none, or 20%% to fine-tune with pd or cpd")
+    warmup_steps: int = flag(0, "initial steps with an exact all-reduce; 0: none, or 20%% to fine-tune with pd")
     outer_momentum: float = flag(0.0, "pd, cpd: momentum across syncs, from 0 to 1")
     compressor: str | None = compressor_flag()
     order: str | None = order_flag()
@@ -129,7 +128,7 @@ def suited(settings: Settings) -> Settings:
     if not lr:
         new, pretrained, adapters = RATES[optimizer]
         lr = new if not settings.model else adapters if settings.lora else pretrained
-    if not warmup and settings.model and optimizer == "adamw" and method_of(settings) in GOSSIP:
+    if not warmup and settings.model and optimizer == "adamw" and is_periodic(settings):
         warmup = settings.steps // 5
     return replace(settings, optimizer=optimizer, lr=lr, warmup_steps=warmup)
 
@@ -226,9 +225,9 @@ def make_optimizer(settings: Settings, replica: nn.Module, sinks: Sequence[Any] 
     options = {"sinks": sinks, **options_of(settings)}
     if settings.method == "sparse" and settings.tau:
         options["tau"] = settings.tau
-    if settings.warmup_steps or method_of(settings) in GOSSIP:
+    if settings.warmup_steps or is_periodic(settings):
         options["warmup_steps"] = settings.warmup_steps
-    if method_of(settings) in GOSSIP and settings.optimizer == "adamw":
+    if is_periodic(settings) and settings.optimizer == "adamw":
         # Gossip needs a corrected second moment, except for fine-tuning: docs/papers.md.
         options.setdefault("outer_momentum", 0.0)
         options |= {"second_moment": "local"} if settings.model else {}

@@ -1,10 +1,11 @@
 """Train small language models with and without decent-opt, first with FSDP2 and then with DDP.
 
     python -m decent_opt.recipes.demo            # prints two tables, and writes runs/demo.png and runs/demo.json
-    python -m decent_opt.recipes.demo --quick    # a few steps on two workers, as a smoke test
+    python -m decent_opt.recipes.demo --quick    # a few steps, as a smoke test
 
-The first part is in `demo_sharded`. In the second, every row runs the training loop of `recipes.causal_lm` with the
-same batches. Each method uses its default options, and the tuned optimizer of the plain row above it.
+The first part is in `demo_sharded`. The second asks whether two hosts train faster than one. Every row runs the
+training loop of `recipes.causal_lm` with the same AdamW and the same tokens per step, and each method uses its default
+options.
 """
 
 import argparse
@@ -35,7 +36,7 @@ from decent_opt.testing import RankPool
 _PLAIN = Settings(method="ddp", batch=6, device="cpu", seed=1, eval_sample=2048, eval_tokens=16384)
 # benchmarks/demo_baseline.py has tuned these values for plain DDP and the default number of steps.
 ADAMW = replace(_PLAIN, optimizer="adamw", lr=6e-3, momentum=0.6)
-SGD = replace(_PLAIN, optimizer="sgd", lr=0.5, momentum=0.8)
+HOSTS = 2
 STEPS = 96  # The 1-bit sync blocks for the first 64, and CPD-SGDM sends the whole model in 8.
 MBIT = 100.0
 
@@ -49,7 +50,7 @@ class Row:
         name: The label in the table and the plot.
         settings: The run's settings, except for those that `run_rows` sets.
         warmup: The fraction of the steps that use an exact all-reduce.
-        alone: Whether a single worker trains on its shard alone.
+        alone: Whether a single worker trains alone.
     """
 
     group: str
@@ -60,12 +61,12 @@ class Row:
 
 
 ROWS = (
-    Row("AdamW", "plain DDP, AdamW", ADAMW),
+    Row("AdamW", "plain DDP", ADAMW),
+    Row("AdamW", "one host alone", replace(ADAMW, batch=HOSTS * ADAMW.batch, shards=1), alone=True),
     Row("AdamW", "allreduce (4-bit)", replace(ADAMW, method="allreduce")),
     Row("AdamW", "sparse", replace(ADAMW, method="sparse")),
     Row("AdamW", "onebit (1-bit sync)", replace(ADAMW, method="onebit")),
-    Row("SGD", "plain DDP, SGD", SGD),
-    Row("SGD", "cpd (CPD-SGDM)", replace(SGD, method="cpd")),
+    Row("AdamW", "cpd (CPD-SGDM)", replace(ADAMW, method="cpd")),
 )
 
 
@@ -108,7 +109,7 @@ def run_rows(rows: Sequence[Row], workers: int, steps: int) -> list[Outcome]:
                 row.settings,
                 steps=steps,
                 warmup_steps=round(row.warmup * steps),
-                shards=workers,
+                shards=row.settings.shards or workers,
                 eval_every=max(4, steps // 8),
             )
             title = f"[{number}/{len(rows)}] {row.name:<20}"
@@ -149,24 +150,22 @@ def train_row(
 def tabulate(outcomes: Sequence[Outcome], mbit: float = MBIT) -> Table:
     """Build the table of losses, bytes and step times."""
     baselines = baselines_of(outcomes)
+    alone = next((outcome for outcome in outcomes if outcome.workers == 1), None)
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
     table.add_column("method", no_wrap=True)
-    headers = ("validation\nloss", "loss\nvs DDP", "MB sent\nper worker", "bytes\nvs DDP", "step here\n(measured)")
-    for header in (*headers, f"step at {mbit:g} Mbit/s\n(computed)"):
+    headers = ("validation\nloss", "loss\nvs DDP", "MB sent\nper host", "step here\n(measured)")
+    for header in (*headers, f"step at {mbit:g} Mbit/s\n(computed)", "speed vs\none host"):
         table.add_column(header, justify="right", no_wrap=True)
     for outcome in outcomes:
         baseline = baselines[outcome.group]
-        ratio = outcome.allreduce_ratio(baseline)
-        if outcome is baseline:
-            table.add_section()
         table.add_row(
             outcome.name,
             f"{outcome.loss:.3f}",
-            "" if outcome is baseline else f"{100 * (outcome.loss / baseline.loss - 1):+.1f}%",
+            "" if outcome is baseline else f"{outcome.loss / baseline.loss - 1:+.1%}",
             f"{outcome.bytes_sent / 1e6:.1f}",
-            "" if outcome is baseline or not ratio else f"1/{ratio:.1f}",
             f"{1000 * outcome.step_seconds:.0f} ms",
             f"{1000 * outcome.step_seconds_at(mbit):.0f} ms",
+            "" if alone is None else f"{alone.step_seconds / outcome.step_seconds_at(mbit):.2f}x",
         )
     return table
 
@@ -176,10 +175,11 @@ def caption(outcomes: Sequence[Outcome]) -> str:
     return (
         "allreduce  sends quantized gradients. Replicas stay identical, and any optimizer works.\n"
         "sparse     sends half of each gradient at 2 bits, and the other half with the next step.\n"
-        "onebit     sends 1-bit updates and corrections of Adam's state. It is decentralize()'s default.\n"
-        "cpd        takes local steps of momentum SGD, and sends an eighth of its 1-bit updates per step.\n"
-        "vs DDP     compares with the plain row above, whose tuned optimizer all rows use. One short run\n"
-        "           cannot rank the methods by loss; docs/benchmarks.md compares three seeds.\n"
+        "onebit     takes local steps, and sends 1-bit updates with corrections of Adam's state.\n"
+        "cpd        takes local steps, and sends an eighth of its 1-bit updates per step.\n"
+        "speed      compares steps of equal tokens. Below 1, the second host slows the job down.\n"
+        "loss       One host draws other batches than DDP, so its difference shows the noise. A higher loss\n"
+        "           needs more steps, which docs/benchmarks.md counts in the times of a larger model.\n"
         f"MB sent    is measured from the buffers of all {outcomes[0].settings.steps} steps; "
         "DDP's is that of an fp32 ring all-reduce."
     )
@@ -192,7 +192,7 @@ def draw(outcomes: Sequence[Outcome], path: Path, mbit: float = MBIT) -> None:
     for outcome, color in zip(outcomes, COLOURS, strict=False):
         style = "-" if outcome.settings.method == "ddp" else "--"
         steps, losses, _ = zip(*outcome.curve, strict=True)
-        label = f"{outcome.name}: {outcome.bytes_sent / 1e6:.0f} MB sent per worker"
+        label = f"{outcome.name}: {outcome.bytes_sent / 1e6:.0f} MB sent per host"
         by_step.plot(steps, losses, style, color=color, label=label)
         by_time.plot([step * outcome.step_seconds_at(mbit) for step in steps], losses, style, color=color)
     by_step.set(title="Loss per training step", xlabel="step", ylabel="validation loss (lower is better)")
@@ -201,7 +201,7 @@ def draw(outcomes: Sequence[Outcome], path: Path, mbit: float = MBIT) -> None:
     for axes in (by_step, by_time):
         tidy(axes)
     first = outcomes[0]
-    figure.suptitle(f"GPT-2 with {first.parameters:,} parameters, {first.workers} workers")
+    figure.suptitle(f"GPT-2 with {first.parameters:,} parameters, on {first.workers} hosts")
     figure.savefig(path, dpi=160)
 
 
@@ -231,7 +231,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--steps", type=int, default=STEPS, help=f"optimizer steps per DDP run; FSDP2 takes 1/4 (default: {STEPS})"
     )
-    parser.add_argument("--quick", action="store_true", help="16 steps on two workers, as a smoke test")
+    parser.add_argument("--quick", action="store_true", help="16 steps, as a smoke test")
     parser.add_argument("--out", type=Path, default=Path("runs"), help="output folder (default: runs)")
     parser.add_argument("--mbit", type=float, default=MBIT, help=f"bandwidth in Mbit/s (default: {MBIT:g})")
     options = parser.parse_args(arguments)
@@ -245,7 +245,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         corpus = load_corpus()  # trains and caches the tokenizer once, before the workers need it
     except ConfigError as error:
         raise SystemExit(f"demo: {error}") from error
-    workers, steps = (2, 16) if options.quick else (4, options.steps)
+    steps = 16 if options.quick else options.steps
     sharded_steps = max(2, steps // 4)
     print(
         f"1. An unchanged FSDP2 script trains a small transformer in bf16 on {demo_sharded.HOSTS} local hosts,\n"
@@ -256,12 +256,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print_whole(demo_sharded.tabulate(sharded, options.mbit), console)
     print(demo_sharded.CAPTION)
 
-    print(f"\n2. {workers} DDP workers train a small GPT-2 for {steps} steps with each method.", flush=True)
+    print(f"\n2. Are two hosts faster than one? A small GPT-2 trains for {steps} steps with AdamW.", flush=True)
     if options.quick:
         rows = [replace(row, settings=replace(row.settings, eval_tokens=4096)) for row in ROWS]
-        outcomes = run_rows(rows, workers, steps)
+        outcomes = run_rows(rows, HOSTS, steps)
     else:
-        outcomes = run_rows(ROWS, workers, steps)
+        outcomes = run_rows(ROWS, HOSTS, steps)
     options.out.mkdir(parents=True, exist_ok=True)
     draw(outcomes, options.out / "demo.png", options.mbit)
     numbers = summary(outcomes, options.mbit) | {"sharded": [asdict(run) for run in sharded]}
@@ -269,7 +269,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print_whole(tabulate(outcomes, options.mbit), console)
     print(caption(outcomes))
     print(f"\nWrote {options.out / 'demo.png'} and demo.json in {time.perf_counter() - began:.0f} s.")
-    print("For your own script, put `decent-opt run --` in front of its launch command on every host.")
+    print("For your own job, `decent-opt plan` estimates the best number of hosts and the best method.")
 
 
 if __name__ == "__main__":

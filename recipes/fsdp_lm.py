@@ -52,7 +52,7 @@ from decent_opt.recipes.api import text_batch as batch
 class Settings:
     """The settings of a run, with one field per command line flag."""
 
-    method: str = method_flag(hsdp="plain FSDP2 with hybrid sharding")
+    method: str | None = method_flag(None, hsdp="plain FSDP2 with hybrid sharding")
     per_host: int = flag(2, "ranks that shard one replica, usually the number of GPUs per host")
     period: int | None = period_flag()
     topology: str | None = topology_flag()

@@ -28,6 +28,7 @@ from decent_opt.recipes.api import (
     flag,
     load_corpus,
     method_flag,
+    method_of,
     new_model,
     options_of,
     parse,
@@ -51,7 +52,7 @@ METHODS = (*GRADIENT_METHODS, "onebit", "pd", "cpd")
 class Settings:
     """The settings of a run, with one field per command line flag."""
 
-    method: str = method_flag(**GRADIENT_METHODS)
+    method: str | None = method_flag(None, **GRADIENT_METHODS)
     period: int | None = period_flag()
     share: float = flag(0.125, "blocks: fraction of each gradient that is sent")
     steps: int = flag(120, "optimizer steps")
@@ -108,13 +109,14 @@ def train(settings: Settings, corpus: Corpus) -> Run:
 def make_optimizer(settings: Settings, model: nn.Module) -> tuple[torch.optim.Optimizer, Callable[[int], int]]:
     """Return the optimizer to step, and a function from the steps taken so far to the bytes this worker has sent."""
     optimizer = torch.optim.SGD(model.parameters(), lr=settings.lr, momentum=0.9)
-    if settings.method in ("auto", "sparse", "onebit", "pd", "cpd"):
+    method = method_of(settings)
+    if method in ("auto", "sparse", "onebit", "pd", "cpd"):
         wrapped = decentralize(model, optimizer, **options_of(settings))
         return wrapped, lambda _: wrapped.monitor.bytes_sent
 
     named = list(model.named_parameters())
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
-    if settings.method == "blocks":
+    if method == "blocks":
         # Unsent coordinates arrive 1 / share steps late, and momentum amplifies that delay: with 0.9 the run diverges
         # at this learning rate. Without momentum, five times the learning rate works well.
         optimizer = torch.optim.SGD(model.parameters(), lr=5 * settings.lr)
@@ -123,10 +125,10 @@ def make_optimizer(settings: Settings, model: nn.Module) -> tuple[torch.optim.Op
         optimizer = hvd.DistributedOptimizer(optimizer, named, compression=blocks)
         return optimizer, lambda _: ring_all_reduce_bytes(blocks.bytes_sent, hvd.size())
     optimizer = hvd.DistributedOptimizer(optimizer, named)
-    if settings.method in ("allreduce", "quantized"):
+    if method in ("allreduce", "quantized"):
         quantized = quantize_gradients(optimizer, settings.bits)
         return optimizer, lambda _: quantized.monitor.bytes_sent
-    if settings.method == "sign":
+    if method == "sign":
         signs = gather_compressed(optimizer, "sign")
         return optimizer, lambda _: signs.bytes_sent * (hvd.size() - 1)
     nbytes = sum(p.nbytes for _, p in named)
@@ -153,7 +155,7 @@ def name_of(settings: Settings, optimizer: Any = None) -> str:
         "blocks": f"blocks {settings.share:g}",
         "sign": "signs, all-gather",
     }
-    return names.get(settings.method) or method_name(settings, optimizer)
+    return names.get(method_of(settings)) or method_name(settings, optimizer)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

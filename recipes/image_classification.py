@@ -24,7 +24,6 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import averaged, decentralized, prepare
 from decent_opt.optim import LocalAdamW
 from decent_opt.recipes.api import (
-    GOSSIP,
     AllReduce,
     Labelled,
     Run,
@@ -32,10 +31,10 @@ from decent_opt.recipes.api import (
     counted_all_reduce,
     flag,
     image_classifier,
+    is_periodic,
     leave_together,
     load_images,
     method_flag,
-    method_of,
     name_of,
     one_first,
     options_of,
@@ -56,13 +55,15 @@ from decent_opt.recipes.api import labelled_batch as batch
 class Settings:
     """The settings of a run, with one field per command line flag."""
 
-    method: str = method_flag(ddp="plain DDP")
+    method: str | None = method_flag(None, ddp="plain DDP")
     period: int | None = period_flag()
     topology: str | None = topology_flag()
     compressor: str | None = compressor_flag()
     order: str | None = order_flag()
     warmup: float | None = flag(
-        None, "fraction of the steps that use an exact all-reduce (default: 0.3 for pd and cpd, else 0)", type=float
+        None,
+        "fraction of steps with an exact all-reduce (default: 0.3 for pd, and cpd with --period; else 0)",
+        type=float,
     )
     lr: float = flag(1e-3, "peak learning rate")
     weight_decay: float = flag(0.01, "weight decay")
@@ -153,7 +154,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
 def make_optimizer(settings: Settings, model: nn.Module, gossips: bool) -> torch.optim.Optimizer:
     """Create AdamW, or `LocalAdamW` for pd and cpd, which need a corrected second moment: docs/papers.md."""
     adamw: dict[str, Any] = {"lr": settings.lr, "weight_decay": settings.weight_decay}
-    if not gossips or method_of(settings) not in GOSSIP:
+    if not gossips or not is_periodic(settings):
         return torch.optim.AdamW(model.parameters(), **adamw)
     options = {"warmup_steps": 0, **make_options(settings)}
     if settings.method == "cpd":  # with the correction, a few coordinates move too far for sign compression
@@ -201,7 +202,7 @@ def new_model(settings: Settings, data: Labelled) -> Any:
 
 def warmup_steps(settings: Settings) -> int:
     """Return the number of initial steps with an exact all-reduce, which is at least 1 unless the fraction is 0."""
-    default = 0.3 if method_of(settings) in GOSSIP else 0.0
+    default = 0.3 if is_periodic(settings) else 0.0
     fraction = default if settings.warmup is None else settings.warmup
     return max(round(fraction * settings.steps), int(fraction > 0))
 

@@ -28,7 +28,7 @@ class Settings:
     model: str = flag("", "pretrained model: a local folder or a Hub name; default: a small new ViT")
     data: str = flag("", "folder with {train,test}/CLASS/IMAGE, or a Hub name; default: Fashion-MNIST, else digits")
     output: str = flag("", "output folder for the model, plot and metrics")
-    algorithm: str | None = flag(None, "the method to use instead of the default", type=str, choices=ALGORITHMS)
+    algorithm: str = flag("allreduce", "decent-opt's method", choices=ALGORITHMS)
 
 
 def main(settings: Settings) -> None:
@@ -41,8 +41,7 @@ def main(settings: Settings) -> None:
     replica: nn.Module = DistributedDataParallel(model.to(device)) if workers > 1 else model.to(device)
     adamw = torch.optim.AdamW(replica.parameters(), lr=1e-3)
     options = {"warmup_steps": settings.steps} if settings.method == "ddp" else {}  # a warm-up is an exact all-reduce
-    config = {"algorithm": settings.algorithm} if settings.algorithm else None
-    optimizer = decentralize(replica, adamw, config=config, **options)  # (*)
+    optimizer = decentralize(replica, adamw, config=settings.algorithm, **options)  # (*)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, settings.steps)
     run = Run("ViT", name_of(settings, optimizer), workers, settings.steps, count_of(model))
 
@@ -51,7 +50,7 @@ def main(settings: Settings) -> None:
 
     for step in range(settings.steps + 1):
         if step % 100 == 0 or step == settings.steps:
-            with optimizer.averaged():  # (*) replicas differ, so evaluate their average
+            with optimizer.averaged():  # (*) with local steps, replicas differ, so evaluate their average
                 run.loss, run.accuracy = evaluate(model, encoded, test_set)
             run.curve.append((step, run.loss, optimizer.monitor.bytes_sent))
         if step < settings.steps:

@@ -19,7 +19,6 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 from decent_opt import Decentralized, Monitor, decentralize
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.api import (
-    GOSSIP,
     AllReduce,
     Labelled,
     Run,
@@ -31,9 +30,9 @@ from decent_opt.recipes.api import (
     device_of,
     evaluate,
     flag,
+    is_periodic,
     load_texts,
     method_flag,
-    method_of,
     name_of,
     one_first,
     options_of,
@@ -56,13 +55,15 @@ from decent_opt.recipes.api import labelled_batch as batch
 class Settings:
     """The settings of a run, with one field per command line flag."""
 
-    method: str = method_flag(ddp="plain DDP")
+    method: str | None = method_flag(None, ddp="plain DDP")
     period: int | None = period_flag()
     topology: str | None = topology_flag()
     compressor: str | None = compressor_flag()
     order: str | None = order_flag()
     warmup: float | None = flag(
-        None, "fraction of the steps that use an exact all-reduce (default: 0.2 for pd and cpd, else 0)", type=float
+        None,
+        "fraction of steps with an exact all-reduce (default: 0.2 for pd, and cpd with --period; else 0)",
+        type=float,
     )
     lr: float = flag(2e-4, "peak learning rate")
     weight_decay: float = flag(0.01, "weight decay")
@@ -158,7 +159,7 @@ def make_optimizer(settings: Settings, replica: nn.Module) -> torch.optim.Optimi
 
 def warmup_steps(settings: Settings) -> int:
     """Return the number of initial steps with an exact all-reduce, which is at least 1 unless the fraction is 0."""
-    default = 0.2 if method_of(settings) in GOSSIP else 0.0
+    default = 0.2 if is_periodic(settings) else 0.0
     fraction = default if settings.warmup is None else settings.warmup
     return max(round(fraction * settings.steps), int(fraction > 0))
 

@@ -1,10 +1,8 @@
 """Translate a recipe's flags into the options of `decentralize`, and name the method that runs.
 
-Without a flag, a recipe passes no option and gets the library's default.
+The baseline for comparisons is DDP's exact gradient all-reduce, with its bytes counted:
 
-The baseline for comparisons: DDP's exact gradient all-reduce, with its bytes counted.
-
-ddp.register_comm_hook(AllReduce(monitor), counted_all_reduce)
+    ddp.register_comm_hook(AllReduce(monitor), counted_all_reduce)
 """
 
 import logging
@@ -20,6 +18,7 @@ from torch import Tensor
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import CPD_EXCHANGE, with_preset
+from decent_opt.config.layers import process_layers
 from decent_opt.config.method import names_only_cpd, running_name
 from decent_opt.integrations.ddp import all_reduced
 from decent_opt.monitoring import Monitor, RoundRecord
@@ -44,11 +43,17 @@ _GOSSIP_FLAGS = {"period": 8, "topology": "ring", "outer_momentum": None}
 _COMPRESSION_FLAGS = {"compressor": "sign", "order": "fresh", "gamma": None}
 
 
-def method_flag(**others: str) -> Any:
-    """Define `--method`, also spelled `--algorithm`. `others` describes the methods that only this recipe has."""
-    methods = {"auto": "the library's default, or pd with --period or --topology", **ALGORITHMS, **others}
+def method_flag(default: str | None = "auto", **others: str) -> Any:
+    """Define `--method`, also spelled `--algorithm`.
+
+    Args:
+        default: None selects `allreduce`. Copies of the recipes of 0.5.0 and earlier rely on "auto".
+        others: Descriptions of the methods that only this recipe has.
+    """
+    methods = {**ALGORITHMS, **others, "auto": "the default of decentralize(), which depends on the optimizer"}
     about = "; ".join(f"{name}: {description}" for name, description in methods.items())
-    return flag("auto", about, choices=list(methods), alias="--algorithm")
+    about += f" (default: {default or 'allreduce'}, or pd with --period or --topology)"
+    return flag(default, about, type=str, choices=list(methods), alias="--algorithm")
 
 
 def period_flag() -> Any:
@@ -74,7 +79,16 @@ def order_flag() -> Any:
 
 def method_of(settings: Any) -> str:
     """Return the method that the flags ask for, or "auto" if they leave the choice to the library."""
-    return "pd" if settings.method == "auto" and _given_options(settings) else str(settings.method)
+    if settings.method in (None, "auto") and _given_options(settings):
+        return "pd"
+    # Options from the launcher or from DECENT_OPT_CONFIG take precedence over the recipe's default.
+    return str(settings.method or ("auto" if process_layers() else "allreduce"))
+
+
+def is_periodic(settings: Any) -> bool:
+    """Return whether the flags ask for `pd`, or for `cpd` without its preset. With Adam, these need a warm-up."""
+    method = method_of(settings)
+    return method == "pd" or (method == "cpd" and bool(_given_options(settings)))
 
 
 def options_of(settings: Any) -> dict[str, Any]:
@@ -86,10 +100,10 @@ def options_of(settings: Any) -> dict[str, Any]:
             del options[name]
             if world()[0] == 0:
                 logger.warning("--%s has no effect, because the method is pd. Add --algorithm cpd.", name)
-    if method == "pd" or (method == "cpd" and options):  # The name cpd alone selects its preset.
+    if is_periodic(settings):
         defaults = _GOSSIP_FLAGS | (_COMPRESSION_FLAGS if method == "cpd" else {})
         options = {name: value for name, value in defaults.items() if value} | options
-    if settings.method != "auto":
+    if settings.method != "auto" and method != "auto":
         options["algorithm"] = method
     return options
 

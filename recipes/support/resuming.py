@@ -8,6 +8,7 @@ from accelerate.utils import gather_object
 from transformers import TrainerCallback
 from transformers.trainer_utils import SaveStrategy
 
+from decent_opt.config.layers import process_layers
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.same_job import same_job
 from decent_opt.recipes.support.preemption import saving_on_notice
@@ -38,6 +39,13 @@ def train_resumably(trainer: Any) -> None:
             checkpoint = str(Path(trainer.args.output_dir, f"checkpoint-{max(steps)}")) if steps else None
         with nullcontext() if trainer.args.save_strategy == "no" else saving_on_notice(trainer):
             trainer.train(resume_from_checkpoint=checkpoint)
+
+
+def default_to_allreduce(arguments: Any) -> None:
+    """Select `allreduce` for a new run without any options. A resumed run keeps its method. Collective."""
+    choose_checkpoint(arguments)
+    if arguments.decent_opt is None and not process_layers() and not arguments.resume_from_checkpoint:
+        arguments.decent_opt = "allreduce"
 
 
 def choose_checkpoint(arguments: Any) -> None:

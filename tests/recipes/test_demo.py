@@ -13,7 +13,7 @@ import pytest
 import torch
 from rich.console import Console
 
-from benchmarks.demo_baseline import trials_of
+from benchmarks import demo_baseline, jsonl
 from benchmarks.time_to_quality.protocol import best_trial, untried
 from decent_opt.recipes import demo
 from decent_opt.recipes.causal_lm import Settings, make_optimizer
@@ -42,33 +42,33 @@ def test_the_ratio_counts_the_steps_after_the_warmup() -> None:
     (line,) = [line for line in text.getvalue().splitlines() if " PD " in line]
     assert "5.100" in line
     assert "+2.0%" in line
-    assert "1/6.0" in line
 
 
 def test_the_computed_step_time_adds_the_transfer() -> None:
     row = outcome("DDP", bytes_sent=240 * 2_500_000, step_seconds=0.05)
     assert row.step_seconds_at(100) == pytest.approx(0.05 + 0.2)
     text = io.StringIO()
-    Console(file=text, width=100).print(tabulate([row], mbit=1000))
-    assert all(cell in text.getvalue() for cell in ("step at 1000 Mbit/s", "(computed)", "50 ms", "70 ms"))
+    Console(file=text, width=100).print(tabulate([row, outcome("alone", workers=1, step_seconds=0.084)], mbit=1000))
+    assert all(cell in text.getvalue() for cell in ("step at 1000 Mbit/s", "(computed)", "50 ms", "70 ms", "1.20x"))
 
 
-def test_rows_of_a_group_share_learning_rate_schedule_and_data() -> None:
+def test_all_rows_share_the_optimizer_the_schedule_and_the_tokens_per_step() -> None:
+    plain = ROWS[0].settings
+    assert plain.method == "ddp"
     for row in ROWS:
-        first = next(other for other in ROWS if other.group == row.group)
-        assert first.settings.method == "ddp"
-        for name in ("lr", "momentum", "ramp", "clip", "weight_decay", "steps", "batch", "seed", "optimizer", "width"):
-            assert getattr(row.settings, name) == getattr(first.settings, name)
+        hosts = 1 if row.alone else demo.HOSTS
+        assert hosts * row.settings.batch == demo.HOSTS * plain.batch
+        assert replace(row.settings, method="ddp", batch=plain.batch, shards=0) == plain
+        if row.alone:
+            assert row.settings.shards == 1  # It sees all the data.
 
 
-@pytest.mark.parametrize("plain", [demo.ADAMW, demo.SGD], ids=lambda plain: plain.optimizer)
-def test_plain_rows_train_with_the_best_tuned_values(plain: Settings) -> None:
-    trials = trials_of(plain.optimizer)
-    assert not untried(plain.lr, trials)
+def test_the_rows_train_with_the_best_tuned_values() -> None:
+    trials = jsonl.read(demo_baseline.RESULTS)
+    assert not untried(demo.ADAMW.lr, trials)
     best = best_trial(trials)
-    (group,) = make_optimizer(plain, torch.nn.Linear(2, 2)).param_groups
-    momentum = group["betas"][0] if plain.optimizer == "adamw" else group["momentum"]
-    assert (group["lr"], momentum) == (best["lr"], best["beta1"])
+    (group,) = make_optimizer(demo.ADAMW, torch.nn.Linear(2, 2)).param_groups
+    assert (group["lr"], group["betas"][0]) == (best["lr"], best["beta1"])
 
 
 def launch_that_reports(*summaries: tuple[int, int]) -> mock.Mock:
@@ -108,7 +108,8 @@ def test_the_quick_demo_writes_everything(
         assert compressed["counted_bytes"] == pytest.approx(compressed["ring_bytes"], rel=0.1)  # gloo adds headers.
     numbers = json.loads((tmp_path / "demo.json").read_text("utf-8"))["rows"]
     assert [(n["group"], n["name"]) for n in numbers] == [(row.group, row.name) for row in ROWS]
-    ddp, allreduce, sparse, onebit, _, cpd = numbers
+    ddp, alone, allreduce, sparse, onebit, cpd = numbers
+    assert (alone["workers"], alone["bytes_sent"]) == (1, 0)
     assert ddp["parameters"] > (400_000 if model == "as it is" else 180_000)
     assert ddp["bytes_sent"] == 16 * 4 * ddp["parameters"]  # On two workers, a ring sends the model once per step.
     # Scales and headers add to the 4 bits per parameter, and the corrections of Adam's moments to the 1 bit.

@@ -1,8 +1,9 @@
-"""Recipes pass no option by default, and the flags of earlier releases select the same methods as before."""
+"""Recipes use `allreduce` by default, and the flags of earlier releases select the same methods as before."""
 
 from __future__ import annotations
 
 import json
+from dataclasses import make_dataclass
 from typing import Any
 
 import pytest
@@ -10,9 +11,10 @@ import pytest
 from decent_opt.recipes import causal_lm, fsdp_lm, image_classification, machines, text_classification
 from decent_opt.recipes.support.catalogue import HERE
 from decent_opt.recipes.support.flags import parse
-from decent_opt.recipes.support.methods import options_of
+from decent_opt.recipes.support.methods import method_flag, options_of
 
 RING = {"period": 8, "topology": "ring"}
+PD = {"algorithm": "pd", **RING}
 SIGNS = {"algorithm": "cpd", "compressor": "sign", "order": "fresh", **RING}
 
 
@@ -20,12 +22,13 @@ SIGNS = {"algorithm": "cpd", "compressor": "sign", "order": "fresh", **RING}
 @pytest.mark.parametrize(
     ("flags", "options"),
     [
-        ("", {}),
+        ("", {"algorithm": "allreduce"}),
+        ("--algorithm auto", {}),
         ("--algorithm allreduce", {"algorithm": "allreduce"}),
         ("--algorithm onebit --period 4", {"algorithm": "onebit", "period": 4}),
-        ("--period 8", RING),
-        ("--topology complete", {"period": 8, "topology": "complete"}),
-        ("--method pd", {"algorithm": "pd", **RING}),
+        ("--period 8", PD),
+        ("--topology complete", {"algorithm": "pd", "period": 8, "topology": "complete"}),
+        ("--method pd", PD),
         ("--method cpd", {"algorithm": "cpd"}),
         ("--method cpd --period 8", SIGNS),
         ("--algorithm cpd --compressor int8 --period 2", {**SIGNS, "compressor": "int8", "period": 2}),
@@ -36,20 +39,31 @@ def test_flags_become_options(recipe: Any, flags: str, options: dict[str, Any]) 
 
 
 def test_a_compressor_alone_still_selects_pd_and_warns(caplog: pytest.LogCaptureFixture) -> None:
-    assert options_of(parse(causal_lm.Settings, "", "", ["--compressor", "sign"])) == RING
+    assert options_of(parse(causal_lm.Settings, "", "", ["--compressor", "sign"])) == PD
     assert "--compressor has no effect, because the method is pd. Add --algorithm cpd." in caplog.text
 
 
 @pytest.mark.parametrize(("recipe", "steps"), [(text_classification, 20), (image_classification, 30)])
-def test_only_gossip_has_a_warmup_by_default(recipe: Any, steps: int) -> None:
+def test_only_gossip_without_a_preset_has_a_warmup_by_default(recipe: Any, steps: int) -> None:
     assert recipe.warmup_steps(recipe.Settings(steps=100)) == 0
+    assert recipe.warmup_steps(recipe.Settings(steps=100, method="cpd")) == 0
     assert recipe.warmup_steps(recipe.Settings(steps=100, period=8)) == steps
     assert recipe.warmup_steps(recipe.Settings(steps=100, warmup=0.1)) == 10
 
 
-def test_the_other_recipes_set_no_option() -> None:
-    assert options_of(machines.Settings()) == {}
-    assert json.loads((HERE / "configs" / "deepspeed.json").read_text("utf-8"))["decent_opt"] == {}
+def test_copies_of_earlier_recipes_keep_the_default_of_the_library() -> None:
+    settings = make_dataclass("Settings", [("method", str, method_flag(ddp="plain DDP"))])
+    assert options_of(parse(settings, "", "", [])) == {}
+
+
+def test_the_environment_takes_precedence_over_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DECENT_OPT_CONFIG", "cpd")
+    assert options_of(causal_lm.Settings()) == {}
+
+
+def test_the_defaults_of_the_other_recipes() -> None:
+    assert options_of(machines.Settings()) == {}  # Elastic training needs local steps.
+    assert json.loads((HERE / "configs" / "deepspeed.json").read_text("utf-8"))["decent_opt"] == "allreduce"
 
 
 @pytest.mark.parametrize("recipe", [causal_lm, text_classification, image_classification, fsdp_lm, machines])

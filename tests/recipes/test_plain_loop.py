@@ -13,7 +13,6 @@ from decent_opt.recipes import plain_loop
 from decent_opt.recipes.plain_loop import Settings
 from decent_opt.recipes.support.labelled import load_images
 from decent_opt.testing import RankPool
-from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
 from tests.recipes.toys import frequencies, saved, score_of, write_images
 
@@ -34,10 +33,17 @@ def check(images: str, folder: Path) -> dict[str, object]:
     return numbers
 
 
-@pytest.mark.parametrize(("method", "rounds", "ratio"), quick([("pd", 100, 21.2)], [("pd", 100, 21.2), ("ddp", 0, 1)]))
-def test_learns_and_saves_average(method: str, rounds: int, ratio: int, ranks: RankPool, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("flags", "rounds", "ratio"),
+    [
+        ({}, 0, 6.2),
+        pytest.param({"algorithm": "onebit"}, 100, 21.2, marks=pytest.mark.long),
+        pytest.param({"method": "ddp"}, 0, 1, marks=pytest.mark.long),
+    ],
+)
+def test_learns_and_saves_average(flags: dict, rounds: int, ratio: int, ranks: RankPool, tmp_path: Path) -> None:
     images = write_images(tmp_path / "images")
-    ranks.run(run, 2, (Settings(method, 100, data=images, output=str(tmp_path / "out")),))
+    ranks.run(run, 2, (Settings(steps=100, data=images, output=str(tmp_path / "out"), **flags),))
     numbers = check(images, tmp_path / "out")
     assert (numbers["rounds"], numbers["all_reduce_ratio"]) == (rounds, pytest.approx(ratio, rel=0.05))
 
