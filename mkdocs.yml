@@ -84,6 +84,8 @@ nav:
           - docs/compare.md
           - docs/plan.md
           - docs/benchmarks.md
+          - benchmarks/results/second_host.md
+          - benchmarks/second_host/PROTOCOL.md
           - benchmarks/results/time_to_quality.md
           - benchmarks/time_to_quality/PROTOCOL.md
       - Advanced:
@@ -95,4 +97,5 @@ nav:
   - Development:
       - docs/architecture.md
       - CONTRIBUTING.md
+      - benchmarks/README.md
       - CHANGELOG.md

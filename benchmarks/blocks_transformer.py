@@ -1,7 +1,7 @@
 """Compare the DDP hook for m/n blocks with DDP's all-reduce on a small transformer, with 4 ranks on this machine.
 
     python benchmarks/blocks_transformer.py run [--seeds 1 2 3]   # skips the runs in results/blocks_transformer.jsonl
-    python benchmarks/blocks_transformer.py table                 # prints the figures in docs/papers.md
+    python benchmarks/blocks_transformer.py table                 # prints the stored results
 
 The runs use the demo's GPT-2 and text, tau = 1/4, and 600 steps of 2 x 64 tokens per worker. The batch is small so that
 a worker's gradient is noisy and averaging it lowers the loss.

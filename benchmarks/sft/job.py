@@ -194,7 +194,6 @@ def _summarize(job: Job, ranks: list[jsonl.Row]) -> jsonl.Row:
         "slow_bytes": per_step(first, "sent", slow),
         "ring_bytes": round(sum(mean(per_step(rank, "ring", fast)) for rank in ranks)),
         "weight_bytes": round(sum(mean(per_step(rank, "weights", fast)) for rank in ranks)),
-        "startup_bytes": first["counters"][0]["sent"],
         "is_strict": first["counters"][job.untimed_steps - 1]["is_strict"],
         "losses": [round(loss, 4) for loss in first["losses"]],
         **{name: first[name] for name in ("eval_losses", "trained", "memory", "cache")},

@@ -42,7 +42,6 @@ def _details(row: jsonl.Row) -> dict[str, str]:
         "Bits per weight": _weight_bits(row),
         "Step (s)": f"{median(seconds):.1f} ({min(seconds):.1f}-{max(seconds):.1f})",
         "Model memory (MB)": _memory(row),
-        "Start-up (MB)": megabytes(row["startup_bytes"]),
     }
 
 

@@ -1,12 +1,12 @@
 """Simulate loss against traffic and the number of workers. Each worker is one row of a shared tensor.
 
     python -m benchmarks.simulator --workers 2 4 8 16 32 64 --steps 400 2000 --seeds 0 1 2
-    python -m benchmarks.simulator --steps 4000 --methods slow:period=40 sparseloco:H=32
+    python -m benchmarks.simulator --steps 4000 --methods slow:period=40 sparse
     python -m benchmarks.simulator --workers 4 16 --methods allreduce:bits=4 allreduce:bits=2
     python -m benchmarks.simulator table
 
 A worker's step takes 2 ms on one core. The task is defined in task.py, and the learning rate schedule is that of
-benchmarks/workers.py, which runs the package itself. The methods are in ours.py, allreduce.py and rivals.py, and take
+benchmarks/workers.py, which runs the package itself. The methods are in ours.py and allreduce.py, and take
 their arguments after a colon. `default` is the default of `decentralize`. Each run adds a row to
 `benchmarks/results/simulator.jsonl`, and runs that are already in the file are skipped.
 """
@@ -22,7 +22,7 @@ from rich.console import Console
 from benchmarks import jsonl
 from benchmarks.methods import option
 from benchmarks.schedule import rate
-from benchmarks.simulator import allreduce, ours, rivals
+from benchmarks.simulator import allreduce, ours
 from benchmarks.simulator.local import Workers
 from benchmarks.simulator.task import Task
 from benchmarks.workers import DDP, Case, table
@@ -36,15 +36,11 @@ METHODS = {
     "neighbours": ours.Neighbours,
     "slow": ours.Slow,
     "sparse": ours.Sparse,
-    "diloco": rivals.DiLoCo,
-    "muloco": rivals.MuLoCo,
-    "sparseloco": rivals.SparseLoCo,
-    "spice": rivals.Spice,
 }
 
 
 def make(case: Case, start: torch.Tensor) -> Workers:
-    """Create the workers for a case's method, such as `diloco:H=32,eta=0.7`."""
+    """Create the workers for a case's method, such as `slow:period=40`."""
     name, _, text = case.options.partition(":")
     if name == DDP:
         return Workers(start, 1, case.optimizer)

@@ -1,4 +1,4 @@
-"""The simulator matches the package on the same batches, and its uncompressed baselines average exactly."""
+"""The simulator matches the package on the same batches."""
 
 import copy
 
@@ -46,14 +46,6 @@ def test_simulator_matches_package(method, optimizer, lr, options):
     losses, bits = zip(*run_ranks(with_the_package, 4, "loopback", (case, options), timeout=120), strict=True)
     assert simulated["loss"] == pytest.approx(losses[0], rel=0.003)
     assert simulated["bits"] == pytest.approx(sum(bits) / 4, abs=0.04)  # headers
-
-
-@pytest.mark.parametrize("method", ["diloco:mu=0", "muloco:mu=0", "sparseloco:k=4096", "spice:mu=0,k=4096,peers=3"])
-def test_uncompressed_baseline_is_exact_average(method):
-    workers = make(Case(f"{method},H=1,eta=1", 4, 1, 0, "sgd", 1.0, 1.0), torch.zeros(5000))
-    G = 0.01 * torch.randn(4, 5000, generator=torch.Generator().manual_seed(0)).sign()
-    workers.step(G.clone(), 1.0)
-    torch.testing.assert_close(workers.X, -G.mean(dim=0).expand(4, -1))
 
 
 def test_the_quantized_all_reduce_keeps_replicas_identical_and_close_to_the_exact_mean():
