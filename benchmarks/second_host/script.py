@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import transformers
-from safetensors.torch import load_model, save_model
+from safetensors.torch import load_model, save_file
 from torch import Tensor, nn
 
 from benchmarks.cluster import sent_by_this_host
@@ -56,7 +56,8 @@ def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folde
                 torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, folder / "checkpoint.pt")
     wait_for_all_hosts()
     if rank == 0:
-        save_model(model, folder / "model.safetensors")
+        # torch's averager leaves the parameters as views of one buffer, which safetensors rejects.
+        save_file({name: value.clone() for name, value in model.named_parameters()}, folder / "model.safetensors")
     wait_for_all_hosts()
     return seconds
 
