@@ -92,20 +92,21 @@ def _tuning(rows: Sequence[Row]) -> list[Run]:
 
 
 def _timed(rows: Sequence[Row]) -> Iterator[Run]:
+    """Yield the timed runs. One host's come next to those that they are compared with, in case the machine drifts."""
     batch = batch_alone(rows)
     lr = best_lr(rows, batch)
-    yield from (_alone("time", batch, length, lr, seed) for length in LENGTHS for seed in SEEDS)
-    yield from (_alone("time", batch, length, lr, SEEDS[0]) for length in MORE_LENGTHS)
-    for mbit in ROUND_TRIPS:
-        for method in METHODS:
-            run = run_of(rows, method, mbit)
-            yield replace(run, kind="short", steps=SHORT_STEPS) if (method, mbit) == (PLAIN, SLOW) else run
+    yield from (run_of(rows, method, FAST) for method in METHODS)
+    yield from (_alone("time", batch, length, lr, SEEDS[0]) for length in (*LENGTHS, *MORE_LENGTHS))
+    for method in METHODS:
+        run = run_of(rows, method, SLOW)
+        yield replace(run, kind="short", steps=SHORT_STEPS) if method == PLAIN else run
 
     first_seed = {method: select(timed_rows(rows, method, SLOW), seed=SEEDS[0]) for method in METHODS}
     if all(first_seed.values()):
         ranking = sorted(METHODS, key=lambda method: -first_seed[method][0]["speedup"])
         ours = [method for method in ranking if METHODS[method].config]
         rivals = [method for method in ranking if method not in ours]
+        yield from (_alone("time", batch, length, lr, seed) for length in LENGTHS for seed in SEEDS)
         yield from (
             replace(run_of(rows, method, SLOW), seed=seed) for seed in SEEDS for method in ours[:2] + rivals[:1]
         )
