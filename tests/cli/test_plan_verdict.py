@@ -105,3 +105,17 @@ def test_the_manual_shows_what_its_command_prints() -> None:
     assert found is not None
     printed = runner.invoke(app, shlex.split(found[1])).output.splitlines()
     assert set(found[2].splitlines()) - {"..."} <= set(printed)
+
+
+def test_the_guides_table_is_the_planners_answer() -> None:
+    page = (ROOT / "docs" / "choose.md").read_text("utf-8")
+    hosts = "--pretrained --engine fsdp2 --gpu h100 --gpus-per-host 8"
+    jobs = ("--parameters 8B --hosts 2 --tokens 512K", "--parameters 70B --hosts 4 --tokens 1M")
+    rows = re.findall(r"^\| (\d+) ([MG]bit)/s \| (.+) \| (.+) \|$", page, re.MULTILINE)
+    assert len(rows) >= 4
+    for rate, unit, *cells in rows:
+        for job, cell in zip(jobs, cells, strict=True):
+            found = planned(f"{hosts} {job} --bandwidth {rate}{unit.lower()}")["recommendation"]
+            assert found.startswith(
+                "Use " + {"one host alone": "one host", "`allreduce`": "the default"}.get(cell, cell)
+            )

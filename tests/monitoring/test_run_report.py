@@ -96,7 +96,7 @@ def test_advice_follows_the_blocking_steps_if_overlap_is_not_enough(capsys: pyte
     assert len(lines(capsys)) == 2
     run.train(200, compute=0.1, wait=0.4, overlapped=0.1)
     (report_text,) = lines(capsys)
-    assert 'try algorithm="onebit", period="auto",' in report_text
+    assert 'try algorithm="cpd" instead' in report_text
 
 
 def test_messages_that_overlap_fully_do_not_look_like_a_fast_network(capsys: pytest.CaptureFixture[str]) -> None:
@@ -304,7 +304,9 @@ def test_models_that_train_one_after_the_other_each_report(capsys: pytest.Captur
         (ALLREDUCE, Usage.HOOK, 0.3, "try QuantizedState(bits=2),"),
         (Method("allreduce", 2), Usage.HOOK, 0.7, 'try QuantizedState(algorithm="sparse"),'),
         (ALLREDUCE, Usage.HOROVOD, 0.7, "try compression=SparseCompression(),"),
-        (ALLREDUCE, Usage.LAUNCHER, 0.7, "more gradient accumulation, or try decent-opt run --config sparse,"),
+        (ALLREDUCE, Usage.LAUNCHER, 0.8, "more gradient accumulation, or try decent-opt run --config cpd instead"),
+        (replace(ALLREDUCE, has_weights=True), Usage.LAUNCHER, 0.7, "or try decent-opt run --config sparse,"),
+        (Method("cpd", 0.13), Usage.KEYWORDS, 0.7, 'try algorithm="cpd", period="auto",'),
         (Method("sparse", 1, slices=2), Usage.LAUNCHER, 0.1, "`decent-opt run --compare` measures"),
         (Method("allreduce", 2), Usage.CONFIG, 0.3, 'try config={"algorithm": "onebit"} instead'),
         (Method("allreduce", 4, is_tunable=False), Usage.KEYWORDS, 0.7, 'try algorithm="sparse",'),
