@@ -23,6 +23,7 @@ if TYPE_CHECKING:
         AllReduce,
         compressor_flag,
         counted_all_reduce,
+        default_method,
         describe,
         is_periodic,
         method_flag,
@@ -63,8 +64,8 @@ _NAMES = {
     "recipes.support.job_options": "JobArguments Settings",
     "recipes.support.labelled": "Labelled labelled_batch load_images load_texts",
     "recipes.support.methods": (
-        "ALGORITHMS AllReduce GOSSIP compressor_flag counted_all_reduce describe is_periodic method_flag "
-        "method_of name_of options_of order_flag period_flag topology_flag"
+        "ALGORITHMS AllReduce GOSSIP compressor_flag counted_all_reduce default_method describe is_periodic "
+        "method_flag method_of name_of options_of order_flag period_flag topology_flag"
     ),
     "recipes.support.models": "classifier image_classifier new_model pretrained side_of with_adapters with_padding",
     "recipes.support.preferences": "to_preference",

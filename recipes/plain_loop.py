@@ -14,7 +14,7 @@ from decent_opt import decentralize
 from decent_opt.errors import ConfigError
 
 from decent_opt.recipes.api import (  # isort: skip
-    ALGORITHMS, Labelled, Run, count_of, device_of, evaluate, flag, image_classifier,
+    ALGORITHMS, Labelled, Run, count_of, default_method, device_of, evaluate, flag, image_classifier,
     labelled_batch as batch, load_images, name_of, parse, process_group, report, side_of, world,
 )  # fmt: skip
 
@@ -28,7 +28,7 @@ class Settings:
     model: str = flag("", "pretrained model: a local folder or a Hub name; default: a small new ViT")
     data: str = flag("", "folder with {train,test}/CLASS/IMAGE, or a Hub name; default: Fashion-MNIST, else digits")
     output: str = flag("", "output folder for the model, plot and metrics")
-    algorithm: str = flag("allreduce", "decent-opt's method", choices=ALGORITHMS)
+    algorithm: str | None = flag(None, "decent-opt's method (default: allreduce)", type=str, choices=ALGORITHMS)
 
 
 def main(settings: Settings) -> None:
@@ -41,7 +41,7 @@ def main(settings: Settings) -> None:
     replica: nn.Module = DistributedDataParallel(model.to(device)) if workers > 1 else model.to(device)
     adamw = torch.optim.AdamW(replica.parameters(), lr=1e-3)
     options = {"warmup_steps": settings.steps} if settings.method == "ddp" else {}  # a warm-up is an exact all-reduce
-    optimizer = decentralize(replica, adamw, config=settings.algorithm, **options)  # (*)
+    optimizer = decentralize(replica, adamw, config=settings.algorithm or default_method(), **options)  # (*)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, settings.steps)
     run = Run("ViT", name_of(settings, optimizer), workers, settings.steps, count_of(model))
 

@@ -138,9 +138,13 @@ def _soonest(rows: Sequence[Row], trials: Sequence[Row], mbit: int) -> Row:
     """Return the tuning run that would have the lowest loss after equal times."""
     (half,) = select(rows, **asdict(_half_length(rows)))
     per_doubling = half["loss"] - min(map(_loss, _trials(rows, JOB_BATCH)))
-    return min(
-        trials, key=lambda row: _loss(row) + per_doubling * math.log2(row["cpu_seconds"] + link_seconds(row, mbit))
-    )
+
+    def seconds(row: Row) -> float:
+        # Averaging's median step is the same work at every period, so its differences are the machine's drift.
+        drift = row["step_seconds"] - min(trial["step_seconds"] for trial in trials)
+        return row["cpu_seconds"] - (row["method"] == "averaging") * drift * row["steps"] + link_seconds(row, mbit)
+
+    return min(trials, key=lambda row: _loss(row) + per_doubling * math.log2(seconds(row)))
 
 
 def _loss(row: Row) -> float:

@@ -104,7 +104,11 @@ def seconds_alone(loss: float, schedules: Sequence[Row], of: str = "seconds") ->
     """Return the time, or another cost, in which one host reaches a loss, given its complete schedules."""
     if not math.isfinite(loss):
         return 0.0
-    segments = list(pairwise(sorted(schedules, key=lambda row: row["steps"])))
+    useful: list[Row] = []  # Nobody would run a longer schedule that ends no lower.
+    for row in sorted(schedules, key=lambda row: row["steps"]):
+        if not useful or row["loss"] < useful[-1]["loss"]:
+            useful.append(row)
+    segments = list(pairwise(useful))
     short, long = next((segment for segment in segments if segment[1]["loss"] <= loss), segments[-1])
     position = (loss - short["loss"]) / (long["loss"] - short["loss"])
     return short[of] * (long[of] / short[of]) ** position

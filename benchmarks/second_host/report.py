@@ -37,7 +37,9 @@ INTRODUCTION = """# The second host: all results
 
 All runs fine-tune distilgpt2 (46M parameters) with AdamW. The *speed-up* is the time that one host needs to reach a \
 run's test loss, divided by that run's whole time. Figures of several seeds are their mean, with their range. \
-† marks an extrapolated time."""
+† marks an extrapolated time. The last column is the CPU time of the forward pass, which no method changes. Between \
+rows with the same batch, it shows how much the machine's speed has varied."""
+FORWARD = "Forward, ms per token"
 
 
 def ranking(rows: Sequence[Row], mbit: int) -> list[list[Row]]:
@@ -101,6 +103,7 @@ def _timed_line(rows: Sequence[Row], runs: Sequence[Row]) -> dict[str, str]:
         "Seconds": spread([run["seconds"] for run in runs], ".0f") + _mark(first),
         "One host needs": spread(alone, ".0f"),
         "Speed-up": spread([run["speedup"] for run in runs], ".2f"),
+        FORWARD: _forward(runs),
     }
 
 
@@ -146,7 +149,7 @@ def _one_host(rows: Sequence[Row]) -> list[str]:
     for steps in sorted({run["steps"] for run in runs}):
         own = select(runs, steps=steps)
         line = {"Steps": str(steps), "Seeds": str(len(own)), "Test loss": spread([run["loss"] for run in own], ".3f")}
-        lines.append(line | {"Seconds": spread([run["seconds"] for run in own], ".0f")})
+        lines.append(line | {"Seconds": spread([run["seconds"] for run in own], ".0f"), FORWARD: _forward(own)})
     first = runs[0]
     parts = [f"Tuning chose {first['sequences'] * JOB.context} tokens per step, and a rate of {first['lr']:g}."]
     parts.append(markdown(lines))
@@ -180,6 +183,10 @@ def _same_ratio(rows: Sequence[Row]) -> list[str]:
 
 def _table(lines: Sequence[dict[str, str]]) -> str:
     return markdown(lines) if lines else "These runs are missing."
+
+
+def _forward(runs: Sequence[Row]) -> str:
+    return spread([1000 * run["forward_seconds"] / (run["sequences"] * JOB.context) for run in runs], ".2f")
 
 
 def _label(run: Row) -> str:

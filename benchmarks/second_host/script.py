@@ -26,8 +26,8 @@ def loss_of(model: nn.Module, examples: Tensor) -> Tensor:
     return nn.functional.cross_entropy(logits.flatten(0, 1), examples[:, 1:].flatten())
 
 
-def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folder: Path) -> list[float]:
-    """Train, save a checkpoint halfway and the model at the end, and return the seconds of each step."""
+def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folder: Path) -> dict[str, float]:
+    """Train, save a checkpoint halfway and the model at the end, and return the median times of a step."""
     rank = dist.get_rank() if run.hosts > 1 else 0
     order = torch.randperm(len(examples), generator=torch.Generator().manual_seed(run.seed))
     batches = examples[order[: run.steps * run.hosts * run.sequences]].unflatten(0, (run.steps, run.hosts, -1))
@@ -42,9 +42,13 @@ def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folde
             dist.barrier()
 
     seconds = []
+    forward_seconds = []
     for step, batch in enumerate(batches[:, rank], 1):
         began = time.monotonic()
-        loss_of(wrapped, batch).backward()
+        cpu_began = time.thread_time()
+        loss = loss_of(wrapped, batch)
+        forward_seconds.append(time.thread_time() - cpu_began)
+        loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
@@ -59,7 +63,10 @@ def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folde
         # torch's averager leaves the parameters as views of one buffer, which safetensors rejects.
         save_file({name: value.clone() for name, value in model.named_parameters()}, folder / "model.safetensors")
     wait_for_all_hosts()
-    return seconds
+    return {
+        "step_seconds": round(statistics.median(seconds), 4),
+        "forward_seconds": round(statistics.median(forward_seconds), 4),
+    }
 
 
 @torch.no_grad()
@@ -89,11 +96,11 @@ def main(settings: str, launched: str, inputs: str, output: str) -> None:
     splits = torch.load(Path(inputs, "splits.pt"))
     model = transformers.AutoModelForCausalLM.from_pretrained(inputs).train()
 
-    step_seconds = train(run, model, splits["train"], folder)
+    medians = train(run, model, splits["train"], folder)
     row = {
         "seconds": round(time.monotonic() - float(launched), 2),
         "cpu_seconds": round(time.process_time(), 2),
-        "step_seconds": round(statistics.median(step_seconds), 4),
+        **medians,
         "parameters": model.num_parameters(),
         "bits": round(8 * sent_by_this_host() / model.num_parameters(), 2),
     }

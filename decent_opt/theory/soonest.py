@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from decent_opt.theory.evidence import Study, worst_study
-from decent_opt.theory.methods import SIGN_CODEC, in_layout, methods
+from decent_opt.theory.methods import DEFAULT_BITS, SIGN_CODEC, in_layout, methods, quantized_key
 from decent_opt.theory.plan import plan, row_of
 from decent_opt.theory.recommendation import ERROR, WORTH_IT, Row, best_baseline
 from decent_opt.theory.time import Job, Link, Processor
@@ -68,7 +68,8 @@ class Choice:
 def soonest(rows: Sequence[Row], job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CODEC) -> Choice:
     """Return the verdict, given the result of `plan` for all hosts.
 
-    More hosts must gain `WORTH_IT` over fewer. A change of the training must gain more than the planner's error.
+    More hosts must gain `WORTH_IT` over fewer. Another layout must gain more than the planner's error, and a change of
+    the training must gain that much over the 4-bit all-reduce in any layout.
     """
     unchanged = Way(job, rows[0])
     if job.single_host or rows[0].too_large:
@@ -77,8 +78,14 @@ def soonest(rows: Sequence[Row], job: Job, link: Link, processor: Processor, sig
     ways = [*(way for way in smaller if not way.row.too_large), unchanged]
     best = _simplest(ways)
 
-    changes = [change for way in ways if way.hosts > 1 for change in _changes(way, link, processor, sign_codec)]
-    if changes := [change for change in changes if (1 + ERROR) * change.seconds < best.seconds]:
+    others = [other for way in ways if way.hosts > 1 for other in _other_methods(way, link, processor, sign_codec)]
+    exact = [other for other in others if not other.row.method.changes_training]
+    layouts = [other for other in exact if not other.row.method.is_default]
+    if layouts := [layout for layout in layouts if (1 + ERROR) * layout.seconds < best.seconds]:
+        best = _simplest(layouts)
+
+    least = min(way.seconds for way in (best, *exact))
+    if changes := [other for other in others if (1 + ERROR) * other.seconds < least]:
         best = _simplest(changes)
     return Choice(best, unchanged, None if ways[0] is unchanged else ways[0])
 
@@ -101,16 +108,26 @@ def _unchanged(job: Job, link: Link, processor: Processor, sign_codec: float) ->
     )
 
 
-def _changes(way: Way, link: Link, processor: Processor, sign_codec: float) -> list[Way]:
-    """Return the presets for a way's hosts, the least change first. A script with DDP is not asked to shard."""
+def _other_methods(way: Way, link: Link, processor: Processor, sign_codec: float) -> list[Way]:
+    """Return the 4-bit all-reduces and the presets for a way's hosts, the least change first.
+
+    A script with DDP is not asked to shard.
+    """
     needs_shards = way.job.must_shard or not any(
         not (method.sharded or row_of(way.job, link, processor, method).too_large)
         for method in methods(way.job, sign_codec)
         if method.is_default
     )
-    found = [
-        change for change in presets(way.job, link, processor, sign_codec) if change.row.method.sharded == needs_shards
+    rows = [
+        row_of(way.job, link, processor, method)
+        for method in methods(way.job, sign_codec)
+        if method.key == quantized_key(DEFAULT_BITS) and "cache_device" not in method.options
     ]
+    candidates = [
+        *(Way(way.job, row) for row in rows if not row.too_large),
+        *presets(way.job, link, processor, sign_codec),
+    ]
+    found = [other for other in candidates if other.row.method.sharded == needs_shards]
     return sorted(found, key=lambda change: (change.steps_factor, change.row.method.local_steps))
 
 

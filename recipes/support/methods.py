@@ -19,7 +19,7 @@ from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import CPD_EXCHANGE, with_preset
 from decent_opt.config.layers import process_layers
-from decent_opt.config.method import names_only_cpd, running_name
+from decent_opt.config.method import leaves_method_open, names_only_cpd, running_name
 from decent_opt.integrations.ddp import all_reduced
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.recipes.support.flags import flag
@@ -81,8 +81,13 @@ def method_of(settings: Any) -> str:
     """Return the method that the flags ask for, or "auto" if they leave the choice to the library."""
     if settings.method in (None, "auto") and _given_options(settings):
         return "pd"
-    # Options from the launcher or from DECENT_OPT_CONFIG take precedence over the recipe's default.
-    return str(settings.method or ("auto" if process_layers() else "allreduce"))
+    return str(settings.method or default_method() or "auto")
+
+
+def default_method() -> str | None:
+    """Return "allreduce", or None if the launcher's options or DECENT_OPT_CONFIG select a method."""
+    is_open = all(leaves_method_open(DecentConfig.load(layer.source)) for layer in process_layers())
+    return "allreduce" if is_open else None
 
 
 def is_periodic(settings: Any) -> bool:

@@ -8,9 +8,9 @@ from accelerate.utils import gather_object
 from transformers import TrainerCallback
 from transformers.trainer_utils import SaveStrategy
 
-from decent_opt.config.layers import process_layers
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.same_job import same_job
+from decent_opt.recipes.support.methods import default_method
 from decent_opt.recipes.support.preemption import saving_on_notice
 
 # `from_pretrained` would combine these files of an earlier export with those of a new one.
@@ -34,18 +34,20 @@ def train_resumably(trainer: Any) -> None:
     asked = trainer.args.resume_from_checkpoint
     with same_job(trainer, asked, is_recipe=True, export=_earlier_export(trainer)) as checkpoint:
         if checkpoint is True and not hasattr(trainer, "decent"):  # The plain Trainer would take an incomplete one.
-            found = _checkpoints(trainer.args)
-            steps = gather_object([step for step in found if (found[step] / "trainer_state.json").exists()])
+            steps = _saved_steps(trainer.args)
             checkpoint = str(Path(trainer.args.output_dir, f"checkpoint-{max(steps)}")) if steps else None
         with nullcontext() if trainer.args.save_strategy == "no" else saving_on_notice(trainer):
             trainer.train(resume_from_checkpoint=checkpoint)
 
 
 def default_to_allreduce(arguments: Any) -> None:
-    """Select `allreduce` for a new run without any options. A resumed run keeps its method. Collective."""
+    """Select `allreduce` for a new run without `--decent_opt`. A resumed run keeps its method. Collective."""
     choose_checkpoint(arguments)
-    if arguments.decent_opt is None and not process_layers() and not arguments.resume_from_checkpoint:
-        arguments.decent_opt = "allreduce"
+    checkpoint = arguments.resume_from_checkpoint
+    # After an interrupted first save, the job starts from the beginning.
+    is_resumed = bool(_saved_steps(arguments) if checkpoint is True else checkpoint)
+    if arguments.decent_opt is None and not is_resumed:
+        arguments.decent_opt = default_method()
 
 
 def choose_checkpoint(arguments: Any) -> None:
@@ -90,6 +92,12 @@ def _earlier_export(trainer: Any) -> list[str]:
     folder = Path(trainer.args.output_dir)
     weights = [path.name for pattern in _WEIGHTS.split() for path in folder.glob(pattern)]
     return [*weights, *(name for name in _BESIDE_WEIGHTS.split() if (folder / name).exists())] if weights else []
+
+
+def _saved_steps(arguments: Any) -> list[int]:
+    """Return the steps whose Trainer state is on any host. Collective."""
+    found = _checkpoints(arguments)
+    return list(gather_object([step for step in found if (found[step] / "trainer_state.json").exists()]))
 
 
 def _checkpoints(arguments: Any) -> dict[int, Path]:

@@ -29,6 +29,7 @@ def made_up(batch: list[Run], inputs: Path) -> list[jsonl.Row]:
         compute = 0.2 + 0.2 * run.sequences
         step = compute + (bits * 46 / run.mbit if run.mbit else 0)
         times = {"seconds": run.steps * step, "cpu_seconds": run.steps * compute, "step_seconds": step}
+        times["forward_seconds"] = compute / 3
         sizes = {"parameters": 46 * 10**6, "bits": bits * run.steps}
         rows.append(asdict(run) | times | sizes | {"loss": loss, "cpu": "any", "other_load": 0})
     return rows
@@ -47,6 +48,7 @@ def rows(tmp_path_factory: pytest.TempPathFactory) -> list[jsonl.Row]:
 def test_one_hosts_time_is_interpolated_in_its_logarithm() -> None:
     schedules = [{"steps": 4, "loss": 2.5, "seconds": 400}, {"steps": 1, "loss": 4, "seconds": 100}]
     schedules.append({"steps": 2, "loss": 3, "seconds": 200})
+    schedules.append({"steps": 8, "loss": 2.5, "seconds": 800})  # It gains nothing, so it is left out.
     found = [seconds_alone(loss, schedules) for loss in (5, 4, 3.5, 2.75, 2, math.nan)]
     assert found == pytest.approx([50, 100, 100 * 2**0.5, 200 * 2**0.5, 800, 0])
 

@@ -491,13 +491,12 @@ def test_every_row_of_ours_is_a_valid_configuration(workers: int) -> None:
         make_topology(DecentConfig(**options).topology, workers)
 
 
-def test_the_written_file_comes_with_the_call_that_matches_its_layout(tmp_path: Path) -> None:
+def test_the_written_file_of_local_steps_with_shards_is_for_the_launcher(tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
     job = {**HOSTS, "bandwidth": "1gbit", "workers": None}
     place = first_change(json.loads(planned("--json", **job).stdout)["rows"])
     said = planned("--write", str(file), f"--row={place}", **job).output
-    assert "Call decentralize(model, optimizer, mesh=mesh), and" in said
-    assert f"DECENT_OPT_CONFIG={file} torchrun" in said
+    assert f"decent-opt run --config {file} -- torchrun" in said and "decentralize" not in said
 
 
 def test_a_row_of_ddp_has_nothing_to_configure(tmp_path: Path) -> None:

@@ -119,3 +119,32 @@ def test_the_guides_table_is_the_planners_answer() -> None:
             assert found.startswith(
                 "Use " + {"one host alone": "one host", "`allreduce`": "the default"}.get(cell, cell)
             )
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "1B --step 1 --memory 80gb --hosts 4 --gpus-per-host 8 --bandwidth 10gbit --engine fsdp2 --optimizer muon",
+        "8B --step 2 --memory 80gb --hosts 4 --gpus-per-host 2 --bandwidth 100gbit --engine fsdp2",
+        "125M --gpu rtx4090 --tokens 256K --hosts 4 --bandwidth 100gbit --engine zero2 --offload",
+    ],
+)
+def test_the_training_is_not_changed_and_no_host_is_dropped_if_another_layout_is_as_fast(line: str) -> None:
+    found = planned(f"--pretrained --parameters {line}")
+    options = launched(found["command"])[0]
+    assert found["ways"]["best"]["hosts"] == 4
+    assert options is None or (options.algorithm, options.bits) == ("allreduce", 4)
+
+
+def test_the_written_file_has_the_options_of_the_command(tmp_path: Path) -> None:
+    file = tmp_path / "run.json"
+    line = "--parameters 3B --step 1 --hosts 3 --gpus-per-host 8 --bandwidth 10gbit"
+    assert f"decent-opt run --config {file}" in printed(f"{line} --write {file}")
+    assert DecentConfig.load(file) == launched(planned(line)["command"])[0]
+    assert DecentConfig.load(file).host_size == "auto"
+
+
+def test_fewer_hosts_that_mostly_wait_get_a_warning() -> None:
+    line = "--parameters 32B --step 2 --memory 80gb --hosts 16 --gpus-per-host 2 --bandwidth 100mbit --engine zero3"
+    costs = planned(line)["costs"]
+    assert "Multiply your tokens per GPU and step by" in costs and "would still idle 99% of the time" in costs

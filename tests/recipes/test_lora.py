@@ -176,6 +176,7 @@ def test_the_default_is_the_all_reduce_unless_a_resumed_run_has_another_method(
     first: list[str], name: str, ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:
     given = sizes(toy, output_dir=tmp_path, save_steps=2, resume_from_checkpoint="auto")
+    (tmp_path / "checkpoint-1").mkdir()  # an interrupted first save
     ranks.run(start, 2, ("lora", [*given, "--max_steps=2", *first]))  # Without options, earlier recipes used `onebit`.
     assert saved(tmp_path)["name"] == name
     assert "Resuming after step 2 of 4" in ranks.run(start, 2, ("lora", [*given, "--max_steps=4"]))[0]

@@ -59,6 +59,8 @@ def test_copies_of_earlier_recipes_keep_the_default_of_the_library() -> None:
 def test_the_environment_takes_precedence_over_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DECENT_OPT_CONFIG", "cpd")
     assert options_of(causal_lm.Settings()) == {}
+    monkeypatch.setenv("DECENT_OPT_CONFIG", '{"timeout": 600}')  # It selects no method.
+    assert options_of(causal_lm.Settings()) == {"algorithm": "allreduce"}
 
 
 def test_the_defaults_of_the_other_recipes() -> None:

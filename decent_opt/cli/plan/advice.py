@@ -7,6 +7,7 @@ import math
 import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
@@ -66,6 +67,12 @@ def command(method: Method, job: Job, compare: bool = False, always: bool = Fals
     return "\n".join([*lines, f"{last} \\", f"    {torchrun}"])
 
 
+def launcher_options(method: Method) -> dict[str, Any]:
+    """Return a method's options for `decent-opt run`. With local steps, only the preset of `cpd` detects hosts."""
+    needs_hosts = method.local_steps and method.mixes == "hosts" and method.key != CPD
+    return method.options | ({"host_size": "auto"} if needs_hosts else {})
+
+
 def _config_flag(method: Method, always: bool) -> str:
     """Return the shortest `--config` that selects a method, followed by a space; nothing for the default."""
     if method.quantized:  # the launcher's default, which detects hosts itself
@@ -75,7 +82,7 @@ def _config_flag(method: Method, always: bool) -> str:
         needed = {name: value for name, value in method.options.items() if implied.get(name) != value}
         options = {"algorithm": "allreduce"} | needed if always else needed
     else:
-        options = method.options | ({"host_size": "auto"} if method.mixes == "hosts" and method.key != CPD else {})
+        options = launcher_options(method)
     if not options:
         return ""
     if options.keys() == {"algorithm"}:
@@ -96,10 +103,8 @@ def setup(method: Method, job: Job | None = None) -> str:
             text += " Set micro_batches to its gradient accumulation steps; with the Trainer, plan with --trainer."
         return text
     text = BASELINE_SETUP.get(method.name, f"Your script must use {engine}; each shard group gets one replica.")
-    if engine != "FSDP2" or (job is not None and job.trainer):
+    if engine != "FSDP2" or method.local_steps or (job is not None and job.trainer):
         return text
-    if method.local_steps:
-        return f"{text} Without the Trainer or Accelerate, it calls `decentralize` instead: docs/local-steps.md."
     if job is not None and job.accumulation > 1:
         return f"{text} Call set_requires_all_reduce(False) for all micro-batches but the last."
     return text

@@ -85,7 +85,9 @@ class Options:
     tokens: Annotated[str | None, _option(MODEL, "N", "Tokens per optimizer step over all GPUs: 64K, 1M.")] = None
     step: Annotated[
         str | None,
-        _option(MODEL, "TIME", "Measured time of an optimizer step on one host, instead of --gpu with --tokens: 0.25."),
+        _option(
+            MODEL, "TIME", "Seconds that one host computes on its share of a step, instead of --gpu with --tokens."
+        ),
     ] = None
     micro_batch: Annotated[
         str, _option(MODEL, "N", "Tokens, not sequences, per GPU and forward pass. Larger steps accumulate gradients.")

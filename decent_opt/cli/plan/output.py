@@ -25,6 +25,7 @@ from decent_opt.cli.plan.advice import (
     host_costs,
     idle_warning,
     launcher_choice,
+    launcher_options,
     micro_batch_caveat,
     other_gain,
     other_layout,
@@ -493,12 +494,13 @@ def write_row(row: Row, path: Path, trainer: bool = False) -> str:
     """Write a row's configuration to a new file, and return a message that says how to use it.
 
     Args:
-        trainer: Whether the script uses the Trainer, Accelerate or DeepSpeed, for which the launcher runs local steps.
+        trainer: Whether the script uses the Trainer, Accelerate or DeepSpeed, for which the launcher can shard state.
 
     Raises:
         ConfigError: If the file exists, cannot be written, or has an unknown suffix.
     """
-    options = row.method.options
+    uses_launcher = not row.method.local_adamw and (trainer or not row.method.shard_state)
+    options = launcher_options(row.method) if uses_launcher else row.method.options
     if path.suffix.lower() not in (".json", ".yaml", ".yml"):
         raise ConfigError(f"--write must end in .json, .yaml or .yml, got {short_repr(str(path))}")
     if not options:
@@ -512,7 +514,7 @@ def write_row(row: Row, path: Path, trainer: bool = False) -> str:
         reason = getattr(error, "strerror", None) or error
         raise ConfigError(f"--write must be a new file, got {short_repr(str(path))}: {reason}") from None
     quoted = shlex.quote(str(path))
-    if row.method.quantized or (trainer and not row.method.local_adamw):
+    if uses_launcher:
         return f"\nWrote {path}. Use it with:\n  decent-opt run --config {quoted} -- torchrun ... train.py"
     arguments = ", ".join(["model", "optimizer", *LAYOUT_ARGUMENTS[row.method.mixes]])
     call = "DecentTrainer(..., optimizers=(optimizer, None))" if trainer else f"decentralize({arguments})"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from decent_opt.cli.plan.advice import answer, spoken, times
+from decent_opt.cli.plan.advice import MOSTLY_IDLE, answer, spoken, times
 from decent_opt.cli.tables import parameter_count, rounded
 from decent_opt.theory.recommendation import WORTH_IT, Row, Verdict, verdict
 from decent_opt.theory.soonest import Choice, Way
@@ -14,7 +14,8 @@ def verdict_of(choice: Choice, rows: Sequence[Row]) -> Verdict:
     """Return the kind of a choice."""
     if choice.best.row is rows[0]:
         return verdict(rows)
-    return Verdict.OTHER_METHOD if choice.best.row.method.changes_training else Verdict.FEWER_HOSTS
+    method = choice.best.row.method
+    return Verdict.FEWER_HOSTS if method.baseline or method.is_default else Verdict.OTHER_METHOD
 
 
 def headline(choice: Choice, rows: Sequence[Row]) -> str:
@@ -29,7 +30,9 @@ def headline(choice: Choice, rows: Sequence[Row]) -> str:
     if found is Verdict.OTHER_METHOD:
         rival = min(filter(None, [choice.fewest, everyone]), key=lambda way: way.seconds)
         where = "" if best.hosts == everyone.hosts else f" on {on_hosts(best)}"
-        other = _name(rival) if rival is everyone else on_hosts(rival)
+        other = "one host" if rival.hosts == 1 else _name(rival)
+        if rival.hosts not in (1, best.hosts):
+            other += f" on {on_hosts(rival)}"
         gain = times(rival.seconds / best.seconds)
         return f"Use {_name(best)}{where}: it reaches the same loss an estimated {gain} as fast as {other}."
     return answer(rows, best.job)
@@ -41,7 +44,8 @@ def costs(choice: Choice) -> str:
     sentences = []
     if best.hosts < choice.unchanged.hosts:
         more = rounded(choice.unchanged.hosts / best.hosts, 3)
-        sentences.append(f"Multiply your gradient accumulation by {more} to keep the batch.")
+        what = "tokens per GPU and step" if choice.unchanged.hosts % best.hosts else "gradient accumulation"
+        sentences.append(f"Multiply your {what} by {more} to keep the batch.")
     if (study := best.study) is not None:
         steps = (
             f"it needed {best.steps_factor - 1:.0%} more steps and data" if best.steps_factor >= 1.005 else "it kept up"
@@ -50,11 +54,13 @@ def costs(choice: Choice) -> str:
             f"This changes the training. In its worst comparable test, with {parameter_count(study.parameters)} "
             f"parameters on {study.workers} hosts, {steps}, which the estimate includes. Check the loss on your model."
         )
-    elif best.row is not choice.unchanged.row:
+    elif best.hosts < choice.unchanged.hosts:
         sentences.append("More hosts need more tokens per step or a faster network to pay.")
     elif (fewest := choice.fewest) is not None:
         ratio = rounded(fewest.seconds / best.seconds)
         sentences.append(f"{on_hosts(fewest).capitalize()} would take an estimated {ratio} times as long.")
+    if best.row is not choice.unchanged.row and 1 - best.row.trains > MOSTLY_IDLE:  # else `idle_warning` says so
+        sentences.append(f"Warning: the GPUs would still idle {min(0.99, 1 - best.row.trains):.0%} of the time.")
     return " ".join(sentences)
 
 
@@ -69,6 +75,8 @@ def _name(way: Way) -> str:
         return spoken(method, way.job)
     if method.is_default:
         return "the default"
+    if not method.changes_training:
+        return "`allreduce` with one replica per shard group" if method.sharded else "`allreduce`"
     return f"`{method.options['algorithm']}`" + (
         f" with {method.options['bits']} bits" if "bits" in method.options else ""
     )
