@@ -51,7 +51,10 @@ def advice_for_run(
     if seconds_per_byte is not None:
         return advice(method, usage, costs, seconds_per_byte, is_steady, info, measurement.assumptions)
     # The bandwidth is unknown. Inside a host it is high enough for messages this small; otherwise assume the worst.
-    return plain_ddp_advice(usage, costs, 0.0 if measurement.network.hosts == 1 else upper_bound, info)
+    if measurement.network.hosts > 1:
+        return plain_ddp_advice(usage, costs, upper_bound, info)
+    sentence = plain_ddp_advice(usage, costs, 0.0, info)
+    return sentence and f"{sentence}. This holds only while all ranks are on one machine"
 
 
 def advice(

@@ -148,3 +148,14 @@ def test_fewer_hosts_that_mostly_wait_get_a_warning() -> None:
     line = "--parameters 32B --step 2 --memory 80gb --hosts 16 --gpus-per-host 2 --bandwidth 100mbit --engine zero3"
     costs = planned(line)["costs"]
     assert "Multiply your tokens per GPU and step by" in costs and "would still idle 99% of the time" in costs
+
+
+def test_a_value_that_lacks_its_unit_gets_a_warning() -> None:
+    result = runner.invoke(
+        app, ["plan", "--parameters", "7", "--step", "1", "--hosts", "2", "--bandwidth", "1gbit", "--latency", "20"]
+    )
+    assert "For billions, write 7B." in result.stderr and "For milliseconds, write 20ms." in result.stderr
+
+
+def test_the_json_has_no_warning_about_a_row_that_is_not_the_answer() -> None:
+    assert planned(f"{TWO_GPUS} --pretrained")["warning"] is None

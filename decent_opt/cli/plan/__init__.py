@@ -22,7 +22,7 @@ def plan(*args: Any, **kwargs: Any) -> None:
         --hosts 2 --memory 24gb --bandwidth 1gbit
     """  # noqa: D301 (\b keeps the examples' line breaks)
     # These import torch, which `--help` does not need.
-    from decent_opt.cli.plan.advice import unit_warning
+    from decent_opt.cli.plan.advice import missing_units, unit_warning
     from decent_opt.cli.plan.job import read_scenario
     from decent_opt.cli.plan.output import as_data, show, show_command, wrapped, write_row
     from decent_opt.theory.plan import plan as ranked
@@ -49,7 +49,9 @@ def plan(*args: Any, **kwargs: Any) -> None:
     except ConfigError as error:
         typer.echo(wrapped(f"decent-opt: {error}"), err=True)
         raise typer.Exit(2) from None
-    if warning := unit_warning(scenario.micro_tokens):
+    for warning in filter(
+        None, [unit_warning(scenario.micro_tokens), *missing_units(job.parameters, scenario.link.latency)]
+    ):
         typer.echo(wrapped(warning), err=True)
     if options.as_json:
         typer.echo(json.dumps(as_data(rows, job, choice), indent=2))

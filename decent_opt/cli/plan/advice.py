@@ -114,6 +114,7 @@ def setup(method: Method, job: Job | None = None) -> str:
 
 MOSTLY_IDLE = 0.5  # of a step
 SHORT_SEQUENCE = 128  # tokens
+FEWEST_PARAMETERS = 1000
 SLOW_COMPARISON = 600  # seconds
 TRIAL = 10  # a trial run has this many times fewer steps than the whole run
 
@@ -193,6 +194,16 @@ def unit_warning(micro_batch_tokens: float) -> str:
         f"Warning: the tokens per GPU and forward pass are only {micro_batch_tokens:.3g}. --tokens and --micro-batch "
         "count tokens, so multiply a number of sequences by their length."
     )
+
+
+def missing_units(parameters: float, latency: float) -> list[str]:
+    """Return a warning for each value that is plausible only with a unit, as in `--parameters 7` or `--latency 20`."""
+    warnings = []
+    if parameters < FEWEST_PARAMETERS:
+        warnings.append(f"Warning: --parameters is only {parameters:g}. For billions, write {parameters:g}B.")
+    if latency >= 1:
+        warnings.append(f"Warning: --latency is {latency:g} seconds. For milliseconds, write {latency:g}ms.")
+    return warnings
 
 
 def launcher_choice(rows: Sequence[Row]) -> str:
@@ -385,10 +396,10 @@ def remedy_evidence(rows: Sequence[Row], job: Job) -> str:
     if 1 - row.trains <= MOSTLY_IDLE or _waits_in_micro_batches(row):
         return ""
     if not job.pretrained:
-        return "From scratch, accumulation, `sparse` and PowerSGD all lost quality in a small DDP test: docs/choose.md."
+        return "From scratch, accumulation, `sparse` and PowerSGD all lost quality in a small test: docs/benchmarks.md."
     retune = "Retune the learning rate for a larger batch."
     if any(other.method.key == "powersgd" and not other.too_large for other in rows) and not row.method.sharded:
-        return f"{retune} With DDP, also try torch's PowerSGD: docs/choose.md."
+        return f"{retune} With DDP, also try torch's PowerSGD: docs/benchmarks.md."
     return retune
 
 

@@ -136,7 +136,7 @@ class Options:
         Path | None, _option(OUTPUT, "FILE", "Write a method's configuration to a new .yaml or .json file.")
     ] = None
     row: Annotated[
-        str | None, _option(OUTPUT, "N", "Print this row's command, or write it with --write. Default: 1.")
+        str | None, _option(OUTPUT, "N", "Print this row's command, or --write it instead of the answer.")
     ] = None
     picture: Annotated[
         Path | None, _option(OUTPUT, "FILE", "Plot step time against bandwidth to a .svg, .png or .pdf file.")

@@ -287,6 +287,7 @@ def as_data(rows: Sequence[Row], job: Job, choice: Choice | None = None) -> dict
     """Return the plan for `--json`, with times in seconds and sizes in bytes."""
     choice = choice or _first_row(rows, job)
     ways = {"best": choice.best, "all_hosts_unchanged": choice.unchanged, "fewest_hosts": choice.fewest}
+    warning = f"{idle_warning(rows)} {remedy_evidence(rows, job)}".strip()
     return {
         "answer": choice.best.row.method.name,
         "recommendation": headline(choice, rows),
@@ -300,7 +301,7 @@ def as_data(rows: Sequence[Row], job: Job, choice: Choice | None = None) -> dict
         "own_baseline": own_baseline(rows).method.name,
         "tradeoff": tradeoff(rows) or None,
         "caveat": micro_batch_caveat(rows, job) or None,
-        "warning": f"{idle_warning(rows)} {remedy_evidence(rows, job)}".strip() or None,
+        "warning": warning if warning and choice.best.row is rows[0] else None,  # It is about the first row.
         "job": vars(job),
         "rows": [
             {
