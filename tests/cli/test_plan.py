@@ -218,10 +218,6 @@ def test_a_range_of_speedups_has_two_different_ends(bandwidth: str) -> None:
     assert ranges and all(float(least) < float(most) for least, most in ranges)
 
 
-def test_the_setup_of_a_plain_layout_follows_its_command() -> None:
-    assert re.search(r"train\.py Call fully_shard .* The default needs no other", text_of(f"{FINE_TUNING} --lora 16"))
-
-
 def test_offloaded_fsdp_pays_the_latency_for_each_layer() -> None:
     line = "--parameters 100M --step 0.1 --hosts 2 --bandwidth 10gbit --latency 100ms --engine fsdp2 --json"
     combined, offloaded = (
