@@ -79,12 +79,12 @@ def soonest(rows: Sequence[Row], job: Job, link: Link, processor: Processor, sig
     best = _simplest(ways)
 
     others = [other for way in ways if way.hosts > 1 for other in _other_methods(way, link, processor, sign_codec)]
-    exact = [other for other in others if not other.row.method.changes_training]
-    layouts = [other for other in exact if not other.row.method.is_default]
+    four_bits = [other for other in others if not other.row.method.changes_training]
+    layouts = [other for other in four_bits if not other.row.method.is_default]
     if layouts := [layout for layout in layouts if (1 + ERROR) * layout.seconds < best.seconds]:
         best = _simplest(layouts)
 
-    least = min(way.seconds for way in (best, *exact))
+    least = min(way.seconds for way in (best, *four_bits))
     if changes := [other for other in others if (1 + ERROR) * other.seconds < least]:
         best = _simplest(changes)
     return Choice(best, unchanged, None if ways[0] is unchanged else ways[0])

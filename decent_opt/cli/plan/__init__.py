@@ -49,9 +49,8 @@ def plan(*args: Any, **kwargs: Any) -> None:
     except ConfigError as error:
         typer.echo(wrapped(f"decent-opt: {error}"), err=True)
         raise typer.Exit(2) from None
-    for warning in filter(
-        None, [unit_warning(scenario.micro_tokens), *missing_units(job.parameters, scenario.link.latency)]
-    ):
+    warnings = [unit_warning(scenario.micro_tokens), *missing_units(job.parameters, scenario.link.latency)]
+    for warning in filter(None, warnings):
         typer.echo(wrapped(warning), err=True)
     if options.as_json:
         typer.echo(json.dumps(as_data(rows, job, choice), indent=2))
