@@ -110,7 +110,9 @@ def test_a_timeout_is_printed_only_if_it_is_set(options: dict[str, Any], timeout
 def test_the_shipped_deepspeed_files_pass(file: Path) -> None:
     result = runner.invoke(app, ["config", "check", str(file)])
     assert result.exit_code == 0, result.output
-    assert json.loads(result.stdout).items() >= json.loads(file.read_text("utf-8"))["decent_opt"].items()
+    block = json.loads(file.read_text("utf-8"))["decent_opt"]
+    options = {"algorithm": block} if isinstance(block, str) else block
+    assert json.loads(result.stdout).items() >= options.items()
     assert result.stderr.count("because") == 1 and "Layout: DeepSpeed ZeRO-" in result.stderr
 
 
