@@ -16,10 +16,9 @@ import argparse
 import tempfile
 from pathlib import Path
 
-from benchmarks import jsonl
 from benchmarks.cluster import raise_on_termination, why_not
 from benchmarks.second_host import plan, report
-from benchmarks.second_host.protocol import RESULTS, Run
+from benchmarks.second_host.protocol import RESULTS, Run, valid_rows
 
 
 def main() -> None:
@@ -32,10 +31,10 @@ def main() -> None:
         return options.command != ("train" if run.is_timed else "time")
 
     def missing() -> str:
-        return "\n".join(map(str, filter(is_wanted, plan.missing(jsonl.read(options.output)))))
+        return "\n".join(map(str, filter(is_wanted, plan.missing(valid_rows(options.output)))))
 
     if options.command == "report":
-        rows = jsonl.read(options.output)
+        rows = valid_rows(options.output)
         if not report.ranking(rows, plan.SLOW):
             raise SystemExit("No timed results exist yet. The command `all` measures them.")
         report.draw(rows, options.output.with_suffix(".svg"))

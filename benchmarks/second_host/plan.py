@@ -110,7 +110,6 @@ def _timed(rows: Sequence[Row]) -> Iterator[Run]:
         yield from (
             replace(run_of(rows, method, SLOW), seed=seed) for seed in SEEDS for method in ours[:2] + rivals[:1]
         )
-        yield _alone("repeat", batch, 1, lr, SEEDS[0])
 
 
 def _untimed(rows: Sequence[Row]) -> Iterator[Run]:

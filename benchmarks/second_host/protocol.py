@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from pathlib import Path
 from typing import Any, Literal
 
 from benchmarks import jsonl
@@ -31,6 +32,7 @@ LENGTHS = (0.5, 0.7, 1.0)  # one host's tokens, relative to the job's
 MORE_LENGTHS = (0.35, 1.4, 2.0)
 USUAL_LR = 2e-5
 SHORT_STEPS = 16
+MAX_SLOWDOWN = 1.2  # of a timed run's forward pass, relative to the fastest with the same batch
 UNTIMED = ("tune", "loss")  # kinds of runs
 ALONE = "alone"
 PLAIN = "ddp-bf16"
@@ -79,13 +81,13 @@ class Run:
     """One launch.
 
     Attributes:
-        kind: "time" and "repeat" are timed, "short" is timed and extrapolated, and "loss" and "tune" are not timed.
+        kind: "time" is timed, "short" is timed and extrapolated, and "loss" and "tune" are not timed.
         sequences: The sequences per host and optimizer step.
         setting: The rank or the period of a rival that has one, and otherwise 0.
         mbit: The link's bandwidth, or 0 for no limit.
     """
 
-    kind: Literal["tune", "loss", "time", "short", "repeat"]
+    kind: Literal["tune", "loss", "time", "short"]
     method: str
     hosts: int
     sequences: int
@@ -98,6 +100,21 @@ class Run:
     @property
     def is_timed(self) -> bool:
         return self.kind not in UNTIMED
+
+
+def valid_rows(path: Path) -> list[Row]:
+    """Return the stored runs, without the timed ones during which the machine was slow.
+
+    Other virtual machines on the same hardware slow a run down without appearing in this machine's load.
+    """
+    rows = jsonl.read(path)
+    timed = [row for row in rows if row["kind"] not in UNTIMED]
+
+    def was_slow(row: Row) -> bool:
+        fastest = min(other["forward_seconds"] for other in jsonl.select(timed, sequences=row["sequences"]))
+        return row["forward_seconds"] > MAX_SLOWDOWN * fastest
+
+    return [row for row in rows if row["kind"] in UNTIMED or not was_slow(row)]
 
 
 def seconds_alone(loss: float, schedules: Sequence[Row], of: str = "seconds") -> float:

@@ -151,13 +151,8 @@ def _one_host(rows: Sequence[Row]) -> list[str]:
         line = {"Steps": str(steps), "Seeds": str(len(own)), "Test loss": spread([run["loss"] for run in own], ".3f")}
         lines.append(line | {"Seconds": spread([run["seconds"] for run in own], ".0f"), FORWARD: _forward(own)})
     first = runs[0]
-    parts = [f"Tuning chose {first['sequences'] * JOB.context} tokens per step, and a rate of {first['lr']:g}."]
-    parts.append(markdown(lines))
-    for again in select(rows, kind="repeat"):
-        (before,) = select(runs, steps=again["steps"], seed=again["seed"])
-        change = again["seconds"] / before["seconds"] - 1
-        parts.append(f"Repeated after all other runs, a schedule's time changed by {change:+.1%}.")
-    return [*parts, f"All times are from this CPU: {first['cpu']}."]
+    tuned = f"Tuning chose {first['sequences'] * JOB.context} tokens per step, and a rate of {first['lr']:g}."
+    return [tuned, markdown(lines), f"All times are from this CPU: {first['cpu']}."]
 
 
 def _same_ratio(rows: Sequence[Row]) -> list[str]:

@@ -19,7 +19,7 @@ from benchmarks import jsonl, torchrun
 from benchmarks.cluster import Cluster, wait_for
 from benchmarks.machine import MAX_OTHER_LOAD, other_cpu_seconds, provenance, require_comparable_times
 from benchmarks.second_host import plan
-from benchmarks.second_host.protocol import JOB, METHODS, ROUND_TRIPS, UNTIMED, Run
+from benchmarks.second_host.protocol import JOB, METHODS, ROUND_TRIPS, UNTIMED, Run, valid_rows
 from benchmarks.time_to_quality import data
 from benchmarks.time_to_quality.launch import LIMIT, VARIABLES, run_module
 
@@ -59,7 +59,7 @@ def measure(runs: Sequence[Run], inputs: Path) -> list[jsonl.Row]:
 def measure_missing(output: Path, is_wanted: Callable[[Run], bool], inputs: Path) -> None:
     """Append the wanted runs that `output` lacks. A run that fails or is disturbed stays missing."""
     attempted: set[Run] = set()
-    while ready := [run for run in plan.missing(jsonl.read(output)) if is_wanted(run) and run not in attempted]:
+    while ready := [run for run in plan.missing(valid_rows(output)) if is_wanted(run) and run not in attempted]:
         first = ready[0]
         partners = [run for run in ready[1:] if run.hosts == first.hosts == 1 and run.kind == first.kind]
         runs = [first, *sorted(partners, key=lambda run: abs(_tokens(run) - _tokens(first)))[:1]]
