@@ -31,7 +31,7 @@ from benchmarks.methods import averager, find
 from benchmarks.second_host.plan import FAST, SLOW, schedules
 from benchmarks.second_host.protocol import PLAIN as BF16_DDP
 from benchmarks.second_host.protocol import RESULTS as SECOND_HOST
-from benchmarks.second_host.protocol import seconds_alone
+from benchmarks.second_host.protocol import seconds_alone, valid_rows
 from benchmarks.simulator.task import SIZES as SIMULATOR_SIZES
 from benchmarks.time_to_quality.protocol import EVALUATIONS, JOBS, PLAIN, RESULTS
 from benchmarks.workers import ALLREDUCE, RATES, Case
@@ -268,7 +268,7 @@ def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
 def main() -> None:
     readers = (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks, time_to_quality, onebit_from_scratch)
     runs = [run for read in readers for run in read()]
-    found = merged(studies(), [*fitted(runs), *second_host(jsonl.read(SECOND_HOST))])
+    found = merged(studies(), [*fitted(runs), *second_host(valid_rows(SECOND_HOST))])
     OUTPUT.write_text("[\n" + ",\n".join(json.dumps(vars(study)) for study in found) + "\n]\n", "utf-8")
     table = Table(*Study.__annotations__)
     for study in found:

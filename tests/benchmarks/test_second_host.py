@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections import Counter
 from dataclasses import asdict
 from pathlib import Path
+from statistics import fmean
 
 import pytest
+from typer.testing import CliRunner
 
 from benchmarks import jsonl, studies
 from benchmarks.jsonl import select
 from benchmarks.second_host import plan, report, runs
-from benchmarks.second_host.protocol import ALONE, JOB, METHODS, PLAIN, Run, seconds_alone
+from benchmarks.second_host.protocol import (
+    ALONE,
+    JOB,
+    MAX_SLOWDOWN,
+    METHODS,
+    PLAIN,
+    RESULTS,
+    Run,
+    seconds_alone,
+    valid_rows,
+)
+from decent_opt.cli import app
+
+STORED = valid_rows(RESULTS)
 
 # The bits per parameter and step, and the steps that a method needs relative to plain training.
 MADE_UP = {ALONE: (0, 1), PLAIN: (16, 1), "cpd": (0.1, 1.25), "onebit": (1, 1.1), "powersgd": (1, 1.5)}
@@ -91,6 +107,26 @@ def test_the_report_shows_every_row_and_marks_what_is_missing_or_extrapolated(
     assert chart.count(">one host<") == chart.count(">cpd<") == chart.count(">DDP, bf16 traffic<") == 2
 
 
+def test_a_run_on_a_slow_machine_is_repeated_and_not_reported(rows: list[jsonl.Row], tmp_path: Path) -> None:
+    file = tmp_path / "runs.jsonl"
+    (rival,) = select(rows, kind="time", method="averaging", mbit=1000)
+    for row in rows:
+        jsonl.append(file, row | {"forward_seconds": 1.3 * row["forward_seconds"]} if row is rival else row)
+    assert plan.missing(valid_rows(file)) == [plan.run_of(rows, "averaging", 1000)]
+    jsonl.append(file, rival)
+    assert report.tables(valid_rows(file)) == report.tables(rows)
+
+
 def test_the_planners_data_has_the_steps_that_a_method_needs(rows: list[jsonl.Row]) -> None:
     factors = {study.method: study.factor for study in studies.second_host(rows)}
     assert (factors["cpd"], factors["common"], factors["parameters"]) == pytest.approx((1.25, 1.1, 1), abs=0.002)
+
+
+def test_the_planner_picks_the_measured_winner_or_a_tie_at_1_gbit() -> None:
+    """Two methods tie if they differ by less than the drift that the protocol accepts."""
+    job = f"--parameters {STORED[0]['parameters']} --pretrained --precision fp32 --steps {JOB.steps}"
+    hosts = f"--device cpu --step {plan.host_step_seconds(STORED)} --hosts {JOB.hosts} --memory 12gb"
+    result = CliRunner().invoke(app, f"plan {job} {hosts} --bandwidth 1gbit --json", catch_exceptions=False)
+    measured = {runs[0]["method"]: fmean(run["speedup"] for run in runs) for runs in report.ranking(STORED, 1000)}
+    picked = measured[json.loads(result.stdout)["answer"]]
+    assert picked > 1 and MAX_SLOWDOWN * picked >= max(measured.values())
