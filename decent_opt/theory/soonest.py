@@ -44,10 +44,15 @@ class Way:
         return 1.0 if self.study is None else max(1.0, self.study.factor)
 
     @property
-    def seconds(self) -> float:
-        """The time to plain training's loss, with the start and one save on local disks."""
+    def seconds_at_equal_steps(self) -> float:
+        """The time of the job's steps, with the start and one save on local disks."""
         outside = self.row.outside_steps
-        return self.row.seconds * self.job.steps * self.steps_factor + outside.start_local + outside.save_local
+        return self.row.seconds * self.job.steps + outside.start_local + outside.save_local
+
+    @property
+    def seconds(self) -> float:
+        """The time to plain training's loss."""
+        return self.seconds_at_equal_steps + (self.steps_factor - 1) * self.job.steps * self.row.seconds
 
 
 @dataclass(frozen=True)
@@ -68,8 +73,9 @@ class Choice:
 def soonest(rows: Sequence[Row], job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CODEC) -> Choice:
     """Return the verdict, given the result of `plan` for all hosts.
 
-    More hosts must gain `WORTH_IT` over fewer. Another layout must gain more than the planner's error, and a change of
-    the training must gain that much over the 4-bit all-reduce in any layout.
+    More hosts must gain `WORTH_IT` over fewer, and another layout must gain more than the planner's error. A change of
+    the training is compared with the 4-bit all-reduce in any layout. It must gain more than that error at equal steps,
+    and still `WORTH_IT` with its additional steps.
     """
     unchanged = Way(job, rows[0])
     if job.single_host or rows[0].too_large:
@@ -85,7 +91,8 @@ def soonest(rows: Sequence[Row], job: Job, link: Link, processor: Processor, sig
         best = _simplest(layouts)
 
     least = min(way.seconds for way in (best, *four_bits))
-    if changes := [other for other in others if (1 + ERROR) * other.seconds < least]:
+    faster = [other for other in others if (1 + ERROR) * other.seconds_at_equal_steps < least]
+    if changes := [other for other in faster if WORTH_IT * other.seconds < least]:
         best = _simplest(changes)
     return Choice(best, unchanged, None if ways[0] is unchanged else ways[0])
 
