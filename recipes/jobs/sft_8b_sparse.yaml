@@ -1,15 +1,16 @@
 # Fine-tune all weights of Qwen3-8B with FSDP2 and sparse
-# Cluster: 2 hosts x 8 GPUs of 80 GB, 1 Gbit/s, 256 GB of RAM per host
+# Cluster: 4 hosts x 2 GPUs of 80 GB, 1 Gbit/s, 256 GB of RAM per host
 #
 # Start it with Slurm:
-#     sbatch --nodes 2 --gpus-per-node 8 --mem 0 launch/slurm.sh sft.py --config jobs/sft_8b_sparse.yaml
+#     sbatch --nodes 4 --gpus-per-node 2 --mem 0 launch/slurm.sh sft.py --config jobs/sft_8b_sparse.yaml
 # Or on each host, with the variables of docs/two-hosts.md:
-#     decent-opt run --config sparse -- torchrun --nnodes 2 --node-rank $NODE_RANK \
-#         --master-addr $MASTER_ADDR --nproc-per-node 8 sft.py --config jobs/sft_8b_sparse.yaml
+#     decent-opt run --config sparse -- torchrun --nnodes 4 --node-rank $NODE_RANK \
+#         --master-addr $MASTER_ADDR --nproc-per-node 2 sft.py --config jobs/sft_8b_sparse.yaml
 # Estimate its memory and time:
-#     decent-opt plan --parameters 8.2B --pretrained --trl sft --engine fsdp2 --tokens 524288 --micro-batch 8192 \
-#         --hosts 2 --gpus-per-host 8 --gpu a100 --host-memory 256gb --bandwidth 1gbit --all
+#     decent-opt plan --parameters 8.2B --pretrained --trl sft --engine fsdp2 --tokens 262144 --micro-batch 8192 \
+#         --hosts 4 --gpus-per-host 2 --gpu a100 --host-memory 256gb --bandwidth 1gbit
 #
+# The model does not fit one of these hosts. If it fits one of yours, see sft_8b_cpd.yaml.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
 # If the batch can grow, first try allreduce with more accumulation and a retuned learning rate.
@@ -41,7 +42,7 @@ max_length: 4096
 
 per_device_train_batch_size: 2
 per_device_eval_batch_size: 2
-gradient_accumulation_steps: 4  # 524,288 tokens per step
+gradient_accumulation_steps: 4  # 262,144 tokens per step
 num_train_epochs: 1
 learning_rate: 1.0e-5
 lr_scheduler_type: cosine

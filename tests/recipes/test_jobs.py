@@ -83,6 +83,7 @@ def test_the_header_plans_this_job_and_it_fits(name: str) -> None:
         assert 2 * row["gpu_memory_bytes"] < 8e9  # half of the laptop's memory
         return
 
+    assert planned["answer"] == row["method"]
     if (fewest := planned["ways"]["fewest_hosts"]) is not None:
         nearest = row["nearest_run"]
         study = worst_study(Job(**planned["job"]), nearest["method"], nearest["period"], 2)
