@@ -105,7 +105,7 @@ class Run:
 def valid_rows(path: Path) -> list[Row]:
     """Return the stored runs, without the timed ones during which the machine was slow.
 
-    Other virtual machines on the same hardware slow a run down without appearing in this machine's load.
+    A virtual machine's speed can vary although nothing else appears in its load.
     """
     rows = jsonl.read(path)
     timed = [row for row in rows if row["kind"] not in UNTIMED]
