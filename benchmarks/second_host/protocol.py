@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, fields, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
 
 from benchmarks import jsonl
 from benchmarks.jsonl import Row
-from benchmarks.time_to_quality.protocol import Job
+from benchmarks.time_to_quality.protocol import SEEDS, Job
 
 RESULTS = jsonl.RESULTS / "second_host.jsonl"
 JOB = Job(
@@ -33,6 +33,7 @@ MORE_LENGTHS = (0.35, 1.4, 2.0)
 USUAL_LR = 2e-5
 SHORT_STEPS = 16
 MAX_SLOWDOWN = 1.2  # of a timed run's forward pass, relative to the fastest with the same batch
+MAX_ATTEMPTS = 3
 UNTIMED = ("tune", "loss")  # kinds of runs
 ALONE = "alone"
 PLAIN = "ddp-bf16"
@@ -103,18 +104,28 @@ class Run:
 
 
 def valid_rows(path: Path) -> list[Row]:
-    """Return the stored runs, without the timed ones during which the machine was slow.
+    """Return one row for each run that needs no further attempt, by rule 7 of the protocol.
 
-    A virtual machine's speed can vary although nothing else appears in its load.
+    A virtual machine's speed can vary although nothing else appears in its load. Rows with the key "is_slow" were timed
+    while it was slow, and rows with "has_borrowed_time" have the times of the first seed.
     """
     rows = jsonl.read(path)
     timed = [row for row in rows if row["kind"] not in UNTIMED]
 
-    def was_slow(row: Row) -> bool:
-        fastest = min(other["forward_seconds"] for other in jsonl.select(timed, sequences=row["sequences"]))
-        return row["forward_seconds"] > MAX_SLOWDOWN * fastest
+    def steadiest(run: Run) -> Row | None:
+        attempts = jsonl.select(timed, **asdict(run))
+        if not attempts:
+            return None
+        best = min(attempts, key=lambda row: row["forward_seconds"])
+        fastest = min(row["forward_seconds"] for row in jsonl.select(timed, sequences=run.sequences))
+        if best["forward_seconds"] <= MAX_SLOWDOWN * fastest:
+            return best
+        if run.seed != SEEDS[0] and (first := steadiest(replace(run, seed=SEEDS[0]))):
+            return first | {"seed": run.seed, "loss": best["loss"], "has_borrowed_time": True}
+        return best | {"is_slow": True} if len(attempts) >= MAX_ATTEMPTS else None
 
-    return [row for row in rows if row["kind"] in UNTIMED or not was_slow(row)]
+    runs = dict.fromkeys(Run(*(row[field.name] for field in fields(Run))) for row in timed)
+    return [*(row for row in rows if row["kind"] in UNTIMED), *filter(None, map(steadiest, runs))]
 
 
 def seconds_alone(loss: float, schedules: Sequence[Row], of: str = "seconds") -> float:

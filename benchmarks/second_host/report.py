@@ -37,7 +37,7 @@ INTRODUCTION = """# The second host: all results
 
 All runs fine-tune distilgpt2 (46M parameters) with AdamW. The *speed-up* is the time that one host needs to reach a \
 run's test loss, divided by that run's whole time. Figures of several seeds are their mean, with their range. \
-† marks an extrapolated time. The last column is the CPU time of the forward pass, which no method changes. Between \
+† marks an extrapolated time, and ‡ a run during which the machine was slow in every attempt. The last column is the CPU time of the forward pass, which no method changes. Between \
 rows with the same batch, it shows how much the machine's speed has varied."""
 FORWARD = "Forward, ms per token"
 
@@ -66,9 +66,8 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     # The rounding errors of an automatic layout could change the file's element IDs.
     figure.subplots_adjust(left=0.235, right=0.99, bottom=0.16, top=0.83, wspace=0.9)
     figure.suptitle("How much sooner do two hosts reach the same loss than one?", fontweight="bold")
-    caption = (
-        "Blue: decent-opt. Gray: torch alone. Whole runs of distilgpt2 on CPUs. Lines: three seeds. † Extrapolated."
-    )
+    caption = "Blue: decent-opt. Gray: torch alone. Whole runs of distilgpt2 (46M) on CPUs. Lines: three seeds."
+    caption += " † Extrapolated. ‡ On a slow CPU."
     figure.supxlabel(caption, fontsize=9)
     for mbit, panel in zip(ROUND_TRIPS, figure.subplots(1, len(ROUND_TRIPS), sharex=True), strict=True):
         methods = ranking(rows, mbit)
@@ -97,7 +96,7 @@ def _timed_line(rows: Sequence[Row], runs: Sequence[Row]) -> dict[str, str]:
     alone = [seconds_alone(run["loss"], schedules(rows, run["seed"])) for run in runs]
     return {
         "Method": _label(first),
-        "Seeds": str(len(runs)),
+        "Seeds": _seeds(runs),
         "Test loss": spread([run["loss"] for run in runs], ".3f"),
         "Bits per parameter, in all": "" if first["kind"] == "short" else f"{first['bits']:.0f}",
         "Seconds": spread([run["seconds"] for run in runs], ".0f") + _mark(first),
@@ -148,7 +147,7 @@ def _one_host(rows: Sequence[Row]) -> list[str]:
     lines = []
     for steps in sorted({run["steps"] for run in runs}):
         own = select(runs, steps=steps)
-        line = {"Steps": str(steps), "Seeds": str(len(own)), "Test loss": spread([run["loss"] for run in own], ".3f")}
+        line = {"Steps": str(steps), "Seeds": _seeds(own), "Test loss": spread([run["loss"] for run in own], ".3f")}
         lines.append(line | {"Seconds": spread([run["seconds"] for run in own], ".0f"), FORWARD: _forward(own)})
     first = runs[0]
     tuned = f"Tuning chose {first['sequences'] * JOB.context} tokens per step, and a rate of {first['lr']:g}."
@@ -184,9 +183,14 @@ def _forward(runs: Sequence[Row]) -> str:
     return spread([1000 * run["forward_seconds"] / (run["sequences"] * JOB.context) for run in runs], ".2f")
 
 
+def _seeds(runs: Sequence[Row]) -> str:
+    timed = sum("has_borrowed_time" not in run for run in runs)
+    return str(timed) if timed == len(runs) else f"{len(runs)} ({timed} timed)"
+
+
 def _label(run: Row) -> str:
     return METHODS[run["method"]].label.format(run["setting"])
 
 
 def _mark(run: Row) -> str:
-    return " †" if run["kind"] == "short" else ""
+    return " †" * (run["kind"] == "short") + " ‡" * ("is_slow" in run)

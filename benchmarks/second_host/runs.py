@@ -77,6 +77,8 @@ def measure_missing(output: Path, is_wanted: Callable[[Run], bool], inputs: Path
                 print(f"Not stored: other processes used {row['other_load']} cores during this run", file=sys.stderr)
             else:
                 jsonl.append(output, row)
+        for run in set(runs) & set(plan.missing(valid_rows(output))):
+            print(f"The machine was slow or busy, so this run is still missing: {run}", file=sys.stderr)
 
 
 def _arguments(run: Run, inputs: Path) -> list[str]:
