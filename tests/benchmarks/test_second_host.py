@@ -18,20 +18,28 @@ from benchmarks.second_host import plan, report, runs
 from benchmarks.second_host.protocol import (
     ALONE,
     JOB,
+    MAX_ATTEMPTS,
     MAX_SLOWDOWN,
     METHODS,
     PLAIN,
     RESULTS,
+    ROUND_TRIPS,
     Run,
     seconds_alone,
     valid_rows,
 )
 from decent_opt.cli import app
+from decent_opt.theory import evidence
 
 STORED = valid_rows(RESULTS)
 
 # The bits per parameter and step, and the steps that a method needs relative to plain training.
 MADE_UP = {ALONE: (0, 1), PLAIN: (16, 1), "cpd": (0.1, 1.25), "onebit": (1, 1.1), "powersgd": (1, 1.5)}
+
+
+def speedups(mbit: int) -> dict[str, float]:
+    """Return each method's measured speed-up."""
+    return {runs[0]["method"]: fmean(run["speedup"] for run in runs) for runs in report.ranking(STORED, mbit)}
 
 
 def made_up(batch: list[Run], inputs: Path) -> list[jsonl.Row]:
@@ -107,14 +115,41 @@ def test_the_report_shows_every_row_and_marks_what_is_missing_or_extrapolated(
     assert chart.count(">one host<") == chart.count(">cpd<") == chart.count(">DDP, bf16 traffic<") == 2
 
 
+def slowed(row: jsonl.Row, factor: float) -> jsonl.Row:
+    return row | {name: factor * row[name] for name in ("seconds", "forward_seconds")}
+
+
+def stored(rows: list[jsonl.Row], old: jsonl.Row, new: list[jsonl.Row], file: Path) -> list[jsonl.Row]:
+    """Return the valid rows of a file in which the row `old` is replaced by other attempts."""
+    others = [row for row in rows if row is not old]
+    file.write_text("".join(json.dumps(row) + "\n" for row in others + new), "utf-8")
+    return valid_rows(file)
+
+
 def test_a_run_on_a_slow_machine_is_repeated_and_not_reported(rows: list[jsonl.Row], tmp_path: Path) -> None:
-    file = tmp_path / "runs.jsonl"
     (rival,) = select(rows, kind="time", method="averaging", mbit=1000)
-    for row in rows:
-        jsonl.append(file, row | {"forward_seconds": 1.3 * row["forward_seconds"]} if row is rival else row)
-    assert plan.missing(valid_rows(file)) == [plan.run_of(rows, "averaging", 1000)]
-    jsonl.append(file, rival)
-    assert report.tables(valid_rows(file)) == report.tables(rows)
+    found = stored(rows, rival, [slowed(rival, 1.3)], tmp_path / "runs.jsonl")
+    assert plan.missing(found) == [plan.run_of(rows, "averaging", 1000)]
+    found = stored(rows, rival, [slowed(rival, 1.3), rival], tmp_path / "runs.jsonl")
+    assert report.tables(found) == report.tables(rows)
+
+
+def test_a_run_that_is_slow_in_every_attempt_is_marked(rows: list[jsonl.Row], tmp_path: Path) -> None:
+    (rival,) = select(rows, kind="time", method="averaging", mbit=1000)
+    attempts = [slowed(rival, 2 - attempt / 10) for attempt in range(MAX_ATTEMPTS)]
+    found = stored(rows, rival, attempts, tmp_path / "runs.jsonl")
+    assert not plan.missing(found)
+    assert f"| {attempts[-1]['seconds']:.0f} ‡ |" in report.tables(found)
+    assert report.tables(found).count(" ‡ |") == 1
+
+
+def test_a_slow_run_of_a_further_seed_keeps_only_its_loss(rows: list[jsonl.Row], tmp_path: Path) -> None:
+    first, second, _ = select(rows, kind="time", method="cpd", mbit=100)
+    found = stored(rows, second, [slowed(second, 1.3) | {"loss": 7.5}], tmp_path / "runs.jsonl")
+    (run,) = select(found, kind="time", method="cpd", mbit=100, seed=second["seed"])
+    assert (run["loss"], run["seconds"]) == (7.5, first["seconds"])
+    assert not plan.missing(found)
+    assert "| `cpd` | 3 (2 timed) |" in report.tables(found)
 
 
 def test_the_planners_data_has_the_steps_that_a_method_needs(rows: list[jsonl.Row]) -> None:
@@ -122,11 +157,33 @@ def test_the_planners_data_has_the_steps_that_a_method_needs(rows: list[jsonl.Ro
     assert (factors["cpd"], factors["common"], factors["parameters"]) == pytest.approx((1.25, 1.1, 1), abs=0.002)
 
 
-def test_the_planner_picks_the_measured_winner_or_a_tie_at_1_gbit() -> None:
+def test_the_stored_runs_are_complete_and_the_tables_and_the_chart_show_them() -> None:
+    assert not plan.missing(STORED)
+    assert RESULTS.with_suffix(".md").read_text("utf-8") == report.tables(STORED)
+    chart = RESULTS.with_suffix(".svg").read_text("utf-8")
+    for mbit in ROUND_TRIPS:
+        assert all(f">{speedup:.2f}" in chart for speedup in speedups(mbit).values())
+
+
+def test_the_readme_states_the_stored_results() -> None:
+    readme = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
+    assert "](benchmarks/results/second_host.svg)" in readme
+    for mbit in ROUND_TRIPS:
+        assert f"{speedups(mbit)['cpd']:.1f} times as fast" in readme
+
+
+def test_the_planner_has_the_stored_losses() -> None:
+    known = {study for study in evidence.studies() if study.source == RESULTS.name}
+    assert known and known == set(studies.second_host(STORED))
+
+
+@pytest.mark.parametrize("mbit", ROUND_TRIPS)
+def test_the_planner_picks_the_measured_winner_or_a_tie(mbit: int) -> None:
     """Two methods tie if they differ by less than the drift that the protocol accepts."""
     job = f"--parameters {STORED[0]['parameters']} --pretrained --precision fp32 --steps {JOB.steps}"
     hosts = f"--device cpu --step {plan.host_step_seconds(STORED)} --hosts {JOB.hosts} --memory 12gb"
-    result = CliRunner().invoke(app, f"plan {job} {hosts} --bandwidth 1gbit --json", catch_exceptions=False)
-    measured = {runs[0]["method"]: fmean(run["speedup"] for run in runs) for runs in report.ranking(STORED, 1000)}
+    link = f"--bandwidth {mbit}mbit --latency {1000 * ROUND_TRIPS[mbit] / 2}ms"
+    result = CliRunner().invoke(app, f"plan {job} {hosts} {link} --json", catch_exceptions=False)
+    measured = speedups(mbit)
     picked = measured[json.loads(result.stdout)["answer"]]
     assert picked > 1 and MAX_SLOWDOWN * picked >= max(measured.values())

@@ -52,7 +52,8 @@ def costs(choice: Choice) -> str:
         )
         sentences.append(
             f"This changes the training. In its worst comparable test, with {parameter_count(study.parameters)} "
-            f"parameters on {study.workers} hosts, {steps}, which the estimate includes. Check the loss on your model."
+            f"parameters on {study.workers} hosts, {steps}, which the estimate includes. "
+            "Tune the learning rate, and check the loss."
         )
     elif best.hosts < choice.unchanged.hosts:
         sentences.append("More hosts need more tokens per step or a faster network to pay.")
