@@ -37,8 +37,9 @@ INTRODUCTION = """# The second host: all results
 
 All runs fine-tune distilgpt2 (46M parameters) with AdamW. The *speed-up* is the time that one host needs to reach a \
 run's test loss, divided by that run's whole time. Figures of several seeds are their mean, with their range. \
-† marks an extrapolated time, and ‡ a run during which the machine was slow in every attempt. The last column is the CPU time of the forward pass, which no method changes. Between \
-rows with the same batch, it shows how much the machine's speed has varied."""
+† marks an extrapolated time, and ‡ a run during which the machine was slow in every attempt. The last column is the \
+CPU time of the forward pass, which no method changes. Between rows with the same batch, it shows how much \
+the machine's speed has varied."""
 FORWARD = "Forward, ms per token"
 
 
