@@ -146,11 +146,11 @@ def _environment(folder: Path, token: str) -> dict[str, str]:
 
 
 def share_kernels(cache_home: Path) -> None:
-    """Link the compiled C kernels into a private cache, in which each worker would otherwise compile them for 8 s."""
+    """Link the compiled C kernels and emulated GPU into a private cache, where workers would compile them again."""
     build.library()
     folder = cache_home / "decent_opt"
     folder.mkdir(parents=True, exist_ok=True)
-    for library in build.cache_folder().glob("kernels-*.so"):
+    for library in build.cache_folder().glob("*.so"):
         with suppress(FileExistsError):
             (folder / library.name).symlink_to(library)
 

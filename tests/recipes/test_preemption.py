@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -47,8 +48,13 @@ def run_job(name: str, folder: Path, output: str, save_steps: int = 1000, preemp
     ("name", "host"), [("sft_135m_laptop", 1), ("sft_1.7b_cpd", 0), ("dpo_8b_zero3", 1), ("sft_8b_sparse", 0)]
 )
 def test_a_preempted_job_saves_resumes_and_stays_finished(name: str, host: int, tmp_path: Path) -> None:
-    if name != "sft_135m_laptop" and (reason := build.why_unavailable()):
-        pytest.skip(reason)
+    if name != "sft_135m_laptop":
+        if reason := build.why_unavailable():
+            pytest.skip(reason)
+        # Compiling can take minutes, which must not count against the time limit of the first launch.
+        subprocess.run(
+            [sys.executable, "-c", f"import runpy; runpy.run_path({build.__file__!r})['native']()"], check=True
+        )
     copy_small_job(name, tmp_path)
     model = tmp_path / "host0" / "model.safetensors"
 
