@@ -164,6 +164,21 @@ def saved_options(base: Callable[[nn.Module], Any], **options: Any) -> Callable[
     return lambda stored: allreduce(base, **(options if stored.writes else {}))(stored)
 
 
+def on_two_hosts(run: Callable[[Stored], Any]) -> Callable[[Stored], Any]:
+    """A run on four ranks, which has to detect that they are on two hosts."""
+
+    def with_host(stored: Stored) -> list[float]:
+        with mock.patch.dict(os.environ, GROUP_RANK=str(stored.rank // 2)):
+            return run(stored)
+
+    return with_host
+
+
+def cpd_preset(stored: Stored) -> list[float]:
+    """The preset of `cpd`. The run resumes without options, and so has to find the preset in its checkpoint."""
+    return around_adamw(**({"algorithm": "cpd"} if stored.writes else {}))(stored)
+
+
 def pickled_quantized_hook(stored: Stored, **options: Any) -> list[float]:
     """The state of `quantized_hook`, pickled whole. It connects again at first use."""
     from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
@@ -562,13 +577,15 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "lost_host": lost_host(algorithm="allreduce"),
     "lost_host_cpd": lost_host(algorithm="cpd", period=4),
     "lost_host_zero2": lost_host(zero_stage=2, algorithm="allreduce", host_size=1),
+    "cpd_preset": cpd_preset,
+    "cpd_preset_by_host": on_two_hosts(cpd_preset),
 }
 # `sparse` saves neither its carry nor its residual, and FSDP2's own files hold only the average of the replicas.
 INEXACT = {"sparse", "pickled_sparse_hook", "launcher_zero3_sparse", "launcher_fsdp_cpd"}
 INEXACT |= {"lost_host_cpd", "lost_host_zero2"}  # The optimizer's state is lost with the host.
 RANKS = {"zero": 4, "fsdp": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""
-RANKS |= {name: 4 for name in RUNS if name.startswith("launcher_")}
+RANKS |= {name: 4 for name in RUNS if name.startswith("launcher_") or name == "cpd_preset_by_host"}
 
 
 def run(rank: int, name: str, folder: str, writes: bool, scratch: str) -> list[float]:

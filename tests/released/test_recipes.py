@@ -66,8 +66,11 @@ def plain_loop(rank: int, file: Path, images: str, output: str) -> None:
 @pytest.mark.parametrize("file", [file for file in COPIES if file.stem == "plain_loop"], ids=lambda f: f.parts[-3])
 def test_a_copy_of_the_plain_loop_trains(file: Path, ranks: RankPool, tmp_path: Path) -> None:
     ranks.run(plain_loop, 2, (file, write_images(tmp_path / "images"), str(tmp_path / "out")))
-    # The first release's recipe sets a period of 8. Later ones use the default, a round per step.
-    assert saved(tmp_path / "out")["rounds"] == (1 if file.parts[-3] == "format_1" else 9)
+    # The first release's recipe sets a period of 8, and the next ones have a round per step. From 0.6.0 on, the recipe
+    # uses `allreduce`, which has no rounds.
+    rounds = {"format_1": 1, "format_1_0.6.0": 0}.get(file.parts[-3], 9)
+    assert saved(tmp_path / "out")["steps"] == 9
+    assert saved(tmp_path / "out")["rounds"] == rounds
 
 
 def flags(recipe: str, folder: Path) -> list[str]:
