@@ -114,12 +114,19 @@ def worst_study(job: Job, method: str, period: int, workers: int) -> Study | Non
 
     A study is comparable if it has the job's optimizer, and fine-tunes if the job does. Studies count up to the job's
     number of workers, rounded up to one that was tested. Beyond twice the largest such number, none does.
+
+    A task that was tested on both fewer and more workers rounds up by itself, because an easier task at exactly the
+    job's number says nothing about it.
     """
     kind = (method, period, job.optimizer, job.pretrained)
     found = [study for study in studies() if (study.method, study.period, study.optimizer, study.pretrained) == kind]
     if not any(workers <= 2 * study.workers for study in found):
         return None
-    most_workers = min((study.workers for study in found if study.workers >= workers), default=workers)
+    by_task = defaultdict[tuple[object, ...], set[int]](set)
+    for study in found:
+        by_task[study.task, study.parameters, study.steps].add(study.workers)
+    series = [{study.workers for study in found}, *(tested for tested in by_task.values() if min(tested) < workers)]
+    most_workers = max(min((count for count in tested if count >= workers), default=workers) for tested in series)
     return max((study for study in found if study.workers <= most_workers), key=lambda study: study.factor)
 
 

@@ -80,6 +80,14 @@ def test_a_method_is_charged_its_worst_comparable_test() -> None:
     assert worst_study(Job(2, 1e9, 1.0, optimizer="muon"), "cpd", 8, 2) is None
 
 
+def test_an_easier_task_does_not_hide_a_loss_on_more_workers() -> None:
+    """From scratch, `onebit` lost little on 2 workers and much on 8. Only an easier task was tested on 4."""
+    job = Job(4, 1e9, 1.0)
+    assert [worst_study(job, "common", 1, workers).workers for workers in (2, 3, 4, 8)] == [2, 8, 8, 8]
+    found = planned("--parameters 1B --gpu h100 --tokens 1M --hosts 4 --gpus-per-host 8 --bandwidth 10gbit")
+    assert found["answer"] != "onebit"
+
+
 @pytest.mark.parametrize("bandwidth", ["100mbit", "1gbit", "25gbit"])
 @pytest.mark.parametrize("model", MODELS)
 def test_no_verdict_is_slower_than_fewer_hosts(model: str, bandwidth: str) -> None:
@@ -138,7 +146,7 @@ def test_the_training_is_not_changed_and_no_host_is_dropped_if_another_layout_is
 
 def test_the_written_file_has_the_options_of_the_command(tmp_path: Path) -> None:
     file = tmp_path / "run.json"
-    line = "--parameters 3B --step 1 --hosts 3 --gpus-per-host 8 --bandwidth 10gbit"
+    line = "--parameters 3B --pretrained --step 1 --hosts 3 --gpus-per-host 8 --bandwidth 10gbit"
     assert f"decent-opt run --config {file}" in printed(f"{line} --write {file}")
     assert DecentConfig.load(file) == launched(planned(line)["command"])[0]
     assert DecentConfig.load(file).host_size == "auto"
