@@ -169,7 +169,7 @@ def test_the_readme_states_the_stored_results() -> None:
     readme = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
     assert "](benchmarks/results/second_host.svg)" in readme
     for mbit in ROUND_TRIPS:
-        assert f"{speedups(mbit)['cpd']:.1f} times as fast" in readme
+        assert f"{speedups(mbit)['cpd']:.2f} times as fast" in readme
 
 
 def test_the_planner_has_the_stored_losses() -> None:
