@@ -147,10 +147,9 @@ def check_method(config: OptionSchema, options: Mapping[str, Any]) -> None:
     for name in names:
         if config.algorithm != (method := METHOD_OF_OPTION[name]):
             other = "algorithm" if name == names[0] else names[0]
-            hint = ' Or set algorithm="sparse".' if config.algorithm in GRADIENT_METHODS and name in SPARSE else ""
+            allowed = f'"{method}" or "sparse"' if name in CYCLIC_OPTIONS else f'"{method}"'
             raise ConfigError(
-                f'algorithm must be "{method}" when {name} is set, got {config.algorithm!r}. Remove {name} or {other}.'
-                + hint
+                f"algorithm must be {allowed} when {name} is set, got {config.algorithm!r}. Remove {name} or {other}."
             )
     if config.algorithm in GRADIENT_METHODS:
         _check_gradient_options(config)

@@ -69,7 +69,7 @@ def test_a_name_is_a_configuration(name: str, monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"bits": 2}, 'algorithm must be "allreduce" when bits is set'),
+        ({"bits": 2}, 'algorithm must be "allreduce" or "sparse" when bits is set'),
         ({"sync_init": False}, "sync_init must be True"),
         ({"overlap_steps": 1}, "overlap_steps must be 0"),
         ({"parts": 2}, r"divides the period \(1\), got 2"),
