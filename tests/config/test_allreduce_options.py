@@ -36,7 +36,7 @@ def test_options_that_turn_a_feature_off_are_accepted() -> None:
 
 
 def test_bits_conflicts_with_another_algorithm() -> None:
-    with pytest.raises(ConfigError, match='must be "allreduce" or "sparse" when bits is set, got .cpd.'):
+    with pytest.raises(ConfigError, match='must be "allreduce" or "sparse" when bits is set, got \'cpd\''):
         DecentConfig.load({"algorithm": "cpd"}, bits=4)
 
 
