@@ -179,8 +179,7 @@ def test_copied_recipe_runs_under_its_launchers(launcher: str, workers: int, tmp
         fork=launcher == "torchrun",
     )
     numbers = saved(tmp_path / "out")
-    rounds = 0 if launcher == "torchrun" else 42  # The catalogue's torchrun line selects the all-reduce.
-    assert (numbers["workers"], numbers["rounds"]) == (workers, rounds)
+    assert (numbers["workers"], numbers["rounds"]) == (workers, 0)  # Both of the catalogue's lines select allreduce.
     assert numbers["loss"] < numbers["curve"][0][1]
     corpus = load_corpus([file], cache=tmp_path / "cache" / "decent_opt")
     windows = corpus.validation_windows(TOY["context"], TOY["eval_tokens"])
