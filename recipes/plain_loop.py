@@ -23,7 +23,7 @@ from decent_opt.recipes.api import (  # isort: skip
 class Settings:
     """The settings of a run, with one field per command line flag."""
 
-    method: str = flag("auto", "auto (formerly pd): decent-opt; ddp: exact all-reduce", choices=["auto", "pd", "ddp"])
+    method: str = flag("auto", "auto or pd: use --algorithm; ddp: exact all-reduce", choices=["auto", "pd", "ddp"])
     steps: int = flag(400, "optimizer steps")
     model: str = flag("", "pretrained model: a local folder or a Hub name; default: a small new ViT")
     data: str = flag("", "folder with {train,test}/CLASS/IMAGE, or a Hub name; default: Fashion-MNIST, else digits")
@@ -40,8 +40,9 @@ def main(settings: Settings) -> None:
     model = image_classifier(settings.model, train_set.inputs.shape[1:], train_set.names, layers=2, width=64, heads=4)
     replica: nn.Module = DistributedDataParallel(model.to(device)) if workers > 1 else model.to(device)
     adamw = torch.optim.AdamW(replica.parameters(), lr=1e-3)
-    options = {"warmup_steps": settings.steps} if settings.method == "ddp" else {}  # a warm-up is an exact all-reduce
-    optimizer = decentralize(replica, adamw, config=settings.algorithm or default_method(), **options)  # (*)
+    baseline = {"warmup_steps": settings.steps}  # a warm-up is an exact all-reduce
+    config = baseline if settings.method == "ddp" else settings.algorithm or default_method()
+    optimizer = decentralize(replica, adamw, config=config)  # (*)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, settings.steps)
     run = Run("ViT", name_of(settings, optimizer), workers, settings.steps, count_of(model))
 

@@ -41,6 +41,7 @@ BASELINES = {"ddp": "DDP all-reduce", "hsdp": "HSDP all-reduce"}
 # The flags that select "pd" when no method is named, and their defaults with "pd" and "cpd".
 _GOSSIP_FLAGS = {"period": 8, "topology": "ring", "outer_momentum": None}
 _COMPRESSION_FLAGS = {"compressor": "sign", "order": "fresh", "gamma": None}
+_WARMUP_FLAGS = ("warmup", "warmup_steps")
 
 
 def method_flag(default: str | None = "auto", **others: str) -> Any:
@@ -81,6 +82,8 @@ def method_of(settings: Any) -> str:
     """Return the method that the flags ask for, or "auto" if they leave the choice to the library."""
     if settings.method in (None, "auto") and _given_options(settings):
         return "pd"
+    if settings.method is None and any(getattr(settings, name, 0) for name in _WARMUP_FLAGS):
+        return "auto"  # `allreduce` has no warm-up.
     return str(settings.method or default_method() or "auto")
 
 

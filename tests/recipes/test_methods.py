@@ -51,6 +51,15 @@ def test_only_gossip_without_a_preset_has_a_warmup_by_default(recipe: Any, steps
     assert recipe.warmup_steps(recipe.Settings(steps=100, warmup=0.1)) == 10
 
 
+@pytest.mark.parametrize(
+    ("recipe", "flag"),
+    [(causal_lm, "--warmup-steps"), (text_classification, "--warmup"), (image_classification, "--warmup")],
+)
+def test_a_warmup_alone_keeps_the_default_of_the_library(recipe: Any, flag: str) -> None:
+    assert options_of(parse(recipe.Settings, "", "", [flag, "1"])) == {}
+    assert options_of(parse(recipe.Settings, "", "", [flag, "0"])) == {"algorithm": "allreduce"}
+
+
 def test_copies_of_earlier_recipes_keep_the_default_of_the_library() -> None:
     settings = make_dataclass("Settings", [("method", str, method_flag(ddp="plain DDP"))])
     assert options_of(parse(settings, "", "", [])) == {}

@@ -38,7 +38,8 @@ def check(images: str, folder: Path) -> dict[str, object]:
     [
         ({}, 0, 6.2),
         pytest.param({"algorithm": "onebit"}, 100, 21.2, marks=pytest.mark.long),
-        pytest.param({"method": "ddp"}, 0, 1, marks=pytest.mark.long),
+        ({"method": "ddp"}, 0, 1),
+        pytest.param({"method": "ddp", "algorithm": "allreduce"}, 0, 1, marks=pytest.mark.long),
     ],
 )
 def test_learns_and_saves_average(flags: dict, rounds: int, ratio: int, ranks: RankPool, tmp_path: Path) -> None:
