@@ -57,7 +57,7 @@ COMMON = {**DEFAULT_EXCHANGE_WITH_ADAM, "averaged_moment": False, "momentum_pull
 PLANNED = {
     "ddp": (DDP, "ranks"),
     "parameters": (f"pd, period {PERIOD}", "hosts"),
-    "signs": ("cpd", "ranks"),
+    "signs": ("cpd, period 1", "ranks"),
     "common": ("onebit", "ranks"),
     "common, hosts": ("onebit", "hosts"),
 }
