@@ -184,5 +184,5 @@ def test_copied_recipe_runs_under_its_launchers(launcher: str, workers: int, tmp
     corpus = load_corpus([file], cache=tmp_path / "cache" / "decent_opt")
     windows = corpus.validation_windows(TOY["context"], TOY["eval_tokens"])
     check_language_model(tmp_path / "out", numbers["loss"], corpus, windows)
-    compiled = [file.name for file in tmp_path.rglob("*.so")]
+    compiled = [file.name for file in tmp_path.rglob("*.so") if not file.is_symlink()]  # `launch` links cached ones.
     assert all(name.startswith("kernels-") for name in compiled)  # ours; nothing of DeepSpeed's

@@ -27,7 +27,7 @@ from transformers.integrations.deepspeed import unset_hf_deepspeed_config  # noq
 
 # The odd sizes make shards uneven.
 SHAPE = {"vocab_size": 1001, "hidden_size": 128, "intermediate_size": 255, "num_hidden_layers": 1}
-BYTES_ACKED = 120  # its offset in Linux's tcp_info
+BYTES_RECEIVED = 128  # its offset in Linux's tcp_info. The sender's count would lag behind delayed acknowledgments.
 
 
 def bytes_between_hosts():
@@ -37,13 +37,13 @@ def bytes_between_hosts():
         with suppress(OSError):
             if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 with socket.socket(fileno=os.dup(int(name))) as connection:
-                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_ACKED + 8)
+                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_RECEIVED + 8)
                     ports = connection.getsockname()[1], connection.getpeername()[1]
-                    own[ports] = HOST, struct.unpack_from("Q", info, BYTES_ACKED)[0]
+                    own[ports] = HOST, struct.unpack_from("Q", info, BYTES_RECEIVED)[0]
     everyone = [None] * dist.get_world_size()
     dist.all_gather_object(everyone, own)
     ends = {ports: end for of_rank in everyone for ports, end in of_rank.items()}
-    return {ports: sent for ports, (host, sent) in ends.items() if ends.get(ports[::-1], [host])[0] != host}
+    return {ports: count for ports, (host, count) in ends.items() if ends.get(ports[::-1], [host])[0] != host}
 
 
 class Phases(transformers.TrainerCallback):
@@ -55,7 +55,7 @@ class Phases(transformers.TrainerCallback):
 
     def end(self, phase):
         now = bytes_between_hosts()
-        self.results[phase] = sum(sent - self.seen.get(ports, 0) for ports, sent in now.items())
+        self.results[phase] = sum(count - self.seen.get(ports, 0) for ports, count in now.items())
         self.seen = now
 
     def on_train_begin(self, args, state, control, model, **_):
