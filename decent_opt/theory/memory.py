@@ -87,13 +87,14 @@ def unsharded_layers(job: Job) -> float:
     return 2 * job.gathered_bytes / LAYERS
 
 
-def signs(held: float, neighbours: int) -> float:
+def signs(held: float, neighbours: int, parts: int = 1) -> float:
     """Return the bytes of `cpd`: the public copy, the correction, its own and each neighbor's message, and a bucket.
 
     Args:
         held: The bytes of the parameters that the GPU holds.
+        parts: The number of fragments, each of which has its own buckets.
     """
-    return 2 * held + (1 + neighbours) * held / 32 + min(held, ROUND)
+    return 2 * held + (1 + neighbours) * held / 32 + min(held / parts, ROUND)
 
 
 def common(held: float, workers: int, adam: bool) -> float:

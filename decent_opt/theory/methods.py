@@ -416,7 +416,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
         gossip = Method(
             f"cpd, period {parts}",
             Exchange(sent, 1, cpd_codec * held / job.nbytes, "hides", parts, in_step=in_step),
-            memory.signs(held, neighbours(DEFAULT_EXCHANGE["topology"], workers)),
+            memory.signs(held, neighbours(DEFAULT_EXCHANGE["topology"], workers), parts),
             "signs",
             {**DEFAULT_EXCHANGE, **corrected, **in_parts},
             parts,

@@ -51,6 +51,7 @@ def train(rank: int, local_adamw: bool, options: dict[str, Any]) -> list[object]
         [(2, "onebit")],
         [
             (4, "cpd"),
+            (4, "cpd, period 1"),
             (4, "onebit"),
             (2, "onebit"),
             (4, "onebit, sparse"),
