@@ -434,11 +434,14 @@ def test_trainer_advice_lists_supported_methods(parameters: str, tmp_path: Path)
     rows = json.loads(planned("--trainer", "--json", **job).stdout)["rows"]
     assert all(row["workers"] == "gpus" for row in rows if "LocalAdamW" in row["method"])
     assert {row["method"] for row in rows if not row["config"]} == {"DDP", "HSDP", "FSDP/ZeRO-3"}
-    result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", f"--row={first_change(rows)}", **job).output
+    preset = next(place for place, row in enumerate(rows, 1) if row["method"] == "cpd")
+    assert ("must use FSDP2" in planned("--trainer", f"--row={preset}", **job).output) == (parameters != "2B")
+    onebit = next(place for place, row in enumerate(rows, 1) if row["method"].startswith("onebit"))
+    result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", f"--row={onebit}", **job).output
     assert f"decent-opt run --config {tmp_path}" in result
     config = DecentConfig.load(tmp_path / "run.yaml")
     if parameters == "7B":
-        assert "must use FSDP2" in planned("--trainer", f"--row={first_change(rows)}", **job).output
+        assert "must use FSDP2" in planned("--trainer", f"--row={onebit}", **job).output
         assert not config.shard_state
     else:
         assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")

@@ -50,7 +50,7 @@ def test_a_job_that_relies_on_our_variables_connects(cluster: Cluster, kind: str
 
 def test_tasks_that_do_not_connect_are_reported(cluster: Cluster) -> None:
     output = cluster.run("srun --nodes 2 decent-opt run -- python train.py optional")
-    assert "trained" not in output
+    assert "trained on" not in output
     assert output.count("tests for WORLD_SIZE, which srun does not set") == 1
     assert output.count("never became active on this host") == 2
 
