@@ -297,7 +297,7 @@ class DistributedTransport:
         """Run a torch.distributed call, and turn its failure into a `PeerLost` that names the peer and the round."""
         try:
             return call()
-        except PeerLost:
+        except DecentError:  # It already names its cause, such as a lost peer or a closed transport.
             raise
         except RuntimeError as error:
             self.has_failed = True
