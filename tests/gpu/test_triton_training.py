@@ -10,6 +10,7 @@ import itertools
 import math
 import os
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -23,6 +24,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from decent_opt import Decentralized
 from decent_opt.algorithms.onebit import rare_rows
 from decent_opt.cli.doctor import sharded_runs, training_runs
+from decent_opt.compression import lossless
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.native import gpu
@@ -124,17 +126,26 @@ def train(rank: int, case: Case, device: str) -> Result:
     return Result(values[0], values[1], values[2:], restarts, optimizer.param_groups[0].get(RARE_ROWS))
 
 
+@cache
+def lossless_variants() -> set[tuple[str, str]]:
+    """Run the self-test that covers the checksum. Its later launches depend on the results of the earlier ones."""
+    with launched() as checked:
+        assert lossless._self_test(DEVICE)
+    return checked
+
+
 def train_with_triton(rank: int, case: Case, needed: set[str]) -> Result:
-    """Train without running the self-tests, which are slow in the interpreter and synchronize."""
+    """Train without running the other self-tests, which are slow in the interpreter and synchronize."""
     with mock.patch.object(gpu, "usable", side_effect=lambda device, _: device.type == "cuda") as usable:
         with launched(run=False):
             train(rank, replace(case, steps=0), "cuda")
         with launched(run=False) as checked, mock.patch.object(torch, "allclose", return_value=True):
-            for self_test in {call.args[1] for call in usable.call_args_list}:
+            for self_test in {call.args[1] for call in usable.call_args_list} - {lossless._self_test}:
                 self_test(torch.device("cpu"))
+        checked |= lossless_variants()
         with launched() as variants:
             result = train(rank, case, "cuda")
-    assert variants <= checked
+    assert variants <= checked, variants - checked
     assert rank or needed <= {name for name, _ in variants}  # Rank 0 reduces the only bucket.
     return result
 
