@@ -504,6 +504,8 @@ REFUSED = {
 def test_unsupported_setup_raises_on_every_rank(ranks: RankPool, case: str) -> None:
     for answer in ranks.run(refused, 4, (case,)):
         assert REFUSED[case] in answer
+    if case == "one rank":  # DTensor has cached this mesh on some ranks, which would use its groups for later meshes.
+        ranks.release_groups()
 
 
 # The start of each row of the FSDP2 table in docs/python-api.md -> the case that triggers it.
