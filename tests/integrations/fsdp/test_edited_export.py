@@ -137,7 +137,9 @@ def export_in_layout(rank, layout):
         elif layout == "columns":
             options["shard_placement_fn"] = lambda parameter: Shard(parameter.ndim - 1)
         else:
-            model.table = nn.Parameter(torch.arange(5), requires_grad=False)  # The last rank's shard is empty.
+            dtype = torch.int64 if torch.__version__ >= "2.13" else torch.bfloat16  # torch 2.8 cannot shard integers.
+            table = torch.arange(5, dtype=dtype)  # The last rank's shard is empty.
+            model.table = nn.Parameter(table, requires_grad=False)
         fsdp.fully_shard(model, **options)
         model(torch.ones(2, 8)).sum().backward()
         weights = attachment_of(model).sharded.active[0].weights
