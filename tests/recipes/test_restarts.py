@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import on_hosts
-from tests.recipes.sft_runs import ALPACA
+from tests.recipes.sft_runs import ALPACA, last_log
 from tests.recipes.toys import pairs, start, write_chat_model, write_lines
 
 pytest.importorskip("trl", reason="trl is not installed")
@@ -177,3 +177,12 @@ def test_a_job_with_cpd_survives_a_lost_host(run, tmp_path, recipe, flags):
     assert torch.equal(weights("C/out"), saved)
     assert "Resuming after step 2 of 4" in run("CB", f"{flags} --max_steps 4", recipe)
     assert not torch.equal(weights("C/out"), saved) and torch.equal(weights("C/out"), weights("C/out/checkpoint-4"))
+
+
+@pytest.mark.long
+def test_the_compression_ratio_after_a_lost_host_counts_only_the_new_steps(run, tmp_path):
+    flags = '--decent_opt {"algorithm":"cpd","period":2,"recovery":true} --save_steps 4 --logging_steps 4'
+    run("AB", f"{flags} --max_steps 4")
+    assert "Resuming after step 4 of 8" in run("CB", f"{flags} --max_steps 8")
+    before, after = (last_log(tmp_path / host / "out", "decent/compression_ratio") for host in "AC")
+    assert after == pytest.approx(before, rel=0.05)  # Both launches have two rounds, whose headers may differ.

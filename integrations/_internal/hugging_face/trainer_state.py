@@ -168,8 +168,11 @@ class LocalStepsHooks(TrainerHooks):
                 self._adopt(decentralize_shards(trainer.accelerator, self.model, trainer.optimizer, self.config))
             else:
                 self._take_over_ddp()
-            if self.resumed_from is not None and not self._has_lost_parts:
-                self._load_part(self.resumed_from)
+            if self.resumed_from is not None:
+                # Only the parts have the counters. Without them, the optimizer may still have loaded its step.
+                self.metrics.step = int(self.rounds.group[STEP])
+                if not self._has_lost_parts:
+                    self._load_part(self.resumed_from)
         settle_token_average(trainer.args, self.rounds.config, self.resumed_from)
         self.resumed_from = None
         self._has_lost_parts = False
