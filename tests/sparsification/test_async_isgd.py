@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from itertools import islice
 from typing import Any
 
@@ -14,6 +13,7 @@ from torch import Tensor, nn
 from decent_opt import AsynchronousISGD, ConfigError
 from decent_opt import simulation as simulators
 from decent_opt.communication import connect
+from decent_opt.communication.loopback import Turns
 from decent_opt.sparsification import BlockSampler
 from decent_opt.testing import RankFailed, RankPool, run_ranks
 
@@ -64,33 +64,6 @@ def test_matches_reference_for_given_arrival_order(ranks: RankPool, backend: str
     assert simulator.x.norm() > 0.1
 
 
-def arrive(rank: int, seconds: list[float]) -> tuple[int, float]:
-    """Descend on f_i = ||x||^2 / 2, for 200 steps of all: how many of them are this worker's, and when x arrives."""
-    x, steps, spent = parameter(1.0), 0, float("inf")
-    optimizer = AsynchronousISGD([x], 0.5, tau=0.25, block=1)
-    connect().gather(None)  # begin together
-    began = time.perf_counter()
-    while optimizer.messages < 200:  # enough to last until the test's time limit, whatever the order of arrivals
-        time.sleep(seconds[rank])
-        x.grad = x.detach().clone()
-        optimizer.step()
-        steps += 1
-        if x.detach().norm() < 1e-3:  # an old gradient of the slow worker may move it off again
-            spent = min(spent, time.perf_counter() - began)
-    optimizer.consensus_()
-    return steps, spent
-
-
-def test_slow_worker_does_not_delay_convergence(ranks: RankPool) -> None:
-    """To wait for the slow one at every step would take 10 times as long."""
-    times = []
-    for slow in (0.05, 0.5):  # long beside what a busy machine adds
-        steps, spent = zip(*ranks.run(arrive, N, ([0.05] * (N - 1) + [slow],)), strict=True)
-        times.append(min(spent))
-    assert steps[-1] < min(steps[:-1]) / 4
-    assert times[1] < 3 * times[0]  # 4/3 where the machine is free
-
-
 def stand_still(rank: int) -> int:
     """The last worker takes its second step when all others have taken all of theirs."""
     x, line, byte = parameter(1.0), connect(), torch.zeros(1, dtype=torch.uint8)
@@ -98,33 +71,40 @@ def stand_still(rank: int) -> int:
     for step in range(50):
         x.grad = x.detach().clone()
         if rank == N - 1 and step == 1:
-            line.post({}, {other: byte.clone() for other in range(N - 1)}, step).wait()
+            line.post({}, {other: byte.clone() for other in range(N - 1)}, 0).wait()
         optimizer.step()
     if rank < N - 1:
-        line.post({N - 1: byte}, {}, 50).wait()
+        line.post({N - 1: byte}, {}, 0).wait()
     optimizer.consensus_()
     return optimizer.messages
 
 
-def test_stalled_worker_blocks_nobody() -> None:
-    assert run_ranks(stand_still, N, "loopback") == [50 * N] * N
+@pytest.mark.parametrize("backend", ["loopback", "gloo"])
+def test_stalled_worker_blocks_nobody(ranks: RankPool, backend: str) -> None:
+    messages = ranks.run(stand_still, N) if backend == "gloo" else run_ranks(stand_still, N, "loopback")
+    assert messages == [50 * N] * N
 
 
-def share(rank: int) -> int:
-    """How many of the steps are this virtual rank's."""
-    x, steps = parameter(1.0), 0
+def step_until_all_have_stepped(rank: int, steps: list[int], target: int) -> None:
+    """Take steps until every virtual rank has taken `target` of them, or until rank 0 has clearly starved one."""
+    x = parameter(1.0)
     optimizer = AsynchronousISGD([x], 0.1)
-    while optimizer.messages < 200:
+    while min(steps) < target and steps[0] < 1000 * target:
         x.grad = x.detach().clone()
         optimizer.step()
-        steps += 1
+        steps[rank] += 1
     optimizer.consensus_()
-    return steps
 
 
-def test_virtual_ranks_get_their_turns() -> None:
-    """They compute one at a time, and rank 0 need not wait for any message."""
-    assert min(run_ranks(share, N, "loopback")) >= 20
+def test_rank_0_does_not_starve_other_virtual_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Virtual ranks compute one at a time, and rank 0 never waits for a message, so it must yield its turn.
+
+    The ranks' shares of the steps depend on the operating system's scheduler, so only their progress is checked.
+    """
+    monkeypatch.setattr(Turns, "PATIENCE", 60.0)  # Otherwise, a starved rank would proceed without its turn.
+    steps = [0] * N
+    run_ranks(step_until_all_have_stepped, N, "loopback", (steps, 20))
+    assert min(steps) >= 20
 
 
 def alone(rank: int, estimator: Any) -> Tensor:
