@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import threading
 import time
 from functools import partial
 
@@ -13,9 +14,18 @@ from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.communication import DistributedTransport
 from decent_opt.communication.transport import send_and_receive
 
-WARN_AFTER = 1.5
+# A rank or store counts as frozen after a third of this time, which must exceed the pauses of a busy machine.
+WARN_AFTER = 6.0
+LONG_WAIT = 1.75 * WARN_AFTER  # between the first warning and the second
 TIMEOUT = 120
 connect = partial(DistributedTransport, None, TIMEOUT, WARN_AFTER)
+
+
+def wait_for_reports() -> None:
+    """Wait until the thread that reports on long waits has logged their end."""
+    for thread in threading.enumerate():
+        if thread.name == "decent_opt stall":
+            thread.join()
 
 
 def frozen(culprit: int, rank: int, size: int) -> None:
@@ -34,19 +44,19 @@ def evaluates(rank: int, size: int) -> None:
     transport = connect()
     for _ in range(3):
         dist.barrier()
-        time.sleep(2.6 * (rank == 0))
+        time.sleep(LONG_WAIT * (rank == 0))
         send_and_receive(transport, {1 - rank: torch.zeros(1)}, {1 - rank: torch.zeros(1)})
-        time.sleep(0.5)
+        wait_for_reports()
 
 
 def late(rank: int, size: int) -> None:
-    time.sleep(2.6 * rank)
+    time.sleep(LONG_WAIT * rank)
     connect()
 
 
 def reads_gradient(rank: int, size: int) -> None:
     group = ShardGroup([[0], [1]], connect(), connect)
-    time.sleep(2.6 * rank)
+    time.sleep(LONG_WAIT * rank)
     group.check_collective_access()
 
 
@@ -65,5 +75,5 @@ if __name__ == "__main__":
     dist.barrier()
     SCENARIOS[sys.argv[1]](rank, size)
     dist.barrier()
-    time.sleep(0.5)  # for the message that the wait has ended
+    wait_for_reports()
     os._exit(0)

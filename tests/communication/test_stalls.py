@@ -21,6 +21,7 @@ import torch.distributed as dist
 
 from decent_opt.communication import stalls
 from decent_opt.communication.stalls import Wait, Watcher, locate, sign, warning
+from tests.communication.stalled_job import WARN_AFTER
 from tests.helpers.ports import reserve_port
 
 pytestmark = pytest.mark.timeout(240)
@@ -61,13 +62,13 @@ def wait_until(condition: Callable[[], object], seconds: float = 180) -> None:
 
 def test_one_rank_repeatedly_names_the_frozen_one(tmp_path: Path) -> None:
     with job("frozen", 3, tmp_path) as ranks:
-        wait_until(lambda: len(said(tmp_path, 0)) == 2)
+        wait_until(lambda: len(said(tmp_path, 0)) >= 2)
         ranks[2].send_signal(signal.SIGCONT)
     *_, second, end = said(tmp_path, 0)
     # Rank 0 itself waits for rank 1.
     assert f"for weights. Missing: rank 2 on {HOST} (node 1). The wait fails" in second
     waited, left, timeout = map(int, re.findall(r"(\d+) s\b", second))
-    assert waited >= 3 and timeout == 120 and abs(waited + left - timeout) <= 1
+    assert waited >= 2 * WARN_AFTER and timeout == 120 and abs(waited + left - timeout) <= 1
     assert "py-spy" in second
     assert end.startswith("decent-opt: rank 0 no longer waits for weights")
     assert said(tmp_path, 1) == []
@@ -144,10 +145,10 @@ def test_a_transfer_that_only_the_gpu_waits_for_is_reported(caplog: pytest.LogCa
     with mock.patch.object(torch, "cuda") as cuda:
         cuda.is_current_stream_capturing.return_value = False
         cuda.Event.return_value = mock.Mock(["record"], query=query)
-        watcher = Watcher(0, [0, 8], 0.6, dist.HashStore())
+        watcher = Watcher(0, [0, 8], WARN_AFTER, dist.HashStore())
         for awaited in ("weights", "gradients"):
             watcher.watch_stream(torch.device("cuda", 0), awaited, [8], 600)
-        wait_until(lambda: caplog.messages, 20)
+        wait_until(lambda: caplog.messages, 60)
         finished.set()
         wait_until(lambda: "no longer waits" in caplog.text, 20)
     assert re.match(r"decent-opt: the GPU of rank 0 has waited \d+ s for gradients", caplog.messages[0])

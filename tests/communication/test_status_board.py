@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import threading
 
+import pytest
 import torch.distributed as dist
 
+from decent_opt.communication import watchdog
 from decent_opt.communication.watchdog import RankStatus, StatusBoard
 
 
-def test_waits_for_pending_failure_report() -> None:
+def test_waits_for_pending_failure_report(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rank 0 saw rank 1 close its connection, before rank 1 had written why."""
+    monkeypatch.setattr(watchdog, "_STORE_TIMEOUT", 60.0)  # The report may be late on a busy machine.
     store = dist.HashStore()
     boards = [StatusBoard(store, rank) for rank in range(4)]
     boards[1].write(RankStatus(3, 2))

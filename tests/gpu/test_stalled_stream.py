@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from decent_opt.communication import DistributedTransport, stalls
 from decent_opt.communication.transport import send_and_receive
+from tests.communication.stalled_job import LONG_WAIT, WARN_AFTER
 from tests.gpu.backends import RunWith
 from tests.gpu.backends import own_ranks as own_ranks
 from tests.gpu.backends import run_with as run_with
@@ -25,7 +26,7 @@ def warnings_of(rank: int) -> list[str]:
         own, other = torch.zeros(2, 4, device="cuda")
         send_and_receive(transport, {1 - rank: own}, {1 - rank: other})  # NCCL connects.
         torch.cuda.synchronize()
-        transport.warn_after = 0.6
+        transport.warn_after = WARN_AFTER
         query = stalls._query
         with (
             mock.patch.object(stalls, "_query", lambda *args: query(*args) and rank == 1),
@@ -33,7 +34,7 @@ def warnings_of(rank: int) -> list[str]:
         ):
             send_and_receive(transport, {1 - rank: own}, {1 - rank: other})
             torch.cuda.synchronize()
-            deadline = time.monotonic() + (20 if rank == 0 else 1)
+            deadline = time.monotonic() + (60 if rank == 0 else LONG_WAIT)
             while not warning.called and time.monotonic() < deadline:
                 time.sleep(0.05)
             found = [call.args[0] for call in warning.call_args_list]
