@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from decent_opt.recipes.support.labelled import batch as labelled_batch
     from decent_opt.recipes.support.methods import (
         ALGORITHMS,
-        GOSSIP,
         AllReduce,
         compressor_flag,
         counted_all_reduce,
@@ -64,7 +63,7 @@ _NAMES = {
     "recipes.support.job_options": "JobArguments Settings",
     "recipes.support.labelled": "Labelled labelled_batch load_images load_texts",
     "recipes.support.methods": (
-        "ALGORITHMS AllReduce GOSSIP compressor_flag counted_all_reduce default_method describe is_periodic "
+        "ALGORITHMS AllReduce compressor_flag counted_all_reduce default_method describe is_periodic "
         "method_flag method_of name_of options_of order_flag period_flag topology_flag"
     ),
     "recipes.support.models": "classifier image_classifier new_model pretrained side_of with_adapters with_padding",

@@ -126,7 +126,9 @@ def test_the_other_deepspeed_files_train(config, tmp_path):
 @emulated
 def test_dpo_with_fsdp2_and_the_default_dtype_loads_no_copy_per_rank(tmp_path):
     copy_small_job("dpo_8b_zero3", tmp_path)
-    full_state_dict = ROOT / "tests/released/format_1_0.4.0/recipes/configs/sft_fsdp2.json"
+    full_state_dict = tmp_path / "full_state_dict.json"
+    shipped = json.loads((ROOT / "recipes/configs/sft_fsdp2.json").read_text("utf-8"))
+    full_state_dict.write_text(json.dumps(shipped | {"state_dict_type": "FULL_STATE_DICT"}), "utf-8")
     fsdp = ["--fsdp", f"--fsdp_config={full_state_dict}"]
     ranks = run_job("dpo_8b_zero3", tmp_path, "--deepspeed=", "--dtype=float32", *fsdp)
     assert [rank["copies"]["loaded"] for rank in ranks] == [[0], [0]]

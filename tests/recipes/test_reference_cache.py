@@ -50,13 +50,13 @@ def stable_fingerprints() -> Any:
 
 
 def run_copied_recipe(rank: int, hosts: str, folder: Path, flags: list[str]) -> bool:
-    """Run the recipe of version 0.5.0, and return whether it has computed the reference's log-probabilities."""
+    """Run the recipe as a script, and return whether it has computed the reference's log-probabilities."""
     compute = trl.DPOTrainer.compute_ref_log_probs
     cache = mock.patch("datasets.config.HF_DATASETS_CACHE", folder / hosts[rank])
     spy = mock.patch.object(trl.DPOTrainer, "compute_ref_log_probs", autospec=True, side_effect=compute)
     command = mock.patch("sys.argv", ["dpo.py", *flags])
     with launched(), on_hosts(hosts), stable_fingerprints(), cache, command, spy as calls:
-        runpy.run_path(str(ROOT / "tests/released/format_1_0.5.0/recipes/dpo.py"), run_name="__main__")
+        runpy.run_path(str(ROOT / "recipes/dpo.py"), run_name="__main__")
     revert_patches()
     return bool(calls.called)
 

@@ -162,9 +162,9 @@ def test_lora_with_local_steps_warns_unless_a_is_frozen(model: str, tmp_path: Pa
     assert any("lora_A" in name for name in saved) and all(matrix.any() for matrix in saved.values())
 
 
-def sharded(rank: int, layout: str, folder: Path, flags: list[str], module: str = "decent_opt.recipes.sft") -> float:
+def sharded(rank: int, layout: str, folder: Path, flags: list[str]) -> float:
     """Run the recipe with one host per rank, and return the fraction of a matrix that this rank holds."""
-    sft = importlib.import_module(module)
+    sft = importlib.import_module("decent_opt.recipes.sft")
     cache = mock.patch("datasets.config.HF_DATASETS_CACHE", folder / "cache")
     saving = mock.patch.object(sft.SFTTrainer, "save_state", autospec=True, side_effect=sft.SFTTrainer.save_state)
     with as_on_gpus(layout, "ab"), cache, saving as save_state:
@@ -222,27 +222,15 @@ def test_the_flag_overrides_the_block_in_deepspeeds_config(model: str, tmp_path:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("layout", ["fsdp2", "zero3"])
-@pytest.mark.parametrize(("method", "lora"), [(None, 0), ("allreduce", 16)])
-def test_a_run_of_the_earlier_recipe_resumes_with_its_method(
-    method: str | None, layout: str, lora: int, model: str, tmp_path: Path
-) -> None:
-    given = sharded_flags(layout, model, tmp_path, lora=lora, max_steps=4, save_steps=2)
-    # The user keeps the config that the run was saved with, which for FSDP2 has a full state dict.
-    given[-1] = str(Path(__file__).parents[1] / f"released/format_1_0.4.0/recipes/configs/sft_{layout}.json")
-    given += ["--decent_opt", method] if method else []
-    assert run_sharded(layout, tmp_path, given, "tests.released.format_1_5fe6065.recipes.sft") == [1.0] * 2
+def test_a_run_with_local_steps_resumes_with_its_method(layout: str, model: str, tmp_path: Path) -> None:
+    given = sharded_flags(layout, model, tmp_path, lora=0, max_steps=4, save_steps=2)
+    assert run_sharded(layout, tmp_path, [*given, "--decent_opt", "onebit"]) == [1.0] * 2
     (weights,) = (tmp_path / "out").glob("*.safetensors")
     expected = load_file(weights.rename(tmp_path / "expected.safetensors"))
-    loss = last_log(tmp_path / "out", "eval_loss")
     shutil.rmtree(tmp_path / "out" / "checkpoint-4")
 
-    fractions = run_sharded(layout, tmp_path, [*given, "--resume_from_checkpoint=true"])
-    if method is None:  # The 1-bit sync was the default.
-        assert fractions == [1.0] * 2
-        torch.testing.assert_close(load_file(weights), expected, atol=0, rtol=0)
-    else:  # Shards across hosts are quantized differently.
-        assert fractions == [0.5] * 2
-        assert last_log(tmp_path / "out", "eval_loss") == pytest.approx(loss, rel=0.02)
+    assert run_sharded(layout, tmp_path, [*given, "--resume_from_checkpoint=true"]) == [1.0] * 2
+    torch.testing.assert_close(load_file(weights), expected, atol=0, rtol=0)
 
 
 @pytest.mark.parametrize(

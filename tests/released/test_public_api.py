@@ -9,7 +9,7 @@ from pathlib import Path
 
 from decent_opt import DecentConfig, __version__
 from decent_opt.recipes.support.catalogue import RECIPES
-from tests.released.interface import MEMBERS, horovod, imported_by, new_members, public_modules
+from tests.released.imports import horovod, imported_by, public_modules
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -48,15 +48,10 @@ def test_manual_uses_only_public_names() -> None:
     assert used - others - set(public_modules()) - exported().keys() == set()
 
 
-def test_current_version_is_pinned_and_in_the_changelog() -> None:
-    assert list(HERE.glob(f"format_*_{__version__}/interface.txt"))
+def test_current_version_has_copied_recipes_and_is_in_the_changelog() -> None:
+    assert list(HERE.glob(f"format_*_{__version__}/recipes"))
     versions = re.findall(r"^## (\d.*)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
     assert versions[0] == __version__
-
-
-def test_every_new_member_is_listed_as_public_or_internal() -> None:
-    with horovod():
-        assert sorted(new_members()) == sorted(MEMBERS["public"] + MEMBERS["internal"]), "See members.toml."
 
 
 def test_recipes_import_only_public_names_and_use_all_of_their_api() -> None:

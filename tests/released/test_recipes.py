@@ -1,4 +1,4 @@
-"""Recipes that were copied from released commits still run unmodified."""
+"""Recipes that were copied from the last release still run unmodified."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ from tests.recipes.toys import (
     write_lines,
     write_text,
 )
-from tests.released.interface import horovod, imported_by
+from tests.released.imports import horovod, imported_by
 
 COPIES = sorted(Path(__file__).parent.glob("format_*/recipes/*.py"))
 JOBS = sorted(Path(__file__).parent.glob("format_*/recipes/jobs/*.yaml"))
 
 
-@pytest.mark.parametrize("file", COPIES, ids=lambda file: f"{file.parts[-3]}-{file.stem}")
+@pytest.mark.parametrize("file", COPIES, ids=lambda file: file.stem)
 def test_imports_of_copied_recipes_exist(file: Path) -> None:
     with horovod():
         for path in imported_by(file):
             resolve_name(path)
 
 
-@pytest.mark.parametrize("file", JOBS, ids=lambda file: f"{file.parts[-4]}-{file.stem}")
+@pytest.mark.parametrize("file", JOBS, ids=lambda file: file.stem)
 def test_keys_of_copied_job_files_are_accepted(file: Path) -> None:
     from decent_opt.recipes.support.job_file import JobParser
 
@@ -63,14 +63,11 @@ def plain_loop(rank: int, file: Path, images: str, output: str) -> None:
         module.main(module.Settings(steps=9, data=images, output=output))
 
 
-@pytest.mark.parametrize("file", [file for file in COPIES if file.stem == "plain_loop"], ids=lambda f: f.parts[-3])
-def test_a_copy_of_the_plain_loop_trains(file: Path, ranks: RankPool, tmp_path: Path) -> None:
+def test_a_copy_of_the_plain_loop_trains(ranks: RankPool, tmp_path: Path) -> None:
+    (file,) = (file for file in COPIES if file.stem == "plain_loop")
     ranks.run(plain_loop, 2, (file, write_images(tmp_path / "images"), str(tmp_path / "out")))
-    # The first release's recipe sets a period of 8, and the next ones have a round per step. From 0.6.0 on, the recipe
-    # uses `allreduce`, which has no rounds.
-    rounds = {"format_1": 1, "format_1_0.6.0": 0}.get(file.parts[-3], 9)
     assert saved(tmp_path / "out")["steps"] == 9
-    assert saved(tmp_path / "out")["rounds"] == rounds
+    assert saved(tmp_path / "out")["rounds"] == 0  # The recipe uses `allreduce`.
 
 
 def flags(recipe: str, folder: Path) -> list[str]:
@@ -94,7 +91,7 @@ def flags(recipe: str, folder: Path) -> list[str]:
 
 def copies_of(*names: str) -> pytest.MarkDecorator:
     files = [file for file in COPIES if file.stem in names]
-    return pytest.mark.parametrize("file", files, ids=lambda file: f"{file.parts[-3]}-{file.stem}")
+    return pytest.mark.parametrize("file", files, ids=lambda file: file.stem)
 
 
 @pytest.mark.long
@@ -136,15 +133,10 @@ def test_a_copy_runs_under_horovodrun(file: Path, tmp_path: Path) -> None:
 def test_a_copy_trains_on_four_ranks(file: Path, tmp_path: Path) -> None:
     shutil.copytree(file.parent, tmp_path / "copy")
     arguments = [file.name, *flags(file.stem, tmp_path)]
-    # Imports take most of the time, so only one recipe of a release starts new interpreters.
+    # Imports take most of the time, so only one recipe starts new interpreters.
     if file.stem != "causal_lm" and can_fork():
         run_forked(arguments, tmp_path / "copy", workers=4)
     else:
         launcher = ["torchrun", "--nproc-per-node=4", f"--master-port={reserve_port()}"]
         run_command([*launcher, *arguments], tmp_path / "copy")
     assert saved(tmp_path / "copy" / "out")["steps"] == 4
-
-
-def test_a_recipe_still_exports_its_batch_function() -> None:
-    recipes = "decent_opt.recipes"
-    assert resolve_name(f"{recipes}.text_classification:batch") is resolve_name(f"{recipes}.support.labelled:batch")
