@@ -48,8 +48,8 @@ GROUPS = {
 }
 INTEGRATION_LAYERS: list[set[str]] = [
     {"launcher_state"},
-    {"broadcasts", "distributed", "divergence", "duplicates", "fallback", "replacements"},
-    {"attachment", "forward_passes"},
+    {"broadcasts", "distributed", "divergence", "duplicates", "fallback"},
+    {"forward_passes"},
     {"deferred_gradients"},
     {"ddp", "block_files"},
     {"fsdp", "fsdp1", "deepspeed", "horovod", "megatron"},
@@ -169,11 +169,11 @@ def test_no_algorithm_imports_another_even_indirectly() -> None:
 
 def test_the_default_path_does_not_depend_on_local_steps() -> None:
     graph = import_graph()
-    default_path = ("collectives", "integrations._internal.attachment")
+    default_path = "collectives"
     own = {module for module in graph if module.startswith(default_path)}
     reached = {other for module in own for other in nx.descendants(graph, module)} - own
     local_steps = ("algorithms.", "worker", "optim", "islands", "checkpoint", "simulation")
-    assert "integrations._internal.attachment" in own
+    assert "collectives.attachment" in own
     assert sorted(module for module in reached if module.startswith(local_steps)) == []
 
 

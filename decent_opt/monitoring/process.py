@@ -6,7 +6,7 @@ import math
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
@@ -38,6 +38,9 @@ class Announcement:
 @dataclass
 class Process:
     """The fields are grouped by the module that maintains them. `Any` stands for one of that module's classes."""
+
+    # the launcher's decision.py
+    on_attach: Callable[[Any], None] | None = None  # sees each attachment before its adapter is installed
 
     # activity.py
     is_active: bool = False

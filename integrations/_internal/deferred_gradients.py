@@ -26,10 +26,10 @@ from torch.utils.module_tracker import ModuleTracker
 
 from decent_opt._debug import debug
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.attachment import Attachment
 from decent_opt.collectives.sharded import fast_path
 from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.compression.tiles import Matrix
-from decent_opt.integrations._internal.attachment import Attachment
 
 Collective = QuantizedReduceScatter | QuantizedAllReduce
 

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.integrations._internal.replacements import Replacements
 
 
 class _Follower:

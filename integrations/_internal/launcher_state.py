@@ -17,7 +17,6 @@ class LauncherState:
     def __init__(self) -> None:
         # decisions
         self.job: Any = None  # `launcher.decision.Job`
-        self.on_attach: Callable[[Any], None] | None = None  # sees each attachment before its adapter is installed
         self.differing_versions: dict[str, str] = {}  # by package, two of its versions and their ranks
         self.plain_models: WeakSet[nn.Module] = WeakSet()
         self.plain_accelerators: WeakSet[Any] = WeakSet()
@@ -58,7 +57,7 @@ class LauncherState:
 
     def reset(self) -> None:
         """Forget the script, but not the patches."""
-        vars(self).update(vars(LauncherState()), on_attach=self.on_attach)
+        vars(self).update(vars(LauncherState()))
 
 
 script = LauncherState()

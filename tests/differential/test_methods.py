@@ -9,7 +9,7 @@ from statistics import mean
 import pytest
 import torch.distributed as dist
 
-from decent_opt.integrations._internal.attachment import attachment_of
+from decent_opt.collectives.attachment import attachment_of
 from decent_opt.testing import RankPool
 from tests.helpers.differential import launch
 from tests.integrations.engine_scripts import TRAINING, WINDOWS, launched, play

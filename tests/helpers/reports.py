@@ -10,7 +10,8 @@ from decent_opt.monitoring.process import Process, process
 
 def forget_reports() -> None:
     """Report as if no method had been announced or run in this process. Existing models keep counting their steps."""
-    vars(process).update(vars(Process(counters=process.counters, served_optimizers=process.served_optimizers)))
+    kept = Process(on_attach=process.on_attach, counters=process.counters, served_optimizers=process.served_optimizers)
+    vars(process).update(vars(kept))
 
 
 @contextmanager

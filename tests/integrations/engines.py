@@ -21,7 +21,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from decent_opt._patching import revert_patches
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.integrations._internal.attachment import attach
+from decent_opt.collectives.attachment import attach
 from decent_opt.integrations._internal.ddp.script_hooks import install_hook
 from decent_opt.integrations._internal.deepspeed.sharded.adapter import ZeROAdapter
 from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce

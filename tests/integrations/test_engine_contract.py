@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from decent_opt import ConfigError
+from decent_opt.collectives.attachment import attachment_of
 from decent_opt.collectives.sharded.memory import pools
-from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.helpers.reports import messages

@@ -12,9 +12,9 @@ import torch.distributed as dist
 import transformers
 from torch import nn
 
+from decent_opt.collectives.attachment import attachment_of
 from decent_opt.communication import bandwidth_test
 from decent_opt.config.method import resolve_method
-from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.launcher import comparison, decision
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.testing import RankPool

@@ -4,8 +4,8 @@ from itertools import accumulate
 
 import torch.distributed as dist
 
+from decent_opt.collectives.attachment import EngineAdapter, Layout
 from decent_opt.collectives.sharded.layout import BufferLayout, FlatPart
-from decent_opt.integrations._internal.attachment import EngineAdapter, Layout
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.monitoring.engine_info import EngineInfo
 

@@ -21,12 +21,12 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt._compile import untraced
 from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, quantized_hook
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active

@@ -21,11 +21,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.attachment import Attachment, Layout, attach, attachment_of
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.integrations._internal.attachment import Attachment, Layout, attach, attachment_of
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters, local_part
 from decent_opt.integrations._internal.deepspeed.extension import DeepSpeedAdapter, IdenticalReplicas, engine_info
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits

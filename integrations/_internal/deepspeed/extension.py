@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
+from decent_opt.collectives.attachment import EngineAdapter, distinct_groups
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
-from decent_opt.integrations._internal.attachment import EngineAdapter, distinct_groups
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.estimate import Usage

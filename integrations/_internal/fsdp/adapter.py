@@ -26,10 +26,11 @@ from torch.distributed.fsdp._fully_shard import _fsdp_param_group
 
 from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_ALLREDUCE, FSDP_COLLECTIVES
+from decent_opt.collectives.attachment import Attachment, EngineAdapter, Layout, distinct_groups
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.collectives.sharded.collectives import Collectives
 from decent_opt.collectives.sharded.layout import LayoutCache
 from decent_opt.collectives.sharded.loaded import fill_cache
-from decent_opt.integrations._internal.attachment import Attachment, EngineAdapter, Layout, distinct_groups
 from decent_opt.integrations._internal.deferred_gradients import Collective, Defer, DeferredGradients, long_links
 from decent_opt.integrations._internal.duplicates import duplicates_of_fsdp2
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
@@ -51,7 +52,6 @@ from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_para
 from decent_opt.integrations._internal.fsdp.muon import adapt_muon
 from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParam, FSDPParamGroup
 from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring.engine_info import HSDP, EngineInfo
 
 if TYPE_CHECKING:

@@ -24,11 +24,11 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt._private_api import FSDP_ALLREDUCE
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
+from decent_opt.collectives.attachment import Attachment, attach
 from decent_opt.communication import agreement, connect, control, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.attachment import Attachment, attach
 from decent_opt.integrations._internal.divergence import DivergenceCheck
 from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered

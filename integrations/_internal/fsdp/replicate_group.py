@@ -22,9 +22,9 @@ from torch import Tensor
 from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
 from decent_opt._patching import replaced
+from decent_opt.collectives.attachment import Attachment
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.errors import DecentError
-from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.deferred_gradients import (
     Defer,
     all_reduce_,

@@ -19,13 +19,13 @@ from torch import Tensor, nn
 
 from decent_opt._patching import once, patch, patch_everywhere
 from decent_opt._private_api import HOROVOD
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.quantized import check_optimizer, replace_exchange
 from decent_opt.integrations._internal.horovod.reducer import TIMEOUT
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, hvd
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.monitoring.estimate import Usage
 from decent_opt.optim import Decentralized

@@ -17,12 +17,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.attachment import Attachment, attach
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import Unsupported
-from decent_opt.integrations._internal.attachment import Attachment, attach
 from decent_opt.integrations._internal.ddp.script_hooks import check_reducer, register_quantized_hook
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter

@@ -18,10 +18,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
+from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import Unsupported
 from decent_opt.integrations import accelerate
-from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import attached_models
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping

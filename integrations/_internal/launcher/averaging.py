@@ -27,12 +27,12 @@ from torch.utils.data import DataLoader, DistributedSampler
 from decent_opt._compile import untraced
 from decent_opt._patching import after_import, patch
 from decent_opt.buckets.collectives import average_
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.rendezvous import BARRIERS, Point, Rendezvous
 from decent_opt.integrations._internal.launcher.skips import end_open_steps, reach, skip_tracker
 from decent_opt.integrations._internal.launcher_state import script
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.state.initial_sync import differing
 from decent_opt.state.param_groups import STEP, WARMUP
 from decent_opt.worker.worker import Worker

@@ -22,11 +22,11 @@ from decent_opt._compile import untraced
 from decent_opt._patching import DDP, is_in_integration, patch
 from decent_opt._private_api import DDP_BROADCAST, LAUNCHER_DDP
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.attachment import Attachment, attachment_of
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.attachment import Attachment, attachment_of
 from decent_opt.integrations._internal.broadcasts import differing_tensors
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import (

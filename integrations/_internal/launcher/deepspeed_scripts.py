@@ -16,12 +16,12 @@ import torch.distributed as dist
 
 from decent_opt._patching import patch
 from decent_opt._private_api import DEEPSPEED, PROCESS_GROUPS
+from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import RESUMED, resolve_method
 from decent_opt.errors import Unsupported
 from decent_opt.integrations import deepspeed as integration
-from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.broadcasts import skip_equal_broadcasts
 from decent_opt.integrations._internal.deepspeed.by_host import (

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from decent_opt._patching import after_import, patch
 from decent_opt._private_api import TESTED, TRL_EXPORT, VERL_EXPORT
+from decent_opt.collectives.attachment import attachment_of
 from decent_opt.errors import Unsupported
-from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring import announcements

@@ -14,7 +14,7 @@ from torch import nn
 from decent_opt._compile import untraced
 from decent_opt._patching import patch
 from decent_opt._private_api import FSDP1_SHARDS, LAUNCHER_FSDP1
-from decent_opt.integrations._internal.attachment import attach, attachment_of
+from decent_opt.collectives.attachment import attach, attachment_of
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.fsdp1.options import check_options
 from decent_opt.integrations._internal.launcher.decision import (

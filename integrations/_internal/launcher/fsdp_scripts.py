@@ -22,9 +22,9 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from decent_opt._patching import patch
 from decent_opt._private_api import LAUNCHER_FSDP
+from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config.switches import MEET
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.attachment import attachment_of
 from decent_opt.integrations._internal.distributed import (
     add_memory_advice,
     group_size,

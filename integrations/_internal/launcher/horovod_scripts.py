@@ -14,14 +14,14 @@ from torch import Tensor
 
 from decent_opt._patching import patch
 from decent_opt._private_api import ALLREDUCE
+from decent_opt.collectives.attachment import EngineAdapter, attach
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.attachment import EngineAdapter, attach
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import leave_children_alone
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.activity import MARKER, record_active, report_as_first_rank
 from decent_opt.monitoring.announcements import launcher_usage

@@ -6,8 +6,8 @@ from functools import wraps
 from typing import Any
 
 from decent_opt._patching import is_in_integration, patch
+from decent_opt.collectives.attachment import attach
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.attachment import attach
 from decent_opt.integrations._internal.launcher.decision import (
     plain_if_unsupported,
 )

@@ -9,12 +9,12 @@ import torch.distributed as dist
 
 from decent_opt._debug import debug
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.attachment import Attachment
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_method, running_name
 from decent_opt.config.method_rules import SPARSE
 from decent_opt.config.switches import Switch
-from decent_opt.integrations._internal.attachment import Attachment
 from decent_opt.integrations._internal.fallback import is_default_method
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import Monitor, announcements

@@ -24,22 +24,22 @@ from torch import Tensor
 from decent_opt._patching import replaced
 from decent_opt._private_api import MEGATRON, check_instance
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.sharded.group import shard_group
-from decent_opt.communication.side_stream import SideWork
-from decent_opt.config import DecentConfig
-from decent_opt.errors import Unsupported
-from decent_opt.integrations._internal.attachment import (
+from decent_opt.collectives.attachment import (
     Attachment,
     EngineAdapter,
     Layout,
     connect_replicas,
     distinct_groups,
 )
+from decent_opt.collectives.replacements import Replacements
+from decent_opt.collectives.sharded.group import shard_group
+from decent_opt.communication.side_stream import SideWork
+from decent_opt.config import DecentConfig
+from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.duplicates import unmarked_parameters
 from decent_opt.integrations._internal.megatron.buckets import Bucket
 from decent_opt.integrations._internal.megatron.weights import BucketWeights
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring.engine_info import EngineInfo
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
 from decent_opt._patching import revert_patches
-from decent_opt.integrations._internal.attachment import attachment_of
+from decent_opt.collectives.attachment import attachment_of
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations.accelerate import prepare
 from decent_opt.integrations.transformers import DecentTrainer

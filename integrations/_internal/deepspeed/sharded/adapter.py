@@ -16,6 +16,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import constants
 
+from decent_opt.collectives.attachment import Attachment, Layout
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.collectives.sharded.group import shard_group
 from decent_opt.collectives.sharded.loaded import drop_loaded_shards
 from decent_opt.communication import time_limit
@@ -23,7 +25,6 @@ from decent_opt.communication.groups import set_time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.attachment import Attachment, Layout
 from decent_opt.integrations._internal.deepspeed.extension import DeepSpeedAdapter, engine_info
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
@@ -31,7 +32,6 @@ from decent_opt.integrations._internal.deepspeed.sharded.stage3_gradients import
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_muon import runs_muon_in_step, send_to_owners
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import cache_weights
 from decent_opt.integrations._internal.deepspeed.sharded.whole_gradients import average_gradients
-from decent_opt.integrations._internal.replacements import Replacements
 
 if TYPE_CHECKING:
     from decent_opt.collectives.sparse.method import Sparse

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO_CHECKPOINTS
 from decent_opt.checkpoint.disks import fetch_files, files_anywhere
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication import control
 from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.deepspeed.checkpoint import OPTIONS_FILE, saved_method_in, tag_of
@@ -28,7 +29,6 @@ from decent_opt.integrations._internal.deepspeed.repartition import load_host_ch
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.deepspeed.saved_files import saved_shards
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring.job_times import timed_save
 
 

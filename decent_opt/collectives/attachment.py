@@ -27,6 +27,7 @@ from decent_opt._compile import untraced
 from decent_opt._debug import debug
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.collectives.sharded.collectives import ShardedCollectives
 from decent_opt.collectives.sharded.loaded import drop_loaded_shards
 from decent_opt.collectives.state import ExchangeState
@@ -36,11 +37,10 @@ from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Unsupported
-from decent_opt.integrations._internal.launcher_state import script
-from decent_opt.integrations._internal.replacements import Replacements
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.optimizer_steps import trains
+from decent_opt.monitoring.process import process
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
 
 if TYPE_CHECKING:
@@ -169,8 +169,8 @@ def attach(
     debug("attach %s to %d ranks on %s with %s", type(adapter).__name__, layout.ranks, layout.device, config.given())
     attachment = Attachment(adapter, layout, config, monitor, allreduce)
     try:
-        if script.on_attach is not None:
-            script.on_attach(attachment)
+        if process.on_attach is not None:
+            process.on_attach(attachment)
         if attachment.is_active:
             attachment._install()
         else:
