@@ -28,14 +28,12 @@ import torch.distributed as dist
 
 from decent_opt._private_api import DTENSOR_CACHE
 from decent_opt.communication import LoopbackTransport, LoopbackWorld, set_thread_transport
-from decent_opt.communication.distributed import release_spare_groups
 
 __all__ = [
     "LoopbackTransport",
     "LoopbackWorld",
     "RankFailed",
     "RankPool",
-    "release_spare_groups",
     "run_ranks",
     "seeded",
     "set_thread_transport",

@@ -115,30 +115,12 @@ class DecentTrainerMixin(_Base):
         # Run after the callback that controls the training flow and before any that may read the model.
         self.callback_handler.callbacks.insert(1, BeginAndEnd(self))
 
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> Any:
-            """Resolve our former attribute `decent_opt`, unless another base class defines the same name."""
-            if name == "decent_opt" and "decent" in self.__dict__:
-                config = self.decent.config
-                return config.items[0].source if isinstance(config, Layers) else config
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-
     def consensus_model(self) -> AbstractContextManager[None]:
         """Return a context in which the model holds the average of all workers. This is a collective call.
 
         Each worker's local parameters are restored on exit. Outside of training, the context has no effect.
         """
         return self.decent.average()
-
-    # Two aliases for backward compatibility. A method of the same name in another base class takes precedence.
-    def begin(self, *args: Any, **kwargs: Any) -> Any:
-        """Finish the setup before the first step, after everything is loaded. An alias of `decent.begin()`."""
-        return getattr(super(), "begin", self.decent.begin)(*args, **kwargs)
-
-    def agree(self, *args: Any, **kwargs: Any) -> Any:
-        """Average the replicas once at the end of training. An alias of `decent.agree()`, and a collective call."""
-        return getattr(super(), "agree", self.decent.agree)(*args, **kwargs)
 
     # -- Overrides of Trainer methods ----------------------------------------------------------------------------
 

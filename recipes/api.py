@@ -1,4 +1,4 @@
-"""The helpers that recipes import. Users copy the recipes, so every name here must work in all later releases.
+"""The helpers that recipes import. Users copy the recipes, so a name that a released recipe imports must keep working.
 
 Each is imported on first use, so that a recipe loads only the frameworks that it needs.
 """

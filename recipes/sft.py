@@ -15,7 +15,6 @@ from trl import SFTConfig, SFTTrainer
 
 from decent_opt import enable  # (*)
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.transformers import DecentTrainerMixin
 from decent_opt.recipes.api import (
     FreeSavedWeights,
     JobArguments,
@@ -36,10 +35,6 @@ from decent_opt.recipes.api import (
 @dataclass
 class Arguments(JobArguments, SFTConfig):  # type: ignore[misc]
     """TRL's training arguments, and `decent_opt`."""
-
-
-class ChatTrainer(DecentTrainerMixin, SFTTrainer):
-    """TRL's trainer with decent-opt's communication, for scripts that import it instead of calling `enable`."""
 
 
 def train(settings: Settings, arguments: Arguments) -> None:

@@ -24,7 +24,6 @@ from torch.distributed.tensor import DTensor
 from decent_opt.checkpoint.layout import PartMetadata
 from decent_opt.checkpoint.origin import Origin, check_same_save, step_of
 from decent_opt.checkpoint.storage import MANIFEST, Storage, readable, store
-from decent_opt.checkpoint.storage import reason as reason  # earlier releases had it here
 from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.errors import ConfigError
 

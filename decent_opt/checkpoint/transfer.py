@@ -7,7 +7,7 @@ different machine, its part is copied from a rank that has it.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -83,25 +83,6 @@ def lend(folder: Path, found: Found, needed: set[int], transport: Transport) -> 
         unfinished = local_files(folder, [patterns[rank] for rank in lacking - have])
         names = files_anywhere(folder, [patterns[rank] for rank in needed - have], transport, unfinished)
         fetch_files(folder, names, transport, unfinished, last=METADATA)
-
-
-def copy_files(folder: Path, last: str, own: str, transport: Transport, skip: Collection[str] = ()) -> None:
-    """Copy a folder's files, excluding subfolders, to the machines that lack some. This is a collective operation.
-
-    Args:
-        last: The name of the file that is written last. A machine without it is incomplete and is not copied from.
-        own: The name prefix of machine-specific files, which are ignored when the folders are compared, and never
-            replace a file of the same name.
-        skip: The names of files that are neither compared nor copied.
-    """
-    files = {name for name in local_files(folder, ["*"]) if not name.startswith(".")}
-    answers = transport.gather(files)
-    whole = max((found for found in answers if last in found), key=len, default=set()).difference(skip)
-    shared = {name for name in whole if not name.startswith(own)}
-    if shared <= files:
-        fetch_files(folder, shared, transport, last=last)
-    else:
-        fetch_files(folder, whole, transport, unusable=shared, last=last)
 
 
 class _Seen(NamedTuple):

@@ -41,8 +41,7 @@ def agreement(transport: Transport, if_missing: str = "") -> Iterator[dict[str, 
     for rank, (other_report, other_claims) in enumerate(answers):
         if other_report is not None:
             raise Disagreement(f"rank {rank} rejected its configuration: {other_report}")
-        theirs = {_VERSION: "0.1.0"} | other_claims  # That version did not send its number.
-        _compare(own, theirs, transport.rank, rank, if_missing)
+        _compare(own, other_claims, transport.rank, rank, if_missing)
 
 
 def gather_results(transport: Transport, compute: Callable[[], Item]) -> list[Item]:

@@ -57,10 +57,6 @@ def time_limit(process_group: dist.ProcessGroup | None = None) -> float | None:
     return max((o._timeout.total_seconds() for o in options if o is not None), default=None)
 
 
-def release_spare_groups() -> None:
-    """Do nothing, since no group is kept after `close()`. This exists for backward compatibility."""
-
-
 def session_in(store: dist.Store) -> str:
     """Return a random id that is equal for all users of a store. The first caller chooses it, and nobody waits."""
     return store.compare_set("session", "", uuid.uuid4().hex[:12]).decode()

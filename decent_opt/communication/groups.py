@@ -30,12 +30,13 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as torch_groups
 
+from decent_opt._version import __version__
 from decent_opt.communication.hosts import host_name, ranks_by_name
 from decent_opt.communication.keepalive import keep_connections_alive
 from decent_opt.communication.network_interface import default_variable, note_peers, rendezvous_address, told_to_gloo
 from decent_opt.communication.stalls import note_hosts
 from decent_opt.communication.transport import Transport
-from decent_opt.errors import PeerLost
+from decent_opt.errors import Disagreement, PeerLost
 
 logger = logging.getLogger(__name__)
 
@@ -81,16 +82,17 @@ def new_group(
 
     Raises:
         PeerLost: If a member does not arrive in time.
+        Disagreement: If a member has another version of decent-opt.
     """
     members = global_ranks(process_group) if members is None else list(members)
     place = members.index(dist.get_rank())
     store = torch_groups._get_default_store()
     address = rendezvous_address()
-    own = {"address": address, "cpu_only": cpu_only, "host": host_name(), "gathers_by_host": True}
+    own = {"address": address, "cpu_only": cpu_only, "host": host_name(), "version": __version__}
     keep_connections_alive(store)
     name, notes = _meet(store, members, place, patience(timeout), own)
-    # Earlier versions send no host, and must connect to be told of the mismatch.
-    note_hosts({rank: note["host"] for rank, note in zip(members, notes, strict=True) if "host" in note})
+    _check_versions(members, notes)
+    note_hosts({rank: note["host"] for rank, note in zip(members, notes, strict=True)})
     note_peers(note["address"] for note in notes if note["address"] != address)
     # Ranks with different options may arrive from different callers. They must still connect, to report the mismatch.
     backends = _backends(process_group, all(note["cpu_only"] for note in notes))
@@ -105,8 +107,7 @@ def new_group(
         group, _ = make(len(members), place, members, backends, store, name, **arguments)
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
     keep_connections_alive(store)  # again, now that all members have announced their hosts
-    if all("gathers_by_host" in note for note in notes):
-        hosts_of[group] = list(ranks_by_name([note["host"] for note in notes]).values())
+    hosts_of[group] = list(ranks_by_name([note["host"] for note in notes]).values())
     return group
 
 
@@ -136,6 +137,16 @@ def end_group(group: dist.ProcessGroup, at_once: bool) -> None:
     """Destroy a group if its world still exists. Pass `at_once` after a peer loss, or NCCL would wait forever."""
     if group in torch_groups._world.pg_map:
         (torch_groups._abort_process_group if at_once else dist.destroy_process_group)(group)
+
+
+def _check_versions(members: Sequence[int], notes: Sequence[dict[str, Any]]) -> None:
+    """Raise before the group exists, because even the first messages on it may differ between versions."""
+    for rank, note in zip(members, notes, strict=True):
+        if (version := note.get("version", "another")) != __version__:
+            raise Disagreement(
+                f"All ranks must have the same version of decent-opt, got {__version__} on rank {dist.get_rank()} and "
+                f"{version} on rank {rank}."
+            )
 
 
 def _meet(store: dist.Store, members: Sequence[int], place: int, seconds: float, note: object) -> tuple[str, list[Any]]:

@@ -32,7 +32,7 @@ from decent_opt.theory.recommendation import WORTH_IT, Row, best_baseline, bette
 from decent_opt.theory.time import BFLOAT16, CPU_COPIES, FORWARD, Exchange, Job, Link, Processor, seconds_per_step
 from decent_opt.theory.whole_job import outside_steps
 
-MOST_GPUS = 2**14  # that `what_would_fit` considers
+MOST_GPUS = 2**14  # that `_changed_to_fit` considers
 
 # The all-gathers of metrics per micro-batch in TRL 1.16: `SFTTrainer.compute_loss` and `DPOTrainer._compute_loss`.
 TRL_GATHERS = {None: 0, "sft": 4, "dpo": 15}
@@ -396,13 +396,8 @@ def missing_resources(job: Job, method: Method, gpu_limit: float, host_limit: fl
     return missing
 
 
-def what_would_fit(job: Job, limit: float, method: Method) -> str:
-    """Return, as a phrase, what a method that needs more than `limit` bytes per GPU would fit with."""
-    return _changed_to_fit(job, limit, method)[0]
-
-
 def _changed_to_fit(job: Job, limit: float, method: Method) -> tuple[str, Job]:
-    """Return the phrase of `what_would_fit`, and the job with the micro-batches and GPUs that it names."""
+    """Return, as a phrase, what a method would fit into `limit` bytes per GPU with, and the job with that change."""
     room = limit - job.activations
     if room <= 0:
         return _fewer_activations(job, limit, method)

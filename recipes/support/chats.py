@@ -17,8 +17,7 @@ from typing import Any
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.wording import format_count
 from decent_opt.recipes.support.bad_answers import BadAnswers
-from decent_opt.recipes.support.chat_formats import Chat, RawText, to_chat
-from decent_opt.recipes.support.chat_tables import rows_in
+from decent_opt.recipes.support.chat_formats import Chat, RawText
 from decent_opt.recipes.support.chat_templates import Template
 from decent_opt.recipes.support.rows import Row
 from decent_opt.recipes.support.workers import world
@@ -28,38 +27,6 @@ logger = logging.getLogger(__name__)
 Converter = Callable[[dict[str, Any]], Chat]
 
 
-def read_chats(data: Sequence[str]) -> Iterator[tuple[str, Chat]]:
-    """Yield each chat with its place, such as "line 7 of a.jsonl", unless its answer is marked as bad.
-
-    Args:
-        data: JSON, JSON Lines, CSV, Parquet or Arrow files, glob patterns, or NAME:SPLIT for a dataset on the Hub.
-
-    Raises:
-        ConfigError: A file cannot be read, or a row is not a valid chat.
-    """
-    report = _Report()
-    for place, chat, _ in _readings(partial(rows_in, data), to_chat, Template(None), "chat", False, report):
-        yield place, chat
-    report.warn()
-
-
-def load_chats(data: Sequence[str], tokenizer: Any = None) -> tuple[Any, str]:
-    """Return a `datasets.Dataset` for `SFTTrainer`, and a digest of its content.
-
-    The dataset has the columns `prompt` and `completion` if every row distinguishes the two, and `messages` otherwise.
-    Raw text has strings in `prompt` and `completion`, or in `text`. The dataset is stored in the cache of `datasets`
-    and memory-mapped.
-
-    Args:
-        data: as in `read_chats`.
-        tokenizer: if given, its chat template must accept the chats.
-
-    Raises:
-        ConfigError: As in `read_chats`, or the chat template rejects a row.
-    """
-    return chat_dataset(partial(rows_in, data), tokenizer, to_chat)
-
-
 def chat_dataset(
     read: Callable[[], Iterable[Row]],
     tokenizer: Any,
@@ -67,12 +34,20 @@ def chat_dataset(
     skip_invalid: bool = False,
     text_format: str = "auto",
 ) -> tuple[Any, str]:
-    """Return a dataset and its digest, as `load_chats` does. Preferences have `prompt`, `chosen` and `rejected`.
+    """Return a `datasets.Dataset` for TRL, and a digest of its content.
+
+    The dataset has the columns `prompt` and `completion` if every row distinguishes the two, and `messages` otherwise.
+    Raw text has strings in `prompt` and `completion`, or in `text`. Preferences have `prompt`, `chosen` and `rejected`.
+    The dataset is stored in the cache of `datasets` and memory-mapped.
 
     Args:
         read: returns a new iterator over the rows.
+        tokenizer: if not None, its chat template must accept the chats.
         skip_invalid: whether rows that `convert` rejects are left out, with a warning, unless they are the majority.
         text_format: whether rows of strings become a "chat" or stay "raw". With "auto", formatted ones stay raw.
+
+    Raises:
+        ConfigError: A file cannot be read, a row is not a valid chat, or the chat template rejects it.
     """
     from datasets import Dataset, Features, Json, List, Value
 

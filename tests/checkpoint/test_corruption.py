@@ -21,10 +21,8 @@ from typer.testing import CliRunner, Result
 from decent_opt import ConfigError, Decentralized, checkpoint
 from decent_opt.checkpoint.files import Part
 from decent_opt.checkpoint.storage import Storage, store
-from decent_opt.checkpoint.transfer import copy_files
 from decent_opt.checkpoint.unpickling import RestrictedReader, parse_metadata
 from decent_opt.cli import app
-from decent_opt.communication import connect
 from decent_opt.testing import RankPool, run_ranks, seeded
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
@@ -225,20 +223,6 @@ def test_export_reports_a_folder_that_cannot_be_written(out: str, tmp_path: Path
     (tmp_path / "file").touch()  # permissions would not stop root
     answer = command("export", tmp_path / "run", tmp_path / out)
     assert answer.exit_code == 2 and "cannot export" in answer.output
-
-
-def copy(rank: int, root: Path) -> None:
-    copy_files(root / str(rank), "state.json", "rng_state", connect())
-
-
-def test_copying_between_machines_keeps_their_random_states(tmp_path: Path) -> None:
-    for machine, names in enumerate([["state.json", "rng_state_0.pth", "rng_state_1.pth"], ["rng_state_1.pth"]]):
-        (tmp_path / str(machine)).mkdir()
-        for name in names:
-            (tmp_path / str(machine) / name).write_text(str(machine))
-    run_ranks(copy, 2, "loopback", (tmp_path,))
-    found = {file.name: file.read_text() for file in (tmp_path / "1").glob("[!.]*")}
-    assert found == {"state.json": "0", "rng_state_0.pth": "0", "rng_state_1.pth": "1"}
 
 
 def metadata_with_enum_pickled_as(owner: type, name: str, monkeypatch: pytest.MonkeyPatch) -> bytes:

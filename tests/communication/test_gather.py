@@ -12,9 +12,8 @@ from unittest import mock
 
 import pytest
 import torch
-import torch.distributed as dist
 
-from decent_opt.communication import RollCall, SurvivorsTransport, connect, control, gather_results, groups
+from decent_opt.communication import RollCall, SurvivorsTransport, connect, control, gather_results
 from decent_opt.communication.gather import gather_by_host
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.testing import run_ranks
@@ -84,24 +83,6 @@ def gather_during_an_exchange(rank):
 
 def test_a_gather_does_not_take_the_place_of_a_posted_message(ranks):
     assert ranks.run(gather_during_an_exchange, 2) == [([0, 1], 2), ([0, 1], 1)]
-
-
-def gather_with_an_earlier_version(rank):
-    meet = groups._meet
-
-    def meet_as_earlier_version(store, members, place, seconds, note):
-        return meet(store, members, place, seconds, {name: note[name] for name in ("address", "cpu_only", "host")})
-
-    with mock.patch.object(groups, "_meet", meet_as_earlier_version if rank else meet), closing(connect()) as transport:
-        if rank == 0:
-            return transport.gather(rank)
-        items = [None, None]
-        dist.all_gather_object(items, rank, transport.group)
-        return items
-
-
-def test_a_rank_of_an_earlier_version_can_still_be_told_of_the_mismatch(ranks):
-    assert ranks.run(gather_with_an_earlier_version, 2) == [[0, 1]] * 2
 
 
 def control_transports(rank):

@@ -13,8 +13,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from decent_opt import PeerLost
-from decent_opt.communication import DistributedTransport, groups, network_interface
+from decent_opt import Disagreement, PeerLost
+from decent_opt.communication import DistributedTransport, agreement, groups, network_interface
 from decent_opt.errors import DecentError
 from decent_opt.integrations._internal.ddp.block_routes import ThroughServer
 from tests.communication.late_rank import late, mean_of
@@ -78,6 +78,24 @@ def test_missing_rank_is_named(run_with: RunWith) -> None:
     for rank in (0, 2):
         assert found[rank][0] == 1
         assert found[rank][1].startswith(f"rank {rank}: rank 1 did not arrive within 0.5 s")
+
+
+def connect_as_version(rank: int) -> str:
+    with mock.patch.object(groups, "__version__", f"{rank + 1}.0"), pytest.raises(Disagreement) as error:
+        DistributedTransport()
+    return str(error.value).partition("version of decent-opt, got ")[2]
+
+
+def test_every_rank_names_another_version(run_with: RunWith) -> None:
+    found = run_with("gloo", connect_as_version, 2)
+    assert found == ["1.0 on rank 0 and 2.0 on rank 1.", "2.0 on rank 1 and 1.0 on rank 0."]
+
+
+def test_other_transports_report_another_version_before_other_differences() -> None:
+    theirs = {"period": "4", "the version of decent-opt": "9.0"}
+    transport: Any = SimpleNamespace(rank=0, gather=lambda own: [own, (None, theirs)])
+    with pytest.raises(Disagreement, match=r"version of decent-opt .* 9\.0 on rank 1$"), agreement(transport) as own:
+        own["period"] = "8"
 
 
 def known_peers(rank: int) -> set[str]:

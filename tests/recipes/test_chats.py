@@ -10,7 +10,10 @@ from typing import Any
 import pytest
 
 from decent_opt import ConfigError
-from decent_opt.recipes.support.chats import Chat, load_chats, read_chats, to_chat
+from decent_opt.recipes.support import chats
+from decent_opt.recipes.support.chat_formats import Chat, to_chat
+from decent_opt.recipes.support.chat_tables import rows_in
+from decent_opt.recipes.support.chat_templates import Template
 from decent_opt.recipes.support.text import read_text
 from tests.recipes.toys import chat_tokenizer, write_lines
 
@@ -40,7 +43,15 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def chats_of(*names: object) -> list[Chat]:
-    return [chat for _, chat in read_chats([str(name) for name in names])]
+    report = chats._Report()
+    readings = chats._readings(lambda: rows_in(list(map(str, names))), to_chat, Template(None), "chat", False, report)
+    found = [chat for _, chat, _ in readings]
+    report.warn()
+    return found
+
+
+def load_chats(data: list[str], tokenizer: Any = None) -> tuple[Any, str]:
+    return chats.chat_dataset(lambda: rows_in(data), tokenizer, to_chat)
 
 
 @pytest.mark.parametrize(

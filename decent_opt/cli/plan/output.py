@@ -40,7 +40,6 @@ from decent_opt.cli.plan.advice import (
     ways_to_fit,
     weight_range,
 )
-from decent_opt.cli.plan.advice import answer as answer  # Earlier releases had it here.
 from decent_opt.cli.plan.verdict import costs, headline, on_hosts, verdict_of
 from decent_opt.cli.tables import in_bytes, parameter_count, rounded
 from decent_opt.config.sources import VARIABLE, short_repr

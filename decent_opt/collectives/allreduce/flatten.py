@@ -31,15 +31,6 @@ def flattened(bucket: Sequence[Tensor]) -> tuple[Tensor, tuple[Matrix, ...], Cal
     return buffer, tuple(matrices), copy_back
 
 
-def flat_buckets(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[tuple[Tensor, tuple[Matrix, ...]]]:
-    """Yield flat buffers with their matrices, and copy each back to the tensors. Kept for backward compatibility."""
-    for bucket in buckets_of(tensors, bucket_bytes):
-        buffer, matrices, copy_back = flattened(bucket)
-        yield buffer, matrices
-        if copy_back is not None:
-            copy_back()
-
-
 def buckets_of(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[list[Tensor]]:
     """Group the small tensors by device and dtype, in an order that is the same on all ranks."""
     small: dict[tuple[torch.device, torch.dtype], list[Tensor]] = defaultdict(list)

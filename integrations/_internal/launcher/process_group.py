@@ -93,7 +93,6 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
     if (export := launcher_options().cached_export) is not False:  # The first export precedes any attachment.
         own += f" and cached_export={export}"
     versions = {package: _version_of(package) for package in TESTED}
-    # Our own version is in the first line, which older versions compare too. Their start-up collectives differ.
     store.set(keys[dist.get_rank()], f"{own}{_VERSION}{__version__}\n{json.dumps(versions)}")
     if missing := _missing_ranks(store, keys, PATIENCE):
         record_missing_ranks(missing)
@@ -110,7 +109,7 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
         if version != __version__:
             raise Disagreement(
                 f"All ranks must have the same version of decent-opt, got {__version__} on rank {dist.get_rank()} and "
-                f"{version or '0.4.0 or earlier'} on rank {rank}."
+                f"{version or 'another'} on rank {rank}."
             )
         for package, theirs in json.loads(their_versions or "{}").items():
             if theirs != (mine := versions.get(package)):

@@ -43,7 +43,6 @@ def named(rank: int, folder: str) -> dict[str, bool]:
         return {
             "theirs": trainer.begun == len(trainer._metrics) >= 4,
             "ours": ours == {"decent", "args"},
-            "as before": trainer.decent_opt == trainer.args.decent_opt and trainer.agree() is None,
         }
 
 

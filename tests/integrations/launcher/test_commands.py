@@ -192,6 +192,13 @@ def test_a_rank_without_the_launcher_is_named(
     assert capsys.readouterr().err.startswith("decent-opt: the job failed because ranks [1] did not start")
 
 
+def test_a_rank_with_another_version_is_named() -> None:
+    store = dist.HashStore()
+    store.set("decent_opt/launcher/1", "a method with local steps of decent-opt 9.0")
+    with pytest.raises(Disagreement, match=f"version of decent-opt, got {__version__} on rank 0 and 9.0 on rank 1"):
+        check_as_rank_0_of_2(store, "gloo")
+
+
 def test_a_rank_with_another_method_is_named() -> None:
     store = dist.HashStore()
     store.set("decent_opt/launcher/1", f"a method with local steps of decent-opt {__version__}")
