@@ -2,10 +2,11 @@
 
 import os
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from decent_opt._extras import name_missing_extras
-from decent_opt._moved import import_attribute, keep_old_names
+from decent_opt._upgrades import resolve_pickled_names
 from decent_opt._version import __version__
 from decent_opt.errors import ConfigError, DecentError, Disagreement, NotFinite, PeerLost
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
@@ -62,7 +63,9 @@ if not TYPE_CHECKING:  # Type checkers would accept any name.
         for module, names in _LAZY_NAMES.items():
             if name in names:
                 return globals().setdefault(name, getattr(import_module(f"{__name__}.{module}"), name))
-        return import_attribute(__name__, name)
+        if name.isidentifier() and not name.startswith("_") and find_spec(f"{__name__}.{name}"):
+            return import_module(f"{__name__}.{name}")  # as in `decent_opt.checkpoint.save(...)`
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
@@ -70,7 +73,7 @@ def __dir__() -> list[str]:
 
 
 name_missing_extras()
-keep_old_names()
+resolve_pickled_names()
 refuse_unread_blocks()
 if "PYTHON_DECENT_OPT_MARKER" in os.environ:
     import_module("torch")  # Under `decent-opt run`, this import activates the launcher, which waits for torch.

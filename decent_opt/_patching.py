@@ -279,7 +279,7 @@ def after_import(name: str, change: Callable[[Any], None]) -> None:
     if sys.modules.get(name) is not None:
         change(sys.modules[name])
     changes.append(change)
-    if name.partition(".")[0] != "decent_opt":  # Our own modules keep their old names.
+    if name.partition(".")[0] != "decent_opt":  # Our own modules keep the names that pickles need.
         _undo.callback(changes.remove, change)
 
 
@@ -313,18 +313,13 @@ class _ImportHook:
 
     Attributes:
         changes: The callbacks of `after_import`, by module.
-        aliases: For each old import path, a function that returns its spec. These precede the other finders, which
-            would import the leftover __pycache__ folder of a removed package as a namespace package.
     """
 
     def __init__(self) -> None:
         self.changes: dict[str, list[Callable[[Any], None]]] = {}
-        self.aliases: dict[str, Callable[[str], ModuleSpec]] = {}
         self._searching: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name in self.aliases:
-            return self.aliases[name](name)
         if not self.changes.get(name) or name in self._searching:
             return None
         self._searching.add(name)  # Other finders may delegate too, and so call this one again.

@@ -147,10 +147,14 @@ class QuantizedState:
 
     def __getstate__(self) -> dict[str, Any]:
         # DDP keeps the states of its hooks, so copying or pickling the model must work.
-        monitor = Monitor()
-        monitor.report.enabled = self.monitor.report.enabled
-        monitor.report.usage = self.monitor.report.usage
-        return {**self.__dict__, "monitor": monitor, "_allreduce": None}
+        kept = {name: value for name, value in vars(self).items() if name != "monitor"}
+        return kept | {"_allreduce": None, "report": self.monitor.report.enabled}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({name: value for name, value in state.items() if name != "report"}, monitor=Monitor())
+        # Earlier releases stored a monitor.
+        self.monitor.report.enabled = state["report"] if "report" in state else state["monitor"].report.enabled
+        self.monitor.report.usage = Usage.HOOK
 
     def _connect(self, process_group: dist.ProcessGroup | None) -> QuantizedAllReduce:
         self.monitor.report.info = DDP

@@ -20,7 +20,7 @@ ROOT = "the package itself"  # `import decent_opt`: its public names, for those 
 LAYERS: list[set[str]] = [
     {"_debug"},
     {"_version", "_compile", "_extras", "_patching", "errors"},
-    {"_moved", "_private_api"},
+    {"_private_api", "_upgrades"},
     {"config", "native"},
     {"monitoring"},
     {"topology", "compression", "communication"},

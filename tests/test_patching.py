@@ -230,7 +230,7 @@ def revert_before_import() -> None:
     from decent_opt.integrations._internal.launcher.install import apply_patches
 
     apply_patches()
-    assert sum(type(finder).__module__.startswith("decent_opt") for finder in sys.meta_path) == 2
+    assert sum(type(finder).__module__.startswith("decent_opt") for finder in sys.meta_path) == 3
     imported: list[object] = []
     after_import("tabnanny", imported.append)
     after_import("pyclbr", imported.append)
@@ -238,7 +238,7 @@ def revert_before_import() -> None:
     revert_patches()
     importlib.import_module("pyclbr")
     assert imported == [first]
-    assert resolve_name("decent_opt.theory.plan:neighbours"), "old names must survive"
+    assert resolve_name("decent_opt.optim.iasgd:IASGD"), "pickles must still load"
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from decent_opt._moved import earlier_names
+from decent_opt._upgrades import stored_names
 from decent_opt.checkpoint.collect import HasState, base_of, check_optimizer, to_all
 from decent_opt.checkpoint.files import Part, part_of, parts_in
 from decent_opt.checkpoint.layout import RankLayout, bare
@@ -245,7 +245,7 @@ def _check_kind(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None
     named, own = (
         ("base", base) if "base" in state else ("kind", kind)
     )  # earlier releases stored only the wrapper's name
-    if state[named] not in {own, *earlier_names(own)} or (saved_mixes and not mixes):
+    if state[named] not in stored_names(own) or (saved_mixes and not mixes):
         saved = _described(state["kind"], state.get("base", state["kind"]), saved_mixes)
         raise ConfigError(f"optimizer must be {saved}, as in the checkpoint, got {_described(kind, base, mixes)}")
 

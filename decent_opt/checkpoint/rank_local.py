@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+from decent_opt._upgrades import RETIRED_KEYS
 from decent_opt.state.optimizer_state import (
     CONSENSUS_TERM,
     COPY,
@@ -16,10 +17,9 @@ from decent_opt.state.optimizer_state import (
     NORM,
     OF_BUCKETS,
     REMAINDER,
-    RETIRED,
 )
 
-OF_ONE_RUN = RETIRED | OF_BUCKETS | {COPY, CONSENSUS_TERM, DRIFT, CORRECTION, NORM}
+OF_ONE_RUN = RETIRED_KEYS | OF_BUCKETS | {COPY, CONSENSUS_TERM, DRIFT, CORRECTION, NORM}
 """Entries that are valid only together with those of the other workers of the same run."""
 
 OF_ONE_WORKER = OF_ONE_RUN | {REMAINDER}

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 COUNTERS = Path("/proc/net/dev")  # Unlike /sys/class/net, it always shows this process's network namespace.
 
@@ -49,9 +49,6 @@ class HostTraffic:
         self._foreign_intervals = 0
         self._interval: Counter[str] = Counter()  # the bytes that were read in the current interval
         self._is_paused = False
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"_interval": Counter(), "_is_paused": False} | state)  # Older pickles lack these two.
 
     def pause(self) -> None:
         """Leave out what the host sends until `resume`. The current interval continues afterwards."""

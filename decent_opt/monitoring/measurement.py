@@ -34,14 +34,6 @@ class Measurement:
             round adds them to `total`.
     """
 
-    # These defaults serve older pickles too.
-    assumptions: Assumptions = REPLICATED
-    pending_plain_bytes = 0
-    averages = 0
-    average_bytes = 0
-    average_seconds = 0.0
-    _plain_bytes_per_step = 0  # according to the last round
-
     def __init__(self, clock: Callable[[], float], network: Network) -> None:
         self.clock = clock
         self.network = network
@@ -53,6 +45,12 @@ class Measurement:
         self.timed = Costs()
         self.steady = Costs()
         self.is_steady = True
+        self.assumptions: Assumptions = REPLICATED
+        self.pending_plain_bytes = 0
+        self.averages = 0
+        self.average_bytes = 0
+        self.average_seconds = 0.0
+        self._plain_bytes_per_step = 0  # according to the last round
         self._step_ended: float | None = None  # None if the step in progress is not timed
         self._covered_steps = 0  # those whose plain all-reduce is counted
         self._compute_seconds: deque[float] = deque(maxlen=16)  # of the latest steps

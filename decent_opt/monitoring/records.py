@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from functools import cached_property
+from typing import Any
 
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.estimate import Costs
@@ -39,6 +39,7 @@ class Monitor:
         self.sinks = list(sinks)
         self.records: deque[RoundRecord] = deque(maxlen=keep)
         self.totals: dict[str, Totals] = {kind: Totals() for kind in ("gossip", "average", "gradient")}
+        self.report = RunReport()
         record_active()  # Every optimizer, hook and engine creates a monitor.
 
     def emit(self, record: RoundRecord) -> None:
@@ -66,10 +67,13 @@ class Monitor:
         for sink in self.sinks:
             sink(record)
 
-    @cached_property
-    def report(self) -> RunReport:
-        """The run's report. It is created at first use, because monitors in older pickles have none."""
-        return RunReport()
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the report, which describes this process's run."""
+        return {name: value for name, value in vars(self).items() if name != "report"}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, report=RunReport())
+        self.report.enabled = getattr(state.get("report"), "enabled", True)  # Earlier releases stored the report.
 
     @property
     def bytes_sent(self) -> int:

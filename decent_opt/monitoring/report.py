@@ -16,7 +16,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
-from typing import Any
 
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import LAUNCHER_DEFAULT, REQUESTED, TITLES, options_to_save
@@ -109,17 +108,6 @@ class RunReport:
         self._is_new = True
         self._is_running = False
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        # Reports in older pickles lack some attributes and have others.
-        vars(self).update({name: state.get(name, default) for name, default in vars(RunReport()).items()})
-        if "_measurement" not in state:  # They held its attributes themselves, all with an underscore.
-            self._measurement = Measurement(time.perf_counter, state["_network"])
-            for name, default in vars(self._measurement).items():
-                setattr(self._measurement, name, state.get("_" + name.removeprefix("_"), default))
-        if "info" not in state:
-            self.engine = state.get("engine")
-            self.replicas_setting = state.get("replicas_setting")
-
     # -- describing the run --------------------------------------------------------------------------------------
 
     def configure(self, config: DecentConfig) -> None:
@@ -159,20 +147,6 @@ class RunReport:
         """The name in `info`, or None if no engine would send the same tensors."""
         return self.info.name
 
-    @engine.setter
-    def engine(self, name: str | None) -> None:
-        if name != self.info.name:  # Setting the same name again keeps the rest of `info`.
-            self.info = replace(self.info, name=name, may_have_added_replicas=name is None)
-
-    @property
-    def replicas_setting(self) -> str | None:
-        """The framework's own setting for one replica per host, as in `info`."""
-        return self.info.replicas_setting
-
-    @replicas_setting.setter
-    def replicas_setting(self, setting: str | None) -> None:
-        self.info = replace(self.info, replicas_setting=setting)
-
     def spell(self, **options: object) -> str:
         """Return how this user adds options. Those of `sparse` are repeated, or pasting it would reset them."""
         return self.usage.spell(**self._sparse_options | options)
@@ -182,7 +156,7 @@ class RunReport:
         """How this user asks for one replica per host."""
         has_option = self.usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY)
         option = self.spell(shard_group_size="host") if has_option else "a replica per host"
-        return self.replicas_setting or option
+        return self.info.replicas_setting or option
 
     @property
     def is_new(self) -> bool:

@@ -45,7 +45,7 @@ Other keys:
     decent_own_square, decent_own_level, decent_mean_level, decent_floor
                            The second-moment statistics of `LocalAdamW`, defined in `optim/local_adamw.py`.
     decent_squares, decent_own_squares, decent_heard
-                           Written only by earlier releases (`RETIRED`), and dropped after loading.
+                           Written only by earlier releases (`RETIRED_KEYS`), and dropped after loading.
 
 `OwnState` creates per-parameter entries at the first step, together with the base optimizer's state. PyTorch optimizers
 initialize a parameter's state only if `len(state[param]) == 0`, so decent_opt's entries are hidden while the base
@@ -66,6 +66,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from decent_opt._upgrades import RETIRED_KEYS
 from decent_opt.buckets.bucket import flatten
 from decent_opt.state import outer_momentum
 from decent_opt.state.param_groups import without_ours
@@ -89,8 +90,6 @@ OF_ROUNDS = frozenset(
     [REMAINDER, CORRECTION, COPY, CONSENSUS_TERM, DRIFT, outer_momentum.X_PREV, outer_momentum.VELOCITY]
 )
 OF_BUCKETS = frozenset([RESIDUALS, VELOCITIES, RESIDUAL_BUCKETS, MOMENTS, IDLE, JUMPED])
-# Earlier releases computed Adam's second moment from these keys. The moment is saved too and is enough to resume.
-RETIRED = frozenset(OWN_PREFIX + name for name in ("squares", "own_squares", "heard"))
 _NOTHING = nullcontext()
 
 
@@ -115,7 +114,7 @@ class OwnState:
         """Remove entries that were created for another parameter, or for another shape, dtype or memory order."""
         for parameter in trainable.values():
             entries = self.optimizer.state.get(parameter, {})
-            for key in RETIRED:
+            for key in RETIRED_KEYS:
                 entries.pop(key, None)
             ours = OF_ROUNDS & entries.keys()
             known = self._made_for.get(parameter) == parameter.shape

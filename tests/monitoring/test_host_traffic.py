@@ -68,7 +68,7 @@ def test_foreign_traffic_replaces_the_estimate_and_the_advice(setting, option, c
     host = Host()
     host.report.is_sharded = True
     host.report.usage = Usage.LAUNCHER
-    host.report.replicas_setting = setting
+    host.report.info = replace(host.report.info, replicas_setting=setting)
     host.train(100, eth1=5, eth0=0.1, lo=50)
     printed = host.finish(capsys)
     assert "per rank\n  this host sent 500 MB on eth1, about 200 MB of it through decent-opt" in printed

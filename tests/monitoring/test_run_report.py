@@ -209,15 +209,6 @@ def test_the_report_takes_its_options_from_the_config() -> None:
     assert run_report.sharding_options == ["cache_gb", "micro_batches"]
 
 
-def test_the_engine_and_its_setting_are_those_of_the_info() -> None:
-    run_report = RunReport()
-    run_report.replicas_setting = "HYBRID_SHARD"
-    run_report.engine = "FSDP1"
-    assert run_report.info == EngineInfo("FSDP1", replicas_setting="HYBRID_SHARD")
-    run_report.info = HSDP
-    assert (run_report.engine, run_report.replicas_setting) == ("HSDP", None)
-
-
 @pytest.mark.parametrize(
     ("attribute", "value", "remedy"),
     [
@@ -234,26 +225,16 @@ def test_local_steps_are_advised_only_where_they_work(attribute: str, value: obj
     assert lines(capsys)[-1].rpartition("try ")[2].startswith(remedy)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_an_unpickled_report_continues(is_old: bool) -> None:
+def test_pickles_keep_records_and_options_but_no_report() -> None:
     run = Simulated()
     run.train(20, compute=0.3, wait=0.1)
-    state = vars(run.report)
-    clock = vars(state["_measurement"]).pop("clock")
-    if is_old:
-        state |= {"_" + name.removeprefix("_"): value for name, value in vars(state.pop("_measurement")).items()}
-        state["_samples"] = state.pop("_bandwidth")._samples
-        state["engine"] = state.pop("info").name
-        del state["plain_scale"], state["_paused_at"], state["_paused_seconds"]
-        for old in (*run.monitor.records, *(value for value in state.values() if isinstance(value, Costs))):
-            del vars(old)["host_seconds"]
-    run.monitor = pickle.loads(pickle.dumps(run.monitor))
-    run.report = run.monitor.report
-    run.report._measurement.clock = clock
-    assert run.report.info == DDP
-    assert run.monitor.records[0].as_dict()["host_seconds"] == 0
-    run.train(30, compute=0.3, wait=0.1)
-    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
+    stored = pickle.dumps(run.monitor)
+    assert b"RunReport" not in stored
+    assert pickle.loads(stored).totals == run.monitor.totals
+
+    stored = pickle.dumps(QuantizedState(report=False))
+    assert b"monitoring" not in stored
+    assert not pickle.loads(stored).monitor.report.enabled
 
 
 @pytest.mark.parametrize(("seconds", "share", "is_notable"), [(0.02, 0.05, False), (0.12, 0.3, True), (0.6, 1, True)])

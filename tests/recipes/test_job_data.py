@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
 from decent_opt import ConfigError
-from decent_opt.recipes.support.chats import to_chat
+from decent_opt.recipes.support.chat_formats import to_chat
 from decent_opt.recipes.support.job_data import load_data
 from decent_opt.recipes.support.job_options import Settings
 from decent_opt.recipes.support.preferences import to_preference

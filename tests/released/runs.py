@@ -325,6 +325,36 @@ def pickled_hook(make: Callable[[DistributedDataParallel, Any], tuple[Any, Any]]
     return run
 
 
+def pickled_ddp(make: Callable[[DistributedDataParallel], Any]) -> Callable[[Stored], Any]:
+    """A DDP model with our hooks, pickled whole. Only its weights are used afterwards."""
+
+    def run(stored: Stored) -> list[float]:
+        file = stored.folder / f"{stored.rank}.pt"
+        if stored.writes:
+            model = DistributedDataParallel(net())
+            train(model, make(model), stored.rank, STEPS)
+            torch.save(model, file)
+        model = torch.load(file, weights_only=False)
+        return [*values(model), loss(model, stored.rank, STEPS).item(), len(model.state_dict())]
+
+    return run
+
+
+def decentralized(**options: Any) -> Callable[[DistributedDataParallel], Any]:
+    from decent_opt.integrations.ddp import decentralize
+
+    return lambda model: decentralize(model, sgd(model), **options)
+
+
+def hooked(make: Callable[[DistributedDataParallel, Any], tuple[Any, Any]]) -> Callable[[DistributedDataParallel], Any]:
+    def register(model: DistributedDataParallel) -> torch.optim.Optimizer:
+        optimizer = sgd(model)
+        model.register_comm_hook(*make(model, optimizer))
+        return optimizer
+
+    return register
+
+
 # -- frameworks -------------------------------------------------------------------------------------------------------
 
 
@@ -579,6 +609,12 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "lost_host_zero2": lost_host(zero_stage=2, algorithm="allreduce", host_size=1),
     "cpd_preset": cpd_preset,
     "cpd_preset_by_host": on_two_hosts(cpd_preset),
+    "pickled_ddp_allreduce": pickled_ddp(decentralized(algorithm="allreduce")),
+    "pickled_ddp_cpd": pickled_ddp(decentralized(algorithm="cpd")),
+    "pickled_ddp_blocks_hook": pickled_ddp(hooked(blocks)),
+    "pickled_ddp_signs_hook": pickled_ddp(hooked(signs)),
+    "pickled_cpd_preset": pickled(lambda m: Decentralized(adamw(m), model=m, algorithm="cpd")),
+    "pickled_blocks": pickled(lambda m: Decentralized(sgd(m), model=m, algorithm="blocks")),
 }
 # `sparse` saves neither its carry nor its residual, and FSDP2's own files hold only the average of the replicas.
 INEXACT = {"sparse", "pickled_sparse_hook", "launcher_zero3_sparse", "launcher_fsdp_cpd"}

@@ -1,0 +1,110 @@
+"""Upgrade what earlier releases have stored: keys of checkpoints, and the names in pickles.
+
+This is the only file that knows old names, and it serves stored data, not programs. It imports nothing heavy, so every
+layer can use it. `tests/released/pickled_names.txt` lists the names that pickles contain. When you move or delete one
+of those, add it to `_PICKLED`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import partial
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from pkgutil import resolve_name
+from types import ModuleType
+from typing import Any
+
+from decent_opt._patching import after_import
+
+# -- checkpoints ------------------------------------------------------------------------------------------------------
+
+# Adam's second moment was computed from these keys of a parameter's state. It is saved too, and is enough to resume.
+RETIRED_KEYS = frozenset({"decent_squares", "decent_own_squares", "decent_heard"})
+
+_EARLIER_NAMES = {
+    "MasterWeightOptimizer": "Carrier",
+    "PrimaryOptimizer": "Last",
+    "SecondaryOptimizer": "Earlier",
+    "WarmupMomentAdamW": "SharedMomentAdamW",
+}
+
+
+def stored_names(name: str) -> set[str]:
+    """Return the names under which checkpoints may have stored an optimizer's class."""
+    return {name, _EARLIER_NAMES.get(name, name)}
+
+
+# -- pickles ----------------------------------------------------------------------------------------------------------
+
+
+class Retired:
+    """Stands in for a pickled object whose class is gone. It keeps the attributes, and does nothing as a hook."""
+
+    def __init__(self, *_: object) -> None:
+        """Accept the value with which an enum's member is unpickled."""
+
+    def __call__(self, *_: object) -> None:
+        """Do nothing."""
+
+
+def retired_hook(*_: object) -> None:
+    """Stand in for a function that is gone, and that a pickled model has as a hook."""
+
+
+_RETIRED = "_upgrades:Retired"
+_BUCKET_LAYOUT = "integrations._internal.ddp.bucket_layout:BucketLayout"
+_NO_JOIN = "integrations._internal.ddp.no_sync:_no_join"
+_QUANTIZED_STATE = "integrations.ddp_quantized:QuantizedState"
+
+# A name in pickles -> the object that loads in its place, if that name is gone. Both omit "decent_opt.".
+_PICKLED = {
+    "integrations._internal.autopatch.ddp_scripts:_State": _QUANTIZED_STATE,
+    "integrations._internal.ddp.quantized_option:_SharedState": _QUANTIZED_STATE,
+    "integrations._internal.launcher.comparison:_before_forward": "_upgrades:retired_hook",
+    "integrations.bucket_layout:BucketLayout": _BUCKET_LAYOUT,
+    "integrations.ddp:_no_join": _NO_JOIN,
+    "integrations.inside.ddp.bucket_layout:BucketLayout": _BUCKET_LAYOUT,
+    "integrations.inside.ddp.silence:_no_join": _NO_JOIN,
+    "integrations.inside.hugging_face.clipping:_Clip": "integrations._internal.hugging_face.clipping:_Clip",
+    "integrations.inside.hugging_face.shown:_Reads": _RETIRED,
+    "monitoring.log:LogSummary": "monitoring.sinks:LogSummary",
+    "optim.default_method:DefaultAllReduce": _RETIRED,
+    "optim.iasgd:IASGD": "sparsification.iasgd:IASGD",
+    "optim.local_adamw:SharedMomentAdamW": "optim.local_adamw:WarmupMomentAdamW",
+    "optim.multi:Earlier": "optim.multi:SecondaryOptimizer",
+    "optim.multi:Last": "optim.multi:PrimaryOptimizer",
+    "optim.shared_moment:SharedMomentAdamW": "optim.local_adamw:WarmupMomentAdamW",
+    "optim.together:Earlier": "optim.multi:SecondaryOptimizer",
+    "optim.together:Last": "optim.multi:PrimaryOptimizer",
+}
+_MODULES = {f"decent_opt.{path.partition(':')[0]}" for path in _PICKLED}
+
+
+def resolve_pickled_names() -> None:
+    """Let `pickle` find the names in `_PICKLED`. The package calls this once, on import."""
+    sys.meta_path.append(_RemovedModules())
+    for module in _MODULES:
+        after_import(module, _add_pickled_names)
+
+
+class _RemovedModules(MetaPathFinder, Loader):
+    """Imports a module that pickles name, or one of its packages, as an empty package if no other finder has it."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        is_named = any(f"{module}.".startswith(f"{name}.") for module in _MODULES)
+        return ModuleSpec(name, self, is_package=True) if is_named else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Leave the module empty."""
+
+
+def _add_pickled_names(module: ModuleType) -> None:
+    vars(module)["__getattr__"] = partial(_find_pickled, module.__name__)
+
+
+def _find_pickled(module: str, name: str) -> Any:
+    if (current := _PICKLED.get(f"{module.removeprefix('decent_opt.')}:{name}")) is None:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return resolve_name(f"decent_opt.{current}")
