@@ -40,9 +40,7 @@ def test_second_process_reuses_build(empty_cache: Path, monkeypatch: pytest.Monk
 @needs_compiler
 @pytest.mark.long
 def test_processes_that_start_at_once_do_not_disturb_each_other(empty_cache: Path) -> None:
-    code = (
-        "from decent_opt.native.cpu import checksum; import torch; print(checksum(torch.ones(9, dtype=torch.uint8)))"
-    )
+    code = "from decent_opt.native.cpu import checksum; import torch; print(checksum(torch.ones(9, dtype=torch.uint8)))"
     started = [subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) for _ in range(2)]
     assert [process.communicate(timeout=60)[0] for process in started] == [f"{0x0101010101010101 ^ 1}\n"] * 2
     assert len(list(empty_cache.iterdir())) == 1

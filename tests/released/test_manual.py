@@ -1,4 +1,4 @@
-"""The commands, flags, names and options that the last release's manual shows still exist."""
+"""The commands, flags, names and options that the manual of 0.6.0 shows still exist."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Recipes that were copied from the last release still run unmodified."""
+"""Recipes that were copied from 0.6.0 still run unmodified."""
 
 from __future__ import annotations
 
@@ -63,8 +63,13 @@ def plain_loop(rank: int, file: Path, images: str, output: str) -> None:
         module.main(module.Settings(steps=9, data=images, output=output))
 
 
-def test_a_copy_of_the_plain_loop_trains(ranks: RankPool, tmp_path: Path) -> None:
-    (file,) = (file for file in COPIES if file.stem == "plain_loop")
+def copies_of(*names: str) -> pytest.MarkDecorator:
+    files = [file for file in COPIES if file.stem in names]
+    return pytest.mark.parametrize("file", files, ids=lambda file: file.stem)
+
+
+@copies_of("plain_loop")
+def test_a_copy_of_the_plain_loop_trains(file: Path, ranks: RankPool, tmp_path: Path) -> None:
     ranks.run(plain_loop, 2, (file, write_images(tmp_path / "images"), str(tmp_path / "out")))
     assert saved(tmp_path / "out")["steps"] == 9
     assert saved(tmp_path / "out")["rounds"] == 0  # The recipe uses `allreduce`.
@@ -87,11 +92,6 @@ def flags(recipe: str, folder: Path) -> list[str]:
     else:
         given |= {"steps": 4, "output": "out"}
     return [f"--{name}={value}" for name, value in given.items()]
-
-
-def copies_of(*names: str) -> pytest.MarkDecorator:
-    files = [file for file in COPIES if file.stem in names]
-    return pytest.mark.parametrize("file", files, ids=lambda file: file.stem)
 
 
 @pytest.mark.long
