@@ -26,8 +26,6 @@ assert "torch" not in sys.modules
 folders = {name.split(".")[1] for name in sys.modules if name.startswith("decent_opt.")}
 assert not folders & {"checkpoint", "islands", "optim", "topology", "worker"}, folders
 
-import decent_opt.optim.proximal
-
 assert callable(decent_opt.optim.proximal)
 assert decent_opt.optim.PDSGDM is decent_opt.PDSGDM
 assert decent_opt.integrations.ddp.decentralize
