@@ -32,8 +32,8 @@ from benchmarks.second_host.plan import FAST, SLOW, schedules
 from benchmarks.second_host.protocol import PLAIN as BF16_DDP
 from benchmarks.second_host.protocol import RESULTS as SECOND_HOST
 from benchmarks.second_host.protocol import seconds_alone, valid_rows
-from benchmarks.simulator.task import SIZES as SIMULATOR_SIZES
 from benchmarks.time_to_quality.protocol import EVALUATIONS, JOBS, PLAIN, RESULTS
+from benchmarks.tiny_gpt import SIZES as TINY_SIZES
 from benchmarks.workers import ALLREDUCE, RATES, Case
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.theory.evidence import Study, studies
@@ -167,7 +167,7 @@ def virtual_workers() -> Iterator[Run]:
 
 def quantized() -> Iterator[Run]:
     """Yield the runs of the quantized all-reduce and of DDP at the same learning rate, except those with Muon."""
-    for file, parameters in (("workers.jsonl", SIZES["workers"]), ("simulator.jsonl", sum(SIMULATOR_SIZES))):
+    for file, parameters in (("workers.jsonl", SIZES["workers"]), ("workers_tiny.jsonl", sum(TINY_SIZES))):
         rows = jsonl.read(jsonl.RESULTS / file)
         for row in rows:
             if row["options"].startswith(ALLREDUCE) and row["optimizer"] != "muon":

@@ -3,6 +3,7 @@
     python -m benchmarks.workers --workers 4 8 --steps 400 --seeds 0 1 2    the 1-bit sync and DDP
     python -m benchmarks.workers --options '{"period": 8}'                  other options of `Decentralized`
     python -m benchmarks.workers --options allreduce:bits=4                 the quantized all-reduce
+    python -m benchmarks.workers --model tiny --workers 4 16 64             the cheaper task of tiny_gpt.py
     python -m benchmarks.workers table
 
 Each worker trains a small GPT (416 thousand parameters) on its own shard of the King James text, with 6 windows of 64
@@ -10,8 +11,8 @@ tokens per step and torch's AdamW (betas 0.9 and 0.999, cosine schedule), SGD or
 average on 32768 held-out tokens. The bits count everything that a worker sends, per parameter and step.
 
 DDP is emulated by one model that trains on the windows of all workers, which is equivalent up to rounding. Its bits are
-those of a ring all-reduce in float32. Each run adds a row to `benchmarks/results/workers.jsonl`, and runs that are
-already in the file are skipped.
+those of a ring all-reduce in float32. Each run adds a row to `benchmarks/results/workers.jsonl` or
+`workers_tiny.jsonl`, and runs that are already in the file are skipped.
 """
 
 from __future__ import annotations
@@ -32,16 +33,15 @@ from torch.nn import functional
 
 from benchmarks import jsonl
 from benchmarks.schedule import rate
-from benchmarks.simulator.local import orthogonal
+from benchmarks.tiny_gpt import TinyTask
 from decent_opt import Decentralized
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.monitoring import Monitor
-from decent_opt.recipes.support.text import Corpus, batch, load_corpus
+from decent_opt.recipes.support.text import batch, load_corpus
 from decent_opt.testing import run_ranks, seeded
 
-RESULTS = jsonl.RESULTS / "workers.jsonl"
 WIDTH, LAYERS, HEADS, CONTEXT, WINDOWS, TOKENS = 64, 3, 4, 64, 6, 32768
 RATES = {"adamw": 0.003, "muon": 0.003, "sgd": 0.5}
 DDP = "ddp"
@@ -96,6 +96,49 @@ class Model(nn.Module):
         return functional.cross_entropy(logits.flatten(0, 1), ids[:, 1:].flatten())
 
 
+class Task:
+    """The model and the data of one run.
+
+    Attributes:
+        adam_lr, sgd_lr: The default peak learning rates. Muon takes Adam's.
+        micro_batch: The number of windows that fit into the CPU cache.
+        validation: The windows of held-out text.
+    """
+
+    results = jsonl.RESULTS / "workers.jsonl"
+    adam_lr, sgd_lr = RATES["adamw"], RATES["sgd"]
+    micro_batch = 4 * WINDOWS
+
+    def __init__(self, workers: int, steps: int, seed: int) -> None:
+        corpus = load_corpus()
+        self._words, self._seed = len(corpus.tokenizer), seed
+        self._shards = [corpus.shard(rank, workers) for rank in range(workers)]
+        self.validation = corpus.validation_windows(CONTEXT, TOKENS)
+
+    def model(self) -> nn.Module:
+        """Return a new model, with the same weights in every call."""
+        with seeded(self._seed):
+            return Model(self._words)
+
+    def batch(self, rank: int, step: int) -> Tensor:
+        """Return a worker's windows in a step."""
+        return batch(self._shards[rank], self._seed, rank, step, WINDOWS, CONTEXT)
+
+
+TASKS: dict[str, type[Task | TinyTask]] = {"small": Task, "tiny": TinyTask}
+
+
+def orthogonal(M: Tensor) -> Tensor:
+    """Orthogonalize matrices with five Newton-Schulz steps, and scale them like AdamW's update (arXiv 2502.16982)."""
+    if M.shape[1] > M.shape[2]:
+        return orthogonal(M.mT).mT
+    M = M / M.norm(dim=(1, 2), keepdim=True).clamp(min=1e-7)
+    for _ in range(5):
+        A = M @ M.mT
+        M = 3.4445 * M + (2.0315 * A @ A - 4.775 * A) @ M
+    return 0.2 * M.shape[2] ** 0.5 * M
+
+
 class Muon(torch.optim.AdamW):
     """Muon for the matrices of the blocks, and AdamW for the other parameters.
 
@@ -104,7 +147,7 @@ class Muon(torch.optim.AdamW):
 
     MOMENTUM = 0.95
 
-    def __init__(self, model: Model, lr: float) -> None:
+    def __init__(self, model: nn.Module, lr: float) -> None:
         self.matrices = [p for p in model.blocks.parameters() if p.dim() == 2]
         self.momenta = [torch.zeros_like(p) for p in self.matrices]
         super().__init__(model.parameters(), lr=lr, fused=True)
@@ -120,10 +163,11 @@ class Muon(torch.optim.AdamW):
         super().step()
 
 
-def setup(case: Case, words: int) -> tuple[Model, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
+def setup(
+    case: Case, task: Task | TinyTask
+) -> tuple[nn.Module, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
     """Create the model, optimizer and schedule, which are initially identical on all workers."""
-    with seeded(case.seed):
-        model = Model(words)
+    model = task.model()
     if case.optimizer == "muon":
         optimizer = Muon(model, case.lr)
     elif case.optimizer == "sgd":
@@ -133,29 +177,27 @@ def setup(case: Case, words: int) -> tuple[Model, torch.optim.Optimizer, torch.o
     return model, optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, case.steps))
 
 
-def ddp(case: Case, corpus: Corpus) -> dict[str, float]:
+def ddp(case: Case, task: Task | TinyTask) -> dict[str, float]:
     """Train one model on the mean of all workers' gradients."""
-    model, optimizer, schedule = setup(case, len(corpus.tokenizer))
-    shards = [corpus.shard(rank, case.workers) for rank in range(case.workers)]
+    model, optimizer, schedule = setup(case, task)
     for step in range(case.steps):
-        windows = [batch(shard, case.seed, rank, step, WINDOWS, CONTEXT) for rank, shard in enumerate(shards)]
-        for some in torch.cat(windows).split(4 * WINDOWS):  # micro-batches that fit into the CPU cache
-            (model(some) * len(some) / (case.workers * WINDOWS)).backward()
+        windows = torch.cat([task.batch(rank, step) for rank in range(case.workers)])
+        for some in windows.split(task.micro_batch):
+            (model(some) * len(some) / len(windows)).backward()
         if case.clip:
             nn.utils.clip_grad_norm_(model.parameters(), case.clip)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
-    return {"loss": validation_loss(model, corpus), "bits": 2 * (1 - 1 / case.workers) * 32}
+    return {"loss": validation_loss(model, task), "bits": 2 * (1 - 1 / case.workers) * 32}
 
 
-def work(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
+def work(rank: int, case: Case, task: Task | TinyTask) -> dict[str, float]:
     """Train one worker; rank 0 evaluates."""
-    model, optimizer, schedule = setup(case, len(corpus.tokenizer))
+    model, optimizer, schedule = setup(case, task)
     trainer = Decentralized(optimizer, model=model, **json.loads(case.options))
-    shard = corpus.shard(rank, case.workers)
     for step in range(case.steps):
-        model(batch(shard, case.seed, rank, step, WINDOWS, CONTEXT)).backward()
+        model(task.batch(rank, step)).backward()
         if case.clip:
             trainer.clip_grad_norm_(model.parameters(), case.clip)
         trainer.step()
@@ -163,16 +205,15 @@ def work(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
         schedule.step()
     bits = sent_bits(trainer)
     trainer.consensus_()
-    return {"loss": validation_loss(model, corpus) if rank == 0 else 0.0, "bits": bits / case.steps}
+    return {"loss": validation_loss(model, task) if rank == 0 else 0.0, "bits": bits / case.steps}
 
 
-def work_quantized(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
+def work_quantized(rank: int, case: Case, task: Task | TinyTask) -> dict[str, float]:
     """Train one worker on gradients that the quantized all-reduce averages; rank 0 evaluates."""
-    model, optimizer, schedule = setup(case, len(corpus.tokenizer))
+    model, optimizer, schedule = setup(case, task)
     allreduce = QuantizedAllReduce(connect(), bits=int(case.options.removeprefix(ALLREDUCE)))
-    shard = corpus.shard(rank, case.workers)
     for step in range(case.steps):
-        model(batch(shard, case.seed, rank, step, WINDOWS, CONTEXT)).backward()
+        model(task.batch(rank, step)).backward()
         allreduce.average_([p.grad for p in model.parameters()])
         allreduce.end_step()
         if case.clip:
@@ -181,14 +222,13 @@ def work_quantized(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
         optimizer.zero_grad()
         schedule.step()
     bits = bits_per_parameter(allreduce.monitor, optimizer)
-    return {"loss": validation_loss(model, corpus) if rank == 0 else 0.0, "bits": bits / case.steps}
+    return {"loss": validation_loss(model, task) if rank == 0 else 0.0, "bits": bits / case.steps}
 
 
 @torch.no_grad()
-def validation_loss(model: Model, corpus: Corpus) -> float:
+def validation_loss(model: nn.Module, task: Task | TinyTask) -> float:
     """Return the mean loss on held-out text."""
-    windows = corpus.validation_windows(CONTEXT, TOKENS)
-    return sum(float(model(some)) * len(some) for some in windows.split(64)) / len(windows)
+    return sum(float(model(some)) * len(some) for some in task.validation.split(64)) / len(task.validation)
 
 
 def sent_bits(optimizer: Decentralized) -> float:
@@ -202,24 +242,28 @@ def bits_per_parameter(monitor: Monitor, optimizer: torch.optim.Optimizer) -> fl
     return 8 * sent / sum(p.numel() for group in optimizer.param_groups for p in group["params"])
 
 
-def run(cases: list[Case]) -> None:
+def train(case: Case, kind: type[Task | TinyTask]) -> dict[str, float]:
+    """Train a case, and return its loss and its bits per parameter and step."""
+    task = kind(case.workers, case.steps, case.seed)
+    if case.options == DDP:
+        return ddp(case, task)
+    function = work_quantized if case.options.startswith(ALLREDUCE) else work
+    return run_ranks(function, case.workers, "loopback", (case, task), timeout=7200)[0]
+
+
+def run(cases: list[Case], kind: type[Task | TinyTask]) -> None:
     """Run the cases that are not in the results file yet."""
-    corpus = load_corpus()
     for case in cases:
-        if jsonl.has(RESULTS, case._asdict()):
+        if jsonl.has(kind.results, case._asdict()):
             continue
         began = time.perf_counter()
-        if case.options == DDP:
-            result = ddp(case, corpus)
-        else:
-            function = work_quantized if case.options.startswith(ALLREDUCE) else work
-            result = run_ranks(function, case.workers, "loopback", (case, corpus), timeout=7200)[0]
+        result = train(case, kind)
         row = {**case._asdict(), **result, "seconds": round(time.perf_counter() - began)}
-        jsonl.append(RESULTS, row)
+        jsonl.append(kind.results, row)
         print(row, flush=True)
 
 
-def table(results: Path = RESULTS) -> Table:
+def table(results: Path) -> Table:
     """Return a table of each method's mean loss over the seeds, compared with DDP's runs with the same seeds."""
     losses, bits = defaultdict[tuple[Any, ...], dict[int, float]](dict), dict[tuple[Any, ...], float]()
     for row in jsonl.read(results):
@@ -239,11 +283,12 @@ def table(results: Path = RESULTS) -> Table:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", nargs="?", choices=["run", "table"], default="run")
+    parser.add_argument("--model", choices=list(TASKS), default="small")
     parser.add_argument("--workers", type=int, nargs="+", default=[4, 8])
     parser.add_argument("--steps", type=int, nargs="+", default=[400])
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument("--optimizer", choices=list(RATES), default="adamw")
-    parser.add_argument("--lr", type=float, nargs="+", help="peak learning rates; default 0.003, with SGD 0.5")
+    parser.add_argument("--lr", type=float, nargs="+", help="peak learning rates; the default depends on the model")
     parser.add_argument(
         "--clip", type=float, nargs="+", default=[1.0], help="maximum gradient norms; 0 disables clipping"
     )
@@ -254,6 +299,7 @@ def main() -> None:
         help=f"methods to compare: Decentralized's options as JSON, or {ALLREDUCE}4",
     )
     asked = parser.parse_args()
+    kind = TASKS[asked.model]
     torch.set_flush_denormal(True)  # the moments of rare words decay to denormal numbers, which are slow
     if asked.what == "run":
         run(
@@ -262,12 +308,13 @@ def main() -> None:
                 for seed in asked.seeds
                 for steps in asked.steps
                 for workers in asked.workers
-                for lr in asked.lr or [RATES[asked.optimizer]]
+                for lr in asked.lr or [kind.sgd_lr if asked.optimizer == "sgd" else kind.adam_lr]
                 for clip in asked.clip
                 for options in [DDP, *asked.options]
-            ]
+            ],
+            kind,
         )
-    Console(width=160).print(table())
+    Console(width=160).print(table(kind.results))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,50 @@
+"""The runs of `benchmarks/workers.py` can be repeated, and its Muon is torch's."""
+
+import copy
+
+import pytest
+import torch
+
+from benchmarks import jsonl
+from benchmarks.tiny_gpt import TinyTask
+from benchmarks.workers import DDP, Case, Model, Muon, train
+from decent_opt.testing import seeded
+
+
+def test_the_quantized_all_reduce_follows_ddp_with_a_seventh_of_the_bits():
+    ddp, quantized = (train(Case(options, 4, 5, 0, "sgd", 0.3, 1.0), TinyTask) for options in (DDP, "allreduce:bits=4"))
+    assert quantized["loss"] == pytest.approx(ddp["loss"], rel=0.003)  # a tenth of what the five steps gain
+    assert quantized["bits"] == pytest.approx(7.07, abs=0.01)  # 1.5 messages, with many scales for narrow matrices
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [DDP, '{"algorithm": "onebit"}'])
+def test_stored_tiny_runs_repeat(options):
+    case = Case(options, 4, 400, 0, "adamw", TinyTask.adam_lr, 1.0)
+    stored = jsonl.find(jsonl.read(TinyTask.results), case._asdict())
+    found = train(case, TinyTask)
+    assert found["loss"] == pytest.approx(stored["loss"], rel=0.003)  # Other CPUs round differently, which flips signs.
+    assert found["bits"] == pytest.approx(stored["bits"], abs=0.04)  # headers
+
+
+@pytest.mark.long
+def test_the_benchmarks_muon_follows_torchs():
+    with seeded(0):
+        ours = Model(words=16)
+    theirs = copy.deepcopy(ours)
+    start = ours.blocks[0].out.weight.detach().clone()
+    optimizers = [
+        Muon(ours, lr=0.01),
+        torch.optim.Muon([theirs.blocks[0].out.weight], lr=0.01, weight_decay=0.01, adjust_lr_fn="match_rms_adamw"),
+        torch.optim.AdamW(theirs.head.parameters(), lr=0.01),
+    ]
+    generator = torch.Generator().manual_seed(0)
+    for _ in range(3):
+        for one, other in zip(ours.parameters(), theirs.parameters(), strict=True):
+            one.grad = torch.randn(one.shape, generator=generator)
+            other.grad = one.grad.clone()
+        for optimizer in optimizers:
+            optimizer.step()
+    torch.testing.assert_close(ours.head.weight, theirs.head.weight)
+    expected = theirs.blocks[0].out.weight
+    assert (ours.blocks[0].out.weight - expected).norm() < 0.05 * (expected - start).norm()  # torch uses bfloat16
