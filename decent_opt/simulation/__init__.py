@@ -1,9 +1,10 @@
-"""Reference implementations that simulate all workers in one array, and test problems with known solutions.
+"""The simulators and test problems of `decent-opt reproduce`. This package is not part of the public API.
 
-`PeriodicSimulator` is an independent reference for the distributed code, with which it shares only the mixing matrix W.
-`BlockSimulator` and its subclasses are the references for the m/n block methods, on the problems in `finite_sums`.
+`BlockSimulator` and its subclasses run the m/n block methods with all workers in one array, on the problems in
+`finite_sums`. They share only the random draws with the distributed code, so the tests use them as references too.
 """
 
+# ruff: noqa: F401
 from __future__ import annotations
 
 from decent_opt.simulation.asynchronous import AsynchronousISGD, arrivals
@@ -15,12 +16,10 @@ from decent_opt.simulation.blocks import (
     ErrorFeedback,
     coordinate_mask,
     everything,
-    mask_of,
     one_sample,
     steps_until,
 )
-from decent_opt.simulation.compressed import CompressedSimulator, ExplicitCopiesSimulator
-from decent_opt.simulation.control_variates import DIANA, ISAGA, ISEGA, SharedISAGA, l1_prox
+from decent_opt.simulation.control_variates import ISAGA, ISEGA, SharedISAGA
 from decent_opt.simulation.finite_sums import (
     FiniteSum,
     LeastSquares,
@@ -30,42 +29,4 @@ from decent_opt.simulation.finite_sums import (
     logistic,
     split,
 )
-from decent_opt.simulation.matrix import PeriodicSimulator
 from decent_opt.simulation.quadratic import NoisyQuadratics, noisy_quadratics
-from decent_opt.simulation.rules import SGDM, AdamW
-from decent_opt.simulation.second_moment import WarmupMomentAdamW
-
-__all__ = [
-    "DIANA",
-    "IASGD",
-    "IBCD",
-    "ISAGA",
-    "ISEGA",
-    "ISGD",
-    "SGDM",
-    "AdamW",
-    "AsynchronousISGD",
-    "BlockSimulator",
-    "CompressedSimulator",
-    "ErrorFeedback",
-    "ExplicitCopiesSimulator",
-    "FiniteSum",
-    "LeastSquares",
-    "Logistic",
-    "NoisyQuadratics",
-    "PeriodicSimulator",
-    "SharedISAGA",
-    "WarmupMomentAdamW",
-    "arrivals",
-    "breast_cancer",
-    "coordinate_mask",
-    "everything",
-    "l1_prox",
-    "least_squares",
-    "logistic",
-    "mask_of",
-    "noisy_quadratics",
-    "one_sample",
-    "split",
-    "steps_until",
-]

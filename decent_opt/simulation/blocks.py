@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.simulation.finite_sums import FiniteSum
-from decent_opt.sparsification import BlockSampler, Masks
+from decent_opt.sparsification import Masks
 from decent_opt.theory import NesterovConstants
 
 Gradients = Callable[[Tensor, int], Tensor]
@@ -28,18 +28,6 @@ Mask = Callable[[int, int], Tensor]
 
 LearningRate = float | Callable[[int], float]
 """A number, or a function of the step, counted from 0."""
-
-
-def mask_of(sampler: BlockSampler, dimension: int) -> Mask:
-    """Return a sampler's draws as float64 masks. The exact tau is `sampler.kept / sampler.blocks.count`."""
-
-    def mask(worker: int, step: int) -> Tensor:
-        chosen = sampler.chosen(step, worker)
-        row = torch.zeros(dimension, dtype=torch.float64)
-        sampler.blocks.add_(row, chosen, torch.ones(sampler.blocks.room(chosen), dtype=torch.float64))
-        return row
-
-    return mask
 
 
 def coordinate_mask(workers: int, dimension: int, kept: int, *, masks: Masks = "independent", seed: int = 0) -> Mask:

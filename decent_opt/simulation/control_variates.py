@@ -1,7 +1,7 @@
-"""Reference implementations of the block methods with control variates: ISEGA, DIANA and ISAGA.
+"""Reference implementations of the block methods with control variates: ISEGA and ISAGA.
 
-IBCD stalls if grad f_i(x*) is not zero. ISEGA and DIANA keep one vector h_i per worker that converges to grad f_i(x*),
-and send differences from it. ISAGA keeps a table of per-sample gradients. The notation is that of `blocks`.
+IBCD stalls if grad f_i(x*) is not zero. ISEGA keeps one vector h_i per worker that converges to grad f_i(x*), and
+sends differences from it. ISAGA keeps a table of per-sample gradients. The notation is that of `blocks`.
 """
 
 from __future__ import annotations
@@ -21,11 +21,6 @@ Prox = Callable[[Tensor, float], Tensor]
 def no_prox(y: Tensor, lr: float) -> Tensor:
     """Apply the proximal operator of R = 0, which is the identity."""
     return y
-
-
-def l1_prox(weight: float) -> Prox:
-    """Return the proximal operator of R = weight ||x||_1, which is soft thresholding."""
-    return lambda y, lr: y.sign() * (y.abs() - lr * weight).clamp(min=0)
 
 
 class ISEGA(BlockSimulator):
@@ -66,38 +61,6 @@ class ISEGA(BlockSimulator):
         g = self.H.mean(dim=0) + D.mean(dim=0) / self.tau
         self.x = self.prox(self.x - self.lr * g, self.lr)
         self.H = self.H + D
-
-
-class DIANA(BlockSimulator):
-    """Simulates DIANA, which sends the compressed difference between a gradient and a control variate h_i.
-
-        send q_i = Q(grad f_i(x) - h_i);  g = hbar + (1/n) sum_i q_i;  x <- x - lr g;  h_i <- h_i + alpha q_i
-
-    Q is Rand-k, Q(v) = (v)_U / tau: unbiased, with E||Q(v) - v||^2 = omega ||v||^2, omega = 1/tau - 1. With
-    alpha = 1 / (1 + omega) = tau this is ISEGA (Mishchenko et al., arXiv 1901.09269).
-
-    Args:
-        x0: the initial point, (d,).
-        gradients: the gradient oracle.
-        workers: n.
-        mask: which blocks are sent.
-        tau: the exact value of k / m.
-        lr: the step size.
-        alpha: the step size of the h_i, at most 1 / (1 + omega).
-    """
-
-    def __init__(
-        self, x0: Tensor, gradients: Gradients, workers: int, mask: Mask, *, tau: float, lr: float, alpha: float
-    ) -> None:
-        super().__init__(x0, workers, mask)
-        self.gradients = gradients
-        self.tau, self.lr, self.alpha = tau, lr, alpha
-        self.H = x0.new_zeros(workers, len(x0))
-
-    def update(self, U: Tensor) -> None:
-        Q = U * (self.gradients(self.x, self.steps + 1) - self.H) / self.tau
-        self.x = self.x - self.lr * (self.H + Q).mean(dim=0)
-        self.H = self.H + self.alpha * Q
 
 
 class ISAGA(BlockSimulator):

@@ -3,9 +3,7 @@
 1. With n workers, the noise floor falls to 1/n (`noise_left`).
 2. Gossip every p steps trains as well as an all-reduce at every step, with far less traffic (`ring`).
 
-Measure the linear speedup: with IID data, n workers on a ring have 1/n of a single worker's noise floor.
-
-This runs the matrix-form reference implementation of PD-SGDM on noisy quadratics, whose exact gradient is known.
+The first claim is measured in matrix form, on noisy quadratics, whose exact gradient is known.
 """
 
 from __future__ import annotations
@@ -15,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from rich.table import Table
@@ -22,10 +21,11 @@ from rich.table import Table
 from decent_opt.recipes.papers import ring
 from decent_opt.recipes.papers.study import Row, Run, over_seeds
 from decent_opt.recipes.support.picture import tidy
-from decent_opt.simulation import SGDM, PeriodicSimulator, noisy_quadratics
+from decent_opt.simulation import noisy_quadratics
 from decent_opt.topology import make_topology
 
 STEPS = 800
+BURN_IN = 500  # steps before `noise_left` measures
 WORKERS = (1, 2, 4, 8, 16)
 ALIKE: dict[str, Any] = {"period": 4, "differ": 0.0}
 DIFFERENT: dict[str, Any] = {"period": 16, "differ": 1.0}
@@ -122,12 +122,17 @@ def noise_left(workers: int, period: int, differ: float, seed: int, steps: int =
         steps: The number of steps to average over.
     """
     problem = noisy_quadratics(workers, 50, heterogeneity=differ, sigma=1.0, seed=seed)
-    ring = make_topology("ring", workers)
-    simulator = PeriodicSimulator(problem.optimum, problem.gradient, SGDM(0.004, momentum=0.9), ring, period=period)
+    W = torch.tensor(make_topology("ring", workers).matrix(0))
+    X = problem.optimum.repeat(workers, 1)  # one row per worker
+    momentum = torch.zeros_like(X)
     total = 0.0
-    for step in range(-500, steps):  # negative steps are the burn-in
-        simulator.step()
-        total += float(problem.mean_gradient(simulator.mean).square().sum()) * (step >= 0)
+    for step in range(1, BURN_IN + steps + 1):
+        momentum = 0.9 * momentum + torch.stack([problem.gradient(k, x, step) for k, x in enumerate(X)])
+        X = X - 0.004 * momentum
+        if step % period == 0:
+            X = W @ X
+        if step > BURN_IN:
+            total += float(problem.mean_gradient(X.mean(dim=0)).square().sum())
     return {"left": total / steps}
 
 

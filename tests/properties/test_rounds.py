@@ -25,10 +25,11 @@ from torch.nn import Parameter
 
 from decent_opt import PDSGDM
 from decent_opt.buckets.message import HEADER_BYTES
-from decent_opt.simulation import SGDM, PeriodicSimulator
 from decent_opt.testing import run_ranks
 from decent_opt.topology import NAMES, make_topology
 from tests.helpers.combinations import quick
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM
 
 STEPS = 12
 EXAMPLES = settings.default.max_examples // 10  # for each kind of topology

@@ -5,9 +5,26 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from decent_opt.simulation.blocks import ISGD, ErrorFeedback, mask_of
-from decent_opt.simulation.control_variates import ISEGA
+from decent_opt.simulation.blocks import ISGD, ErrorFeedback, Mask
+from decent_opt.simulation.control_variates import ISEGA, Prox
 from decent_opt.sparsification import BlockSampler
+
+
+def mask_of(sampler: BlockSampler, dimension: int) -> Mask:
+    """Return a sampler's draws as float64 masks. The exact tau is `sampler.kept / sampler.blocks.count`."""
+
+    def mask(worker: int, step: int) -> Tensor:
+        chosen = sampler.chosen(step, worker)
+        row = torch.zeros(dimension, dtype=torch.float64)
+        sampler.blocks.add_(row, chosen, torch.ones(sampler.blocks.room(chosen), dtype=torch.float64))
+        return row
+
+    return mask
+
+
+def l1_prox(weight: float) -> Prox:
+    """Return the proximal operator of R = weight ||x||_1, which is soft thresholding."""
+    return lambda y, lr: y.sign() * (y.abs() - lr * weight).clamp(min=0)
 
 
 def simulate(model: nn.Module, loss_of, workers, steps, lr, tau=None, estimator="error_feedback", split=None) -> Tensor:

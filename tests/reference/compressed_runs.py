@@ -10,8 +10,10 @@ from torch import Tensor
 
 from decent_opt import CPDSGDM
 from decent_opt.compression import PHILOX, Key, Layout, make_compressor, row_of
-from decent_opt.simulation import SGDM, CompressedSimulator, NoisyQuadratics
+from decent_opt.simulation import NoisyQuadratics
 from decent_opt.topology import make_topology
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.rules import SGDM
 
 SHAPES = [(90, 50), (7,), (), (64, 65), (33,)]
 DIMENSION = sum(torch.Size(shape).numel() for shape in SHAPES)

@@ -8,9 +8,11 @@ import numpy as np
 import torch
 
 from decent_opt import PDSGDM, Decentralized, LocalAdamW
-from decent_opt.simulation import SGDM, AdamW, PeriodicSimulator, WarmupMomentAdamW
 from decent_opt.topology import make_topology
 from tests.reference import gpt2
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM, AdamW
+from tests.reference.second_moment import WarmupMomentAdamW
 
 STEPS, FEW_STEPS = 30, 15  # the few are five rounds, more than any schedule is long
 LR = {"sgdm": 0.05, "adamw": 2e-3, "trend": 2e-3, "frozen": 2e-3, "refreshed": 2e-3}

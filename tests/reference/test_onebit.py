@@ -14,12 +14,12 @@ from decent_opt import CPDSGDM, Decentralized
 from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
 from decent_opt.compression import PHILOX, Key, Layout, make_compressor
 from decent_opt.config.default_exchange import WAITING_ROUNDS
-from decent_opt.simulation import SGDM, AdamW
-from decent_opt.simulation.common import GlobalModelSimulator
-from decent_opt.simulation.common_moment import LONG_RAMP, SHORT_RAMP, SLOW_RAMP
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 from tests.reference.compressed_runs import Diagonal, worst
+from tests.reference.onebit import GlobalModelSimulator
+from tests.reference.onebit_moment import LONG_RAMP, SHORT_RAMP, SLOW_RAMP
+from tests.reference.rules import SGDM, AdamW
 
 SIZE = 500  # of each of n tensors, so that each is a bucket and has an owner
 

@@ -9,11 +9,13 @@ import torch
 from torch import Tensor
 
 from decent_opt import CPDSGDM, PDSGDM
-from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator
 from decent_opt.simulation.quadratic import noisy_quadratics
 from decent_opt.testing import run_ranks
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import each_once, quick
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM
 
 WORKERS, DIMENSION, STEPS = 4, 30, 40
 TASK = noisy_quadratics(WORKERS, DIMENSION, sigma=0.3)

@@ -9,9 +9,9 @@ from torch import Tensor, nn
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
 from decent_opt.compression.hadamard import MessageLayout
-from decent_opt.simulation import quantized_allreduce as reference
 from decent_opt.testing import run_ranks, seeded
 from tests.helpers.masks import MASKS, zeros_of
+from tests.reference import quantized_allreduce as reference
 
 STEPS = 4
 

@@ -16,12 +16,12 @@ from decent_opt.simulation import (
     coordinate_mask,
     everything,
     least_squares,
-    mask_of,
     one_sample,
     steps_until,
 )
 from decent_opt.sparsification import BlockSampler
 from decent_opt.theory import asynchronous_noise_floor, asynchronous_rate, asynchronous_step, late_weight
+from tests.reference.blocks import mask_of
 
 N, D = 8, 16
 AGREE = least_squares(N, 40, D, seed=1)  # all gradients vanish at one point

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 
 from decent_opt.simulation import (
-    DIANA,
     IASGD,
     IBCD,
     ISAGA,
@@ -20,15 +19,13 @@ from decent_opt.simulation import (
     breast_cancer,
     coordinate_mask,
     everything,
-    l1_prox,
     least_squares,
     logistic,
-    mask_of,
     one_sample,
     split,
     steps_until,
 )
-from decent_opt.simulation.blocks import draw_samples
+from decent_opt.simulation.blocks import BlockSimulator, Gradients, Mask, draw_samples
 from decent_opt.sparsification import BlockSampler
 from decent_opt.theory import (
     ibcd_slowdown,
@@ -39,6 +36,7 @@ from decent_opt.theory import (
     sparsified_dissimilarity,
 )
 from tests.helpers.combinations import quick
+from tests.reference.blocks import l1_prox, mask_of
 
 # Identities hold up to the rounding of float64: 1e-12 after a hundred steps on numbers of size 1.
 CLOSE = {"rtol": 0.0, "atol": 1e-12}
@@ -47,6 +45,38 @@ PROBLEM = least_squares(N, 6, D, noise=0.5, heterogeneity=1.0, seed=1)
 LR = 0.3 / PROBLEM.L
 START = torch.linspace(-1, 1, D, dtype=torch.float64)
 ALL = everything(D)
+
+
+class DIANA(BlockSimulator):
+    """Simulates DIANA, which sends the compressed difference between a gradient and a control variate h_i.
+
+        send q_i = Q(grad f_i(x) - h_i);  g = hbar + (1/n) sum_i q_i;  x <- x - lr g;  h_i <- h_i + alpha q_i
+
+    Q is Rand-k, Q(v) = (v)_U / tau: unbiased, with E||Q(v) - v||^2 = omega ||v||^2, omega = 1/tau - 1. With
+    alpha = 1 / (1 + omega) = tau this is ISEGA (Mishchenko et al., arXiv 1901.09269).
+
+    Args:
+        x0: the initial point, (d,).
+        gradients: the gradient oracle.
+        workers: n.
+        mask: which blocks are sent.
+        tau: the exact value of k / m.
+        lr: the step size.
+        alpha: the step size of the h_i, at most 1 / (1 + omega).
+    """
+
+    def __init__(
+        self, x0: Tensor, gradients: Gradients, workers: int, mask: Mask, *, tau: float, lr: float, alpha: float
+    ) -> None:
+        super().__init__(x0, workers, mask)
+        self.gradients = gradients
+        self.tau, self.lr, self.alpha = tau, lr, alpha
+        self.H = x0.new_zeros(workers, len(x0))
+
+    def update(self, U: Tensor) -> None:
+        Q = U * (self.gradients(self.x, self.steps + 1) - self.H) / self.tau
+        self.x = self.x - self.lr * (self.H + Q).mean(dim=0)
+        self.H = self.H + self.alpha * Q
 
 
 def zeros(dimension: int) -> Tensor:

@@ -16,6 +16,7 @@ from decent_opt.communication import connect
 from decent_opt.communication.loopback import Turns
 from decent_opt.sparsification import BlockSampler
 from decent_opt.testing import RankFailed, RankPool, run_ranks
+from tests.reference.blocks import mask_of
 
 D, N, LR, SEED = 12, 4, 0.1, 3
 PROBLEM = simulators.noisy_quadratics(N, D, sigma=0.3, seed=5)
@@ -52,7 +53,7 @@ def gradients(x: Tensor, step: int) -> Tensor:
 @pytest.mark.parametrize("tau", [0.25, 1.0])
 def test_matches_reference_for_given_arrival_order(ranks: RankPool, backend: str, tau: float) -> None:
     sampler = BlockSampler.over(D, tau, block=1, seed=SEED)
-    mask, lr = simulators.mask_of(sampler, D), LR * sampler.scale
+    mask, lr = mask_of(sampler, D), LR * sampler.scale
     simulator = simulators.AsynchronousISGD(parameter().data, gradients, N, mask, tau=tau, lr=lr, order=ORDER)
     args = ({"tau": tau},)
     results = ranks.run(in_order, N, args) if backend == "gloo" else run_ranks(in_order, N, "loopback", args)

@@ -10,10 +10,11 @@ from torch import Tensor
 
 from decent_opt.communication import connect
 from decent_opt.errors import ConfigError
-from decent_opt.simulation import IBCD, ISEGA, ErrorFeedback, LeastSquares, everything, least_squares, mask_of
+from decent_opt.simulation import IBCD, ISEGA, ErrorFeedback, LeastSquares, everything, least_squares
 from decent_opt.sparsification import BlockExchange, BlockMean, BlockSampler
 from decent_opt.testing import RankFailed, RankPool, run_ranks
 from tests.helpers.combinations import each_once
+from tests.reference.blocks import mask_of
 
 STEPS, D, LR = 12, 50, 0.02
 # Float64; the simulators add in another order, and contracting steps do not let 1e-16 grow.

@@ -21,6 +21,7 @@ from decent_opt.testing import RankPool, run_ranks
 from decent_opt.theory import nesterov_constants, sparsified_dissimilarity
 from tests.helpers.combinations import quick
 from tests.helpers.training import backward, flat, model_of, train
+from tests.reference.blocks import mask_of
 
 D, STEPS = 20, 12
 TOLERANCE = 1e-10  # float64; sums in another order
@@ -39,7 +40,7 @@ def constants_for(n: int, tau: float) -> dict[str, float]:
 def simulator_for(n: int, tau: float, first_draw: int = 0, block: int = 2) -> tuple[Tensor, Tensor]:
     """z and v after every step."""
     problem, sampler = problem_of(n), BlockSampler.over(D, tau, block=block)
-    mask, exact = simulators.mask_of(sampler, D), sampler.kept / sampler.blocks.count
+    mask, exact = mask_of(sampler, D), sampler.kept / sampler.blocks.count
     c = nesterov_constants(**constants_for(n, tau))
     x0 = torch.zeros(D, dtype=torch.float64)
     simulator = simulators.IASGD(

@@ -16,6 +16,7 @@ from decent_opt.sparsification import BlockSampler
 from decent_opt.testing import RankFailed, RankPool, run_ranks
 from decent_opt.theory import isaga_step
 from tests.helpers.combinations import quick
+from tests.reference.blocks import mask_of
 
 D, ROWS, STEPS, SEED = 12, 5, 15, 4  # rows of a worker: tables are gone through several times
 TOLERANCE = 1e-10  # float64; sums in another order
@@ -57,7 +58,7 @@ def sampler_of(tau: float) -> BlockSampler:
 def reference(n: int, problem: simulators.FiniteSum, data: str, tau: float, lr: float) -> Tensor:
     """Run ISAGA with tables of full gradients, without the ridge term, and recompute their means in every step."""
     sampler, x, path = sampler_of(tau), torch.zeros(D, dtype=torch.float64), []
-    mask = simulators.mask_of(sampler, D)
+    mask = mask_of(sampler, D)
     rows, targets = problem.features.flatten(0, 1), problem.targets.flatten()
     table = torch.zeros_like(rows)
     for step in range(STEPS):
@@ -108,7 +109,7 @@ def test_virtual_ranks_match_matrix_reference(loss: Any, data: str, monkeypatch:
     n, tau = 4, 0.3 if data == "distributed" else 1.0
     problem, x0 = problem_of(n, loss), torch.zeros(D, dtype=torch.float64)
     kind: Any = simulators.ISAGA if data == "distributed" else simulators.SharedISAGA
-    simulator = kind(x0, problem, simulators.mask_of(sampler_of(tau), D), lr=default_lr(problem, n, tau))
+    simulator = kind(x0, problem, mask_of(sampler_of(tau), D), lr=default_lr(problem, n, tau))
     expected = []
     for _ in range(STEPS):
         simulator.step()

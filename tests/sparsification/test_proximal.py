@@ -11,10 +11,11 @@ from torch import Tensor, nn
 
 from decent_opt import PDSGDM, ConfigError
 from decent_opt.optim import L1, L2, Box, proximal
-from decent_opt.simulation import ISEGA, l1_prox, least_squares, mask_of
+from decent_opt.simulation import ISEGA, least_squares
 from decent_opt.sparsification import BlockMean, BlockSampler
 from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.combinations import quick
+from tests.reference.blocks import l1_prox, mask_of
 
 D, STEPS, WEIGHT, LR = 20, 30, 0.3, 0.02
 

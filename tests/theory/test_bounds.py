@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator, noisy_quadratics
+from decent_opt.simulation import noisy_quadratics
 from decent_opt.theory import (
     Constants,
     choco_gamma,
@@ -20,6 +20,9 @@ from decent_opt.theory import (
 )
 from decent_opt.topology import make_topology, spectral_gap
 from tests.helpers.combinations import each_once
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM
 from tests.theory.operators import sign
 
 RING = make_topology("ring", 8)

@@ -11,9 +11,10 @@ import torch
 from torch import Tensor
 
 from decent_opt import ConfigError
-from decent_opt.simulation import SGDM, CompressedSimulator
 from decent_opt.theory import choco_gamma, choco_rate, late_gamma, stale_gamma
 from decent_opt.topology import make_topology, spectral_gap
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.rules import SGDM
 from tests.theory.operators import OPERATORS, sign
 
 RING = make_topology("ring", 8)

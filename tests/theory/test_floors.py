@@ -14,8 +14,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator, noisy_quadratics
+from decent_opt.simulation import noisy_quadratics
 from decent_opt.topology import make_topology
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM
 from tests.theory.operators import sign
 
 pytestmark = pytest.mark.long

@@ -14,9 +14,11 @@ import torch
 from torch import Tensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator
 from decent_opt.theory import Constants, ProvedSpeedUp, SpeedUp, consensus_bound, gradient_bound
 from decent_opt.topology import make_topology, spectral_gap
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM
 
 SIZES = (1, 2, 4, 8, 16)
 MEAN = 0.5  # curvature of f, where L = 1

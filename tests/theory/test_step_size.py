@@ -9,10 +9,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, CompressedSimulator
 from decent_opt.theory import AutoGamma, GrowthGuard, choco_gamma
 from decent_opt.theory.step_size import BLOCK
 from decent_opt.topology import make_topology
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.rules import SGDM
 from tests.theory.operators import OPERATORS, sign, top
 
 RING = make_topology("ring", 8)

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.simulation import AdamW
-from decent_opt.simulation.common import GlobalModelSimulator
 from decent_opt.state.param_groups import RARE_ROWS
 from decent_opt.testing import run_ranks
+from tests.reference.onebit import GlobalModelSimulator
+from tests.reference.rules import AdamW
 
 ROWS, WIDTH, WORKERS, LR = 1536, 2, 3, 0.01
 START = torch.randn(ROWS, WIDTH, generator=torch.Generator().manual_seed(0), dtype=torch.float64)

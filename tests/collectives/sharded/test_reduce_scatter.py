@@ -8,8 +8,8 @@ import torch
 
 from decent_opt.collectives.sharded import held, host, messages
 from decent_opt.collectives.sharded.layout import LAYOUTS_PER_GRADIENT, BufferLayout, Gradient, LayoutCache
-from decent_opt.simulation.sharded_collectives import reduce_scatter
 from tests.collectives.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts, reduce
+from tests.reference.sharded_collectives import reduce_scatter
 
 SHAPES = {"matrix": (97, 300), "vector": (13,), "skipped": (120, 64)}  # The last micro-batch does not use the third.
 MICRO_BATCHES = 3

@@ -12,10 +12,11 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import ConfigError
 from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.integrations.ddp import decentralize, host_groups
-from decent_opt.simulation import SGDM, PeriodicSimulator
 from decent_opt.testing import RankPool, run_ranks, seeded
 from decent_opt.topology import make_topology
 from tests.integrations.ddp.host_training import flat, loss_of
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM
 
 STEPS, LR = 12, 0.1
 

@@ -15,9 +15,11 @@ from torch.func import functional_call
 
 from decent_opt.buckets.fused_ops import FEW
 from decent_opt.compression import Key, Layout, make_compressor, row_of
-from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator
 from decent_opt.topology import make_topology
 from tests.integrations.deepspeed.small_deepspeed import MOMENTUM, PERIOD, Cell, loss, net, sgd
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM
 
 Start = list[tuple[int, Tensor]]
 """Of one rank: (group, master) of each tensor that its optimizer steps."""

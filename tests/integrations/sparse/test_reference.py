@@ -6,8 +6,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from decent_opt.simulation import sparse as reference
 from tests.integrations.sparse.prescribed import ADAMW, SGD, SIDE, Run, gradient_of, sparse
+from tests.reference import sparse as reference
 
 
 def follow_reference(rank, engine, make_optimizer, period, steps):

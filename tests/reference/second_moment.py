@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from decent_opt.simulation.rules import AdamW
+from tests.reference.rules import AdamW
 
 
 @dataclass

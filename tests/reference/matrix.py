@@ -19,8 +19,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from decent_opt.simulation.rules import Rule
 from decent_opt.topology import Topology
+from tests.reference.rules import Rule
 
 Gradient = Callable[[int, Tensor, int], Tensor]
 """gradient(worker, x, step) -> g, with x and g of shape (d,) and steps counted from 1."""

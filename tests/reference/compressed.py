@@ -18,9 +18,9 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from decent_opt.simulation.matrix import Gradient, PeriodicSimulator
-from decent_opt.simulation.rules import Rule
 from decent_opt.topology import Topology
+from tests.reference.matrix import Gradient, PeriodicSimulator
+from tests.reference.rules import Rule
 
 Operator = Callable[[int, Tensor, int], Tensor]
 """operator(worker, x, round) -> Q(x), both (d,); rounds are counted from 0."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.simulation.rules import AdamW
+from tests.reference.rules import AdamW
 
 SHORT_RAMP = 8  # steps
 LONG_RAMP = 24  # steps

@@ -7,8 +7,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, AdamW, PeriodicSimulator, noisy_quadratics
+from decent_opt.simulation import noisy_quadratics
 from decent_opt.topology import CyclicTopology, make_topology, spectral_gap
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM, AdamW
 
 # Identities hold up to the rounding of float64: 1e-12 after a hundred steps on numbers of size 1.
 CLOSE = {"rtol": 0.0, "atol": 1e-12}

@@ -9,7 +9,7 @@ Row k of X is the model of worker k, and C is the global model, which all n work
     C <- C + b;    late_k = b - Q_k             late_k is the pending correction of worker k
     X <- X + late                               at once in a blocking round, in the next round if overlapped
 
-`GlobalModelSimulator.mix` is one round, and `common_moment.py` has Adam's second moment. Neither file imports
+`GlobalModelSimulator.mix` is one round, and `onebit_moment.py` has Adam's second moment. Neither file imports
 arithmetic or constants from the distributed code. They do not model parameters that are exactly 0 or have no gradient,
 gradient clipping, non-finite values, or weights that are set between steps.
 """
@@ -21,11 +21,11 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.simulation.common_moment import MeanSquareAdamW, apply_mean_second_moment, exchange_second_moments
-from decent_opt.simulation.compressed import CompressedSimulator
-from decent_opt.simulation.matrix import Gradient
-from decent_opt.simulation.rules import SGDM, AdamW
 from decent_opt.topology import make_topology
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.matrix import Gradient
+from tests.reference.onebit_moment import MeanSquareAdamW, apply_mean_second_moment, exchange_second_moments
+from tests.reference.rules import SGDM, AdamW
 
 
 class GlobalModelSimulator(CompressedSimulator):

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.simulation.quantized_allreduce import quantize
+from tests.reference.quantized_allreduce import quantize
 
 
 def reduce_scatter(

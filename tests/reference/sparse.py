@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.simulation.quantized_allreduce import quantize, quantized_allreduce
+from tests.reference.quantized_allreduce import quantize, quantized_allreduce
 
 History = Sequence[Tensor]
 """One host's gradient in each step so far."""

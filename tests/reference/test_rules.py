@@ -6,8 +6,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, AdamW, PeriodicSimulator, WarmupMomentAdamW, noisy_quadratics
+from decent_opt.simulation import noisy_quadratics
 from decent_opt.topology import make_topology
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM, AdamW
+from tests.reference.second_moment import WarmupMomentAdamW
 
 PROBLEM = noisy_quadratics(1, 7, sigma=0.5, seed=3)
 START = torch.linspace(-1, 1, 7, dtype=torch.float64)

@@ -7,15 +7,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import (
-    SGDM,
-    CompressedSimulator,
-    ExplicitCopiesSimulator,
-    PeriodicSimulator,
-    noisy_quadratics,
-)
+from decent_opt.simulation import noisy_quadratics
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import each_once
+from tests.reference.compressed import CompressedSimulator, ExplicitCopiesSimulator
+from tests.reference.matrix import PeriodicSimulator
+from tests.reference.rules import SGDM
 from tests.theory.operators import sign
 
 # Identities hold up to the rounding of float64: 1e-12 after a hundred steps on numbers of size 1.
