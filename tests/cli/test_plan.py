@@ -16,6 +16,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from typer.main import get_command
 from typer.testing import CliRunner, Result
 
 from benchmarks.cluster import Cluster, wait_for, why_not
@@ -447,18 +448,6 @@ def test_trainer_advice_lists_supported_methods(parameters: str, tmp_path: Path)
         assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")
 
 
-def test_plot_marks_ddp_break_even(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
-    file = tmp_path / "plan.svg"
-    result = planned(picture=str(file))
-    assert result.exit_code == 0, result.output
-    said = re.search(r"a baseline is estimated to be enough from ([0-9.]+) Gbit/s", result.output)
-    assert said is not None and file.read_text("utf-8").startswith("<?xml")
-    gbit = float(said[1])
-    for factor, ddp in ((0.5, False), (1.3, True)):
-        assert (json.loads(planned("--json", bandwidth=f"{gbit * factor}gbit").stdout)["verdict"] == "plain") == ddp
-
-
 @pytest.mark.parametrize("changed", [{"bandwidth": "100gbit"}, {"bandwidth": "local"}, {"parameters": "1000"}])
 def test_plain_ddp_is_recommended_explicitly(changed: dict[str, str]) -> None:
     assert "Use plain DDP" in planned(**changed).output
@@ -557,8 +546,6 @@ def test_another_row_can_be_written_and_a_file_is_never_overwritten(tmp_path: Pa
         ({"memory": "80"}, "--memory must be a size from 1mb to 1000tb, such as 80gb, got '80'"),
         ({"activations": "-1gb"}, "--activations must be 0 or a size"),
         ({"steps": "1"}, "--steps must be an integer from 10 to 10**9"),
-        ({"picture": "plan.txt"}, "--picture must end in .svg, .png or .pdf, got 'plan.txt'"),
-        ({"picture": "no/folder/a.svg"}, "--picture must be a writable file"),
         ({"write": "run.txt"}, "--write must end in .json, .yaml or .yml, got 'run.txt'"),
         ({"write": "no/folder/run.yaml"}, "--write must be a new file"),
     ],
@@ -810,6 +797,7 @@ def test_a_model_that_is_sharded_in_one_host_is_not_compared_with_ddp() -> None:
     assert "plain DDP" not in text and "sharded models are unverified" in text
 
 
-def test_a_rejected_picture_leaves_no_configuration_behind(tmp_path: Path) -> None:
-    assert planned(write=str(tmp_path / "a.json"), picture=str(tmp_path / "a.gif")).exit_code == 2
-    assert not list(tmp_path.iterdir())
+def test_the_manual_shows_every_flag() -> None:
+    page = (Path(__file__).parents[2] / "docs/plan.md").read_text("utf-8")
+    flags = {flag for option in get_command(app).commands["plan"].params for flag in option.opts}
+    assert flags <= set(re.findall(r"--?[\w-]+", page))

@@ -2,7 +2,6 @@
 
 import inspect
 import json
-from dataclasses import replace
 from typing import Any
 
 import typer
@@ -39,13 +38,7 @@ def plan(*args: Any, **kwargs: Any) -> None:
         count = len(rows)
         places = Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True)
         row = choice.best.row if options.row is None else rows[int(places.read(options.row)) - 1]
-        written = []
-        if options.picture is not None:
-            from decent_opt.cli.plan.plot import draw  # imports matplotlib
-
-            written.append(draw(replace(job, single_host=False), scenario.link_of, processor, options.picture))
-        if options.write is not None:  # last, because a file that is left behind would make the corrected command fail
-            written.append(write_row(row, options.write, job.trainer or job.uses_zero))
+        written = None if options.write is None else write_row(row, options.write, job.trainer or job.uses_zero)
     except ConfigError as error:
         typer.echo(wrapped(f"decent-opt: {error}"), err=True)
         raise typer.Exit(2) from None
@@ -69,8 +62,8 @@ def plan(*args: Any, **kwargs: Any) -> None:
             typer.echo(f"--all lists all {count} rows with their numbers, and --row N prints the command of one.")
         if options.row is not None and options.write is None:
             show_command(row, rows, job)
-    for sentence in written:
-        typer.echo(sentence, err=options.as_json)
+    if written is not None:
+        typer.echo(written, err=options.as_json)
 
 
 vars(plan)["__signature__"] = inspect.signature(Options)  # Typer builds the command line from it.

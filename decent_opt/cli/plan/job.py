@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from decent_opt.cli import quantities as ask
@@ -45,7 +44,6 @@ class Scenario:
 
     job: Job
     link: Link
-    link_of: Callable[[float], Link]  # the link between hosts at another bandwidth
     processor: Processor
     micro_tokens: float
     assumptions: list[str]
@@ -63,15 +61,14 @@ def read_scenario(options: Options) -> Scenario:
     if inside is None:  # `--bandwidth local` alone means PCIe
         inside = card.interconnect if card else "pcie" if bits is None and per_host == 1 else "nvlink"
     rdma = _has_rdma(options.network, bits) and on_gpu
-    link_of = _links(options.latency, inside, rdma, on_gpu)
-    link = link_of(bits or ONE_MACHINE)
+    link = _link(bits or ONE_MACHINE, options.latency, inside, rdma, on_gpu)
     if bits is None and on_gpu:
         link = link.bus(ranks)
     processor = _processor(card, options.memory, on_gpu)
     if options.host_memory is not None:
         processor = replace(processor, host_memory=ask.HOST_MEMORY.read(options.host_memory))
     job = _with_engine(job, link, processor)
-    return Scenario(job, link, link_of, processor, micro_tokens, _assumptions(options, micro_tokens))
+    return Scenario(job, link, processor, micro_tokens, _assumptions(options, micro_tokens))
 
 
 def _job(
@@ -269,9 +266,9 @@ def _processor(card: Gpu | None, memory: str | None, on_gpu: bool) -> Processor:
     return Processor(copies, memory=default if memory is None else ask.MEMORY.read(memory))
 
 
-def _links(latency: str | None, inside: str, rdma: bool, on_gpu: bool) -> Callable[[float], Link]:
-    """Return a function from a bandwidth to the link between hosts. GPUs use NCCL, and CPUs use gloo."""
+def _link(bits: float, latency: str | None, inside: str, rdma: bool, on_gpu: bool) -> Link:
+    """Return the link between hosts. GPUs use NCCL, and CPUs use gloo."""
     seconds = LATENCIES["rdma" if rdma else "tcp"] if latency is None else ask.LATENCY.read(latency)
     known = INSIDE.get(normalized("inside", inside))
     between_gpus = LINK_SHARE * ask.INSIDE.read(inside) / 8 if known is None else known
-    return lambda bits: Link.nominal(bits, seconds, between_gpus, rdma, trees=on_gpu)
+    return Link.nominal(bits, seconds, between_gpus, rdma, trees=on_gpu)

@@ -138,9 +138,6 @@ class Options:
     row: Annotated[
         str | None, _option(OUTPUT, "N", "Print this row's command, or --write it instead of the answer.")
     ] = None
-    picture: Annotated[
-        Path | None, _option(OUTPUT, "FILE", "Plot step time against bandwidth to a .svg, .png or .pdf file.")
-    ] = None
     as_json: Annotated[bool, _option(OUTPUT, None, "Print all rows as JSON.", "--json")] = False
     engine: Annotated[
         str | None,
