@@ -29,15 +29,7 @@ import torch.distributed as dist
 from decent_opt._private_api import DTENSOR_CACHE
 from decent_opt.communication import LoopbackTransport, LoopbackWorld, set_thread_transport
 
-__all__ = [
-    "LoopbackTransport",
-    "LoopbackWorld",
-    "RankFailed",
-    "RankPool",
-    "run_ranks",
-    "seeded",
-    "set_thread_transport",
-]
+__all__ = ["RankFailed", "run_ranks", "seeded"]
 
 Function = Callable[..., Any]
 _rng_lock = threading.Lock()

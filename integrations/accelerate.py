@@ -46,7 +46,7 @@ from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.optim import Decentralized
 
-__all__ = ["attach_deepspeed", "averaged", "check_accelerator", "decentralized", "prepare", "shard_within_hosts"]
+__all__ = ["averaged", "decentralized", "prepare", "shard_within_hosts"]
 
 
 @in_integration()

@@ -47,7 +47,7 @@ from decent_opt.worker.base import wait_as_long_as
 from decent_opt.worker.local_step import Scaling, called, is_state_probe
 from decent_opt.worker.worker import Worker
 
-__all__ = ["GossipState", "Hosts", "decentralize", "disable_grad_sync", "gossip_hook", "host_groups"]
+__all__ = ["GossipState", "Hosts", "decentralize", "gossip_hook", "host_groups"]
 
 logger = logging.getLogger(__name__)
 _SUSPICIOUS_BACKWARDS = 256

@@ -48,8 +48,6 @@ from decent_opt.islands import VARIABLE
 from decent_opt.worker.base import wait_as_long_as
 
 __all__ = [
-    "BLOCK",
-    "BLOCKS",
     "AllReduceEngine",
     "DecentEngine",
     "attach",

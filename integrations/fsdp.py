@@ -58,7 +58,7 @@ from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together
 from decent_opt.worker.base import wait_as_long_as
 
-__all__ = ["ShardedModel", "decentralize", "export_weights", "quantize_all_reduce", "shard_groups"]
+__all__ = ["decentralize", "export_weights", "quantize_all_reduce", "shard_groups"]
 
 logger = logging.getLogger(__name__)
 # torch's elementwise optimizers, which give the same result on shards, and those that need whole parameters.

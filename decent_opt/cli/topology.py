@@ -12,8 +12,6 @@ import re
 from dataclasses import dataclass
 from itertools import chain
 from math import cos, pi, sin
-from os import PathLike
-from pathlib import Path
 from typing import Annotated
 
 import numpy as np
@@ -57,9 +55,6 @@ def show_topology(
         typer.Option("--bytes", metavar="MODEL_BYTES", help="The model size in bytes: 500000000, 500MB, 1.2GB."),
     ] = None,
     round: Annotated[int, typer.Option("--round", min=0, help="The round whose mixing matrix W is printed.")] = 0,
-    png: Annotated[
-        Path | None, typer.Option("--png", help="Also draw the graph to this file (needs matplotlib).")
-    ] = None,
 ) -> None:
     """Show a topology's mixing matrix, mixing rate and traffic per round, and draw its graph."""
     try:
@@ -78,10 +73,7 @@ def show_topology(
                 typer.echo(f"round {r}: {links_text(topology, r)}")
             typer.echo(f"\n{draw(topology)}")
         else:
-            typer.echo(f"W and the drawing are shown for up to {READABLE} workers; --png FILE draws larger graphs.")
-        if png is not None:
-            save_png(topology, png)
-            typer.echo(f"\nWrote {png}")
+            typer.echo(f"W and the drawing are shown for up to {READABLE} workers.")
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None
@@ -196,36 +188,6 @@ def draw(topology: Topology) -> str:
     for rank, (row, column) in enumerate(places):
         canvas[row][column : column + len(str(rank))] = str(rank)
     return "\n".join("".join(line).rstrip() for line in canvas).strip("\n")
-
-
-def save_png(topology: Topology, path: str | PathLike[str]) -> None:
-    """Draw the graph to a PNG file."""
-    try:
-        from matplotlib.figure import Figure
-    except ImportError:
-        raise ConfigError(
-            "--png needs matplotlib, which is not installed. Run `pip install matplotlib`. "
-            "Graphs of up to 16 workers are also drawn as text."
-        ) from None
-    figure = Figure(figsize=(6, 6), layout="constrained")
-    axes = figure.subplots()
-    places = positions(topology)
-    for k, i in links(topology):
-        axes.plot(places[[k, i], 0], places[[k, i], 1], color="0.6", linewidth=1, zorder=1)
-    size = 400 if topology.size <= 32 else 12000 / topology.size
-    axes.scatter(places[:, 0], places[:, 1], s=size, color="tab:blue", zorder=2)
-    if topology.size <= 64:
-        for rank, (x, y) in enumerate(places.tolist()):
-            axes.annotate(str(rank), (x, y), ha="center", va="center", color="white", fontsize=8)
-    axes.set_title(f"{topology.name}, {topology.size} workers")
-    axes.set_aspect("equal")
-    axes.set_axis_off()
-    try:
-        figure.savefig(path, format="png", dpi=150)
-    except OSError as error:
-        raise ConfigError(
-            f"--png must be a writable file in an existing folder, got {str(path)!r}: {error.strerror}"
-        ) from None
 
 
 def links(topology: Topology) -> list[tuple[int, int]]:

@@ -1,8 +1,9 @@
 """Compressors, which encode vectors as bytes and decode them, independently of processes, rounds and optimizers.
 
-`make_compressor` builds a `Compressor` from a name with options, and `register` adds a custom one.
+To add one, subclass `Compressor` and `register` the class.
 """
 
+# ruff: noqa: F401 (importing a built-in compressor registers it)
 from __future__ import annotations
 
 from decent_opt.compression.argmax import ArgMax
@@ -16,27 +17,4 @@ from decent_opt.compression.sign import Sign
 from decent_opt.compression.topk import TopK
 from decent_opt.compression.topk_global import TopKGlobal
 
-__all__ = [
-    "MT19937",
-    "PHILOX",
-    "ArgMax",
-    "BFloat16",
-    "Compressor",
-    "CompressorSpec",
-    "Float16",
-    "Identity",
-    "Int2",
-    "Int4",
-    "Int8",
-    "Key",
-    "Layout",
-    "RandK",
-    "RandomBlocks",
-    "Sign",
-    "TopK",
-    "TopKGlobal",
-    "make_compressor",
-    "names",
-    "register",
-    "row_of",
-]
+__all__ = ["Compressor", "Key", "Layout", "names", "register"]

@@ -11,7 +11,7 @@ rendezvous, state, training                         starting or joining a run, s
 ranks, sharded                                      islands with several ranks
 """
 
-from decent_opt.config.switches import check_not_elastic as refuse_to_meet
+# ruff: noqa: F401 (the names outside `__all__` are for the integrations)
 from decent_opt.islands.rendezvous import (
     VARIABLE,
     decentralize,
@@ -20,15 +20,5 @@ from decent_opt.islands.rendezvous import (
     hand_over,
     shard,
 )
-from decent_opt.islands.state import HasState
 
-__all__ = [
-    "VARIABLE",
-    "HasState",
-    "decentralize",
-    "decentralize_copies",
-    "decentralize_shards",
-    "hand_over",
-    "refuse_to_meet",
-    "shard",
-]
+__all__ = ["decentralize", "hand_over", "shard"]

@@ -1,12 +1,12 @@
-"""Convergence results as functions of the topology and the compressor, step size rules, and the planner's cost model.
+"""The papers' convergence results and step sizes, as functions of the topology and the compressor.
 
 * `SpeedUp` gives the learning rate, the longest period and the fewest steps for which n workers achieve linear speedup.
   `bounds` has the right-hand sides of the convergence theorems.
 * `choco_gamma` and `choco_rate` are the consensus step size and rate of Choco-Gossip. `stale_gamma` is the step size
-  for public copies that are one round old, and `late_gamma` for corrections that are delayed by some steps.
-* `GrowthGuard` and `AutoGamma` monitor the public copies during training, because the theory is too conservative.
+  for public copies that are one round old.
 * `blocks` has the step sizes of the m/n block methods, and `asynchronous` those of asynchronous ISGD.
-* `time` predicts the step time over a given link, and `plan` uses it to rank the methods.
+
+The other modules are internal: the planner's cost model, and the rules that adjust gamma during training.
 """
 
 from __future__ import annotations
@@ -43,14 +43,11 @@ from decent_opt.theory.bounds import (
     gradient_bound,
     largest_lr,
 )
-from decent_opt.theory.consensus import choco_gamma, choco_rate, late_gamma, stale_gamma
+from decent_opt.theory.consensus import choco_gamma, choco_rate, stale_gamma
 from decent_opt.theory.speedup import ProvedSpeedUp, SpeedUp, SpeedUpConditions
-from decent_opt.theory.step_size import AutoGamma, GrowthGuard
 
 __all__ = [
-    "AutoGamma",
     "Constants",
-    "GrowthGuard",
     "NesterovConstants",
     "ProvedSpeedUp",
     "SpeedUp",
@@ -76,7 +73,6 @@ __all__ = [
     "isgd_noise_floor",
     "isgd_step",
     "largest_lr",
-    "late_gamma",
     "late_weight",
     "longest_delay",
     "nesterov_constants",

@@ -8,24 +8,8 @@ the period. This package is only data and linear algebra, independent of process
 
 from __future__ import annotations
 
-from decent_opt.topology.base import CyclicTopology, Peers, Topology, permute
-from decent_opt.topology.factory import NAMES, TopologySpec, make_topology
-from decent_opt.topology.spectrum import beta, consensus_factor, rounds_to_reduce, spectral_gap
-from decent_opt.topology.weights import fastest_mixing, metropolis_hastings, uniform_weights
+from decent_opt.topology.base import Peers, Topology
+from decent_opt.topology.factory import make_topology
+from decent_opt.topology.spectrum import beta, spectral_gap
 
-__all__ = [
-    "NAMES",
-    "CyclicTopology",
-    "Peers",
-    "Topology",
-    "TopologySpec",
-    "beta",
-    "consensus_factor",
-    "fastest_mixing",
-    "make_topology",
-    "metropolis_hastings",
-    "permute",
-    "rounds_to_reduce",
-    "spectral_gap",
-    "uniform_weights",
-]
+__all__ = ["Peers", "Topology", "beta", "make_topology", "spectral_gap"]

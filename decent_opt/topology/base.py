@@ -4,15 +4,6 @@
 
 A static graph is a cycle of one matrix. Each W_r is doubly stochastic, so a round preserves the workers' average. Over
 several rounds every worker influences every other, so all converge to that average.
-
-Assign workers to the nodes of a graph.
-
-The graphs assume that ranks are numbered host by host, as in torchrun. Rings, paths, the rows of a torus and
-hierarchical graphs then keep most edges inside a machine. If a launcher assigns ranks round-robin (rank r on host r mod
-h, as `mpirun --map-by node` does), `permute` restores this locality:
-
-    order = sorted(range(n), key=lambda rank: (host_of[rank], rank))
-    permute(make_topology("ring", n), order)
 """
 
 from __future__ import annotations
@@ -100,18 +91,3 @@ class CyclicTopology:
 
     def __repr__(self) -> str:
         return f"CyclicTopology({self.name!r}, size={self.size}, period={self.period})"
-
-
-# -- placement ---------------------------------------------------------------------------------------------------------
-
-
-def permute(topology: Topology, order: Sequence[int]) -> CyclicTopology:
-    """Return the same graph with worker `order[i]` at node i. The spectral gap does not change."""
-    places = [int(rank) for rank in order]
-    if sorted(places) != list(range(topology.size)):
-        raise ConfigError(
-            f"order must list each rank from 0 to {topology.size - 1} once, got {len(places)} ranks: {places[:8]}"
-        )
-    place_of = np.argsort(places)
-    matrices = [topology.matrix(r)[np.ix_(place_of, place_of)] for r in range(topology.period)]
-    return CyclicTopology(matrices, f"{topology.name}, permuted")

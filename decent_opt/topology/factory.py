@@ -72,6 +72,7 @@ def _hierarchical(size: int, group: int, inner: str, outer: str, links: int) -> 
 
 COMMON = "common"  # not a graph: it selects 1-bit sync (algorithms/onebit/)
 
+# Checkpoints store a topology by name, so no name may disappear or change its matrices.
 NAMED: dict[str, Named] = {
     "ring": _graph(graphs.ring, "each worker has two neighbors"),
     "complete": Named(lambda size: [np.full((size, size), 1 / size)], "all pairs are connected: the exact average"),
@@ -124,7 +125,7 @@ def make_topology(spec: TopologySpec, size: int) -> CyclicTopology:
     Args:
         spec: One of the following.
 
-            - A name in `NAMES`, with options after a colon ("torus:4x8", "base:k=2").
+            - A name of `decent-opt topology list`, with options after a colon ("torus:4x8", "base:k=2").
             - The matrix W as an array, a tensor or a nested list of shape (n, n).
             - An undirected networkx.Graph on the nodes 0 to n - 1. Its edge weights are used if it has any, and
                 Metropolis-Hastings weights otherwise.

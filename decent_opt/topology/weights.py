@@ -3,13 +3,11 @@
     Metropolis     W[k, j] = 1 / (1 + max(deg k, deg j))        for neighbors k, j
     uniform        W[k, j] = 1 / (1 + max over all deg)
     user           W[k, j] = "weight" of the edge
-    fastest        the W[k, j] >= 0 that make ||W - J||_2 smallest
 
 and W[k, k] = 1 - sum_j W[k, j]. Each W is symmetric with rows that sum to 1, and thus doubly stochastic. On a regular
 graph, Metropolis and uniform weights are both 1 / (degree + 1). On other graphs, Metropolis lets two low-degree workers
 mix faster than the maximum degree would allow. 1 / (deg k + 1) is not doubly stochastic and is not offered.
-Sources: Xiao, Boyd and Kim, "Distributed average consensus with least-mean-square deviation" (2007); Boyd, Diaconis and
-Xiao, "Fastest mixing Markov chain on a graph" (2004).
+Source: Xiao, Boyd and Kim, "Distributed average consensus with least-mean-square deviation" (2007).
 networkx is imported lazily to keep `import decent_opt` fast.
 """
 
@@ -69,36 +67,6 @@ def graph_weights(graph: nx.Graph) -> np.ndarray:
         raise ConfigError(f"topology edge weights must be numbers, got {_few(weights)}") from None
     np.fill_diagonal(edges, 0.0)
     return _with_self_weights(edges)
-
-
-def fastest_mixing(graph: nx.Graph) -> np.ndarray:
-    """Return the symmetric weights with the largest spectral gap on this graph, by solving a semidefinite program.
-
-    It requires cvxpy. Solvers differ in the last digits, so compute W once, save it, and pass it to all workers.
-    """
-    try:
-        import cvxpy as cp
-    except ImportError:
-        raise ConfigError(
-            "fastest_mixing requires cvxpy, which is not installed (pip install cvxpy); "
-            "metropolis_hastings(graph) and uniform_weights(graph) work without it"
-        ) from None
-    edges = _edges(graph)
-    size, pairs = len(edges), np.argwhere(np.triu(edges))
-    if len(pairs) == 0:
-        return np.eye(size)
-    difference = np.zeros((len(pairs), size))  # row e: x_k - x_j of the edge e = (k, j), so that W = I - D^T diag(w) D
-    difference[np.arange(len(pairs)), pairs[:, 0]], difference[np.arange(len(pairs)), pairs[:, 1]] = 1.0, -1.0
-    w = cp.Variable(len(pairs), nonneg=True)
-    W = np.eye(size) - difference.T @ cp.diag(w) @ difference
-    problem = cp.Problem(cp.Minimize(cp.norm(W - np.full((size, size), 1 / size), 2)), [cp.diag(W) >= 0])
-    problem.solve()
-    if w.value is None:
-        raise ConfigError(f"fastest_mixing found no weights for this graph (solver status {problem.status!r})")
-    weights = np.zeros((size, size))
-    weights[pairs[:, 0], pairs[:, 1]] = np.maximum(w.value, 0.0)
-    weights += weights.T
-    return _with_self_weights(weights / max(1.0, weights.sum(axis=1).max()))  # the solver is accurate to about 1e-6
 
 
 def _edges(graph: nx.Graph | np.ndarray) -> np.ndarray:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 from typer.testing import CliRunner
 
@@ -14,7 +11,7 @@ from decent_opt.cli import app, topology
 from decent_opt.cli.doctor import host_checks, import_checks
 from decent_opt.cli.tables import in_bytes
 from decent_opt.config.method import TITLES
-from decent_opt.topology import NAMES
+from decent_opt.topology.factory import NAMES
 
 runner = CliRunner(env={"COLUMNS": "120", "NO_COLOR": "1", "TERM": "dumb"})
 
@@ -172,13 +169,10 @@ def test_topology_show_gives_the_range_of_bytes_where_workers_differ() -> None:
 
 
 @pytest.mark.parametrize("size", ["6", "100"])
-def test_topology_show_draws_a_png(tmp_path: Path, size: str) -> None:
-    pytest.importorskip("matplotlib")
-    file = tmp_path / "graph.png"
-    text = shown("base:k=2", "--size", size, "--png", str(file))
+def test_topology_show_draws_only_small_graphs(size: str) -> None:
+    text = shown("base:k=2", "--size", size)
     assert ("W of round 0" in text) == (size == "6")
     assert ("shown for up to 16 workers" in text) == (size == "100")
-    assert file.read_bytes().startswith(b"\x89PNG")
 
 
 @pytest.mark.parametrize(
@@ -191,23 +185,12 @@ def test_topology_show_draws_a_png(tmp_path: Path, size: str) -> None:
         ),
         (["ring", "-n", "4", "--bytes", "many"], "--bytes must be a positive number, optionally with kB, MB, GB or TB"),
         (["ring", "-n", "4", "--bytes", "0"], "--bytes must be a positive number"),
-        (
-            ["ring", "-n", "4", "--png", "no/such/folder/graph.png"],
-            "--png must be a writable file in an existing folder, got 'no/such/folder/graph.png': No such",
-        ),
     ],
 )
 def test_topology_show_invalid_input_is_reported(arguments: list[str], sentence: str) -> None:
     result = runner.invoke(app, ["topology", "show", *arguments])
     assert result.exit_code == 2
     assert f"decent-opt: {sentence}" in result.stderr
-
-
-def test_topology_show_says_what_a_png_needs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setitem(sys.modules, "matplotlib.figure", None)  # as if it were not installed
-    result = runner.invoke(app, ["topology", "show", "ring", "-n", "3", "--png", str(tmp_path / "graph.png")])
-    assert result.exit_code == 2
-    assert "decent-opt: --png needs matplotlib, which is not installed" in result.stderr
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from torch import nn
 
 from benchmarks.peer_loss import TIMEOUT, problem, rank_results, train
 from decent_opt import ConfigError, Decentralized, LocalAdamW, checkpoint
+from decent_opt.checkpoint.files import saved_ranks
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
 
 
@@ -116,7 +117,7 @@ def test_peer_loss_in_different_phases(tmp_path: Path) -> None:
     assert losses == others == 2  # an exact average after each, the last two count as one
     assert first[:2] == second[:2] and (first[2:], second[2:]) == ([0, 2], [1, 2])
     assert weight == same
-    assert checkpoint.saved_ranks(tmp_path / "saved") == 2  # as if there had never been more
+    assert saved_ranks(tmp_path / "saved") == 2  # as if there had never been more
 
 
 def test_minority_stops(tmp_path: Path) -> None:

@@ -26,7 +26,8 @@ from torch.nn import Parameter
 from decent_opt import PDSGDM
 from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.testing import run_ranks
-from decent_opt.topology import NAMES, make_topology
+from decent_opt.topology import make_topology
+from decent_opt.topology.factory import NAMES
 from tests.helpers.combinations import quick
 from tests.reference.matrix import PeriodicSimulator
 from tests.reference.rules import SGDM

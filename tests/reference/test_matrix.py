@@ -8,7 +8,8 @@ import torch
 from torch import Tensor
 
 from decent_opt.simulation import noisy_quadratics
-from decent_opt.topology import CyclicTopology, make_topology, spectral_gap
+from decent_opt.topology import make_topology, spectral_gap
+from decent_opt.topology.base import CyclicTopology
 from tests.reference.matrix import PeriodicSimulator
 from tests.reference.rules import SGDM, AdamW
 

@@ -11,7 +11,8 @@ import torch
 from torch import Tensor
 
 from decent_opt import ConfigError
-from decent_opt.theory import choco_gamma, choco_rate, late_gamma, stale_gamma
+from decent_opt.theory import choco_gamma, choco_rate, stale_gamma
+from decent_opt.theory.consensus import late_gamma
 from decent_opt.topology import make_topology, spectral_gap
 from tests.reference.compressed import CompressedSimulator
 from tests.reference.rules import SGDM

@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 
 from decent_opt.errors import ConfigError
-from decent_opt.topology import make_topology, rounds_to_reduce, spectral_gap
+from decent_opt.topology import make_topology, spectral_gap
 from decent_opt.topology.finite_time import base, hyper_hypercube, simple_base
+from decent_opt.topology.spectrum import rounds_to_reduce
 from tests.helpers.combinations import quick
 
 KNOWN_ROUNDS = {1: (13, 11), 2: (9, 8), 3: (7, 6), 4: (3, 3)}  # n = 100: simple Base-(k+1), Base-(k+1)

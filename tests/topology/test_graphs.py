@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from decent_opt.errors import ConfigError
-from decent_opt.topology import NAMES, make_topology
+from decent_opt.topology import make_topology
+from decent_opt.topology.factory import NAMES
 
 # A name as it must be written for a test, where the name alone is not enough.
 SPECS = [*(name for name in NAMES if name != "hierarchical"), "hierarchical:group=1"]

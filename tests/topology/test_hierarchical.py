@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from decent_opt.errors import ConfigError
-from decent_opt.topology import make_topology, permute, spectral_gap
+from decent_opt.topology import make_topology, spectral_gap
 
 
 def crossing(topology, group: int) -> list[int]:
@@ -67,29 +67,3 @@ def test_the_reason_names_the_level_that_does_not_fit():
         ConfigError, match="hierarchical cannot use outer=hypercube: outer hypercube must have a power-of-two"
     ):
         make_topology("hierarchical:group=4,outer=hypercube", 12)
-
-
-def test_permute_puts_worker_order_i_in_place_i():
-    # two hosts, ranks dealt out in turns: 0 2 4 on the first, 1 3 5 on the second
-    dealt = permute(make_topology("ring", 6), [0, 2, 4, 1, 3, 5])
-    assert dealt.peers(2, 0).send == (0, 4)
-    assert dealt.peers(4, 0).send == (1, 2)
-    host = [rank % 2 for rank in range(6)]
-    across = sum(host[k] != host[to] for k in range(6) for to in dealt.peers(k, 0).send)
-    assert across == 4  # two links, both ways
-
-
-def test_permute_keeps_the_gap_and_the_direction_of_every_round():
-    topology = make_topology("one-peer-exponential", 6)
-    order = [3, 1, 5, 0, 2, 4]
-    moved = permute(topology, order)
-    assert spectral_gap(moved) == pytest.approx(spectral_gap(topology))
-    for r in range(topology.period):
-        for place in range(6):
-            assert moved.peers(order[place], r).send == tuple(sorted(order[i] for i in topology.peers(place, r).send))
-
-
-@pytest.mark.parametrize("order", [[0, 1], [0, 1, 1], [1, 2, 3], []])
-def test_permute_wants_every_rank_once(order):
-    with pytest.raises(ConfigError, match="order must list each rank from 0 to 2 once"):
-        permute(make_topology("ring", 3), order)

@@ -9,16 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent_opt.errors import ConfigError
-from decent_opt.topology import (
-    NAMES,
-    Topology,
-    consensus_factor,
-    make_topology,
-    metropolis_hastings,
-    permute,
-    spectral_gap,
-    uniform_weights,
-)
+from decent_opt.topology import Topology, make_topology, spectral_gap
+from decent_opt.topology.factory import NAMES
+from decent_opt.topology.spectrum import consensus_factor
+from decent_opt.topology.weights import metropolis_hastings, uniform_weights
 
 POWERS_OF_TWO = {"hypercube", "one-peer-hypercube"}
 
@@ -118,7 +112,7 @@ def test_the_gap_of_a_connected_topology_is_a_number_in_0_1(topology):
 @settings(max_examples=settings.default.max_examples // 3)
 def test_gap_is_permutation_invariant(topology, generator):
     order = generator.sample(range(topology.size), topology.size)
-    moved = permute(topology, order)
+    moved = make_topology([topology.matrix(r)[np.ix_(order, order)] for r in range(topology.period)], topology.size)
     # a rounding error of 1e-16 after a period of 11 rounds: its 11th root may differ by percents, its power may not
     shrunk = [consensus_factor(t) ** t.period for t in (topology, moved)]
     assert shrunk[0] == pytest.approx(shrunk[1], abs=1e-12)

@@ -7,7 +7,8 @@ from math import ceil, cos, log, log2, pi
 import numpy as np
 import pytest
 
-from decent_opt.topology import beta, consensus_factor, make_topology, rounds_to_reduce, spectral_gap
+from decent_opt.topology import beta, make_topology, spectral_gap
+from decent_opt.topology.spectrum import consensus_factor, rounds_to_reduce
 
 # name: {n: (gap, beta, degree)}, printed to 5 and 3 digits
 TABLE = {

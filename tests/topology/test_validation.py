@@ -11,7 +11,9 @@ import pytest
 import torch
 
 from decent_opt.errors import ConfigError
-from decent_opt.topology import CyclicTopology, make_topology, metropolis_hastings, spectral_gap
+from decent_opt.topology import make_topology, spectral_gap
+from decent_opt.topology.base import CyclicTopology
+from decent_opt.topology.weights import metropolis_hastings
 
 PAIR = np.full((2, 2), 0.5)
 LAZY_SHIFT = [[0.5, 0.5, 0], [0, 0.5, 0.5], [0.5, 0, 0.5]]

@@ -3,23 +3,14 @@
 from __future__ import annotations
 
 import re
-import sys
-from math import cos, pi
 
 import networkx as nx
 import numpy as np
 import pytest
 
 from decent_opt.errors import ConfigError
-from decent_opt.topology import (
-    fastest_mixing,
-    make_topology,
-    metropolis_hastings,
-    spectral_gap,
-    uniform_weights,
-)
-
-CLAW = nx.Graph([(0, 1), (1, 2), (1, 3)])  # degrees 1, 3, 1, 1
+from decent_opt.topology import make_topology, spectral_gap
+from decent_opt.topology.weights import metropolis_hastings, uniform_weights
 
 
 def test_metropolis_hastings_is_its_formula_on_an_irregular_graph():
@@ -113,24 +104,3 @@ def test_invalid_graph_is_rejected(graph, sentence):
 def test_graph_of_another_size_is_rejected():
     with pytest.raises(ConfigError, match="must be for 8 workers, got 'custom' for 10 workers"):
         make_topology(nx.petersen_graph(), 8)
-
-
-def test_fastest_mixing_names_missing_dependency(monkeypatch):
-    monkeypatch.setitem(sys.modules, "cvxpy", None)  # as if it were not installed
-    with pytest.raises(ConfigError, match=r"fastest_mixing requires cvxpy.*metropolis_hastings"):
-        fastest_mixing(CLAW)
-
-
-def test_fastest_mixing_is_one_half_on_a_path():
-    pytest.importorskip("cvxpy")
-    topology = make_topology(fastest_mixing(nx.path_graph(8)), 8)
-    # Known: weight 1/2 on every edge, and so a gap of 1 - cos(pi/n), 3/2 of Metropolis's. Solvers stop early.
-    assert spectral_gap(topology) == pytest.approx(1 - cos(pi / 8), abs=1e-4)
-
-
-def test_fastest_mixing_beats_metropolis():
-    pytest.importorskip("cvxpy")
-    graph = nx.lollipop_graph(6, 4)
-    gaps = [spectral_gap(make_topology(weigh(graph), 10)) for weigh in (fastest_mixing, metropolis_hastings)]
-    assert gaps[0] > gaps[1]
-    assert make_topology(fastest_mixing(nx.empty_graph(1)), 1).size == 1

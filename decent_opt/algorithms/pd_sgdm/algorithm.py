@@ -30,7 +30,7 @@ from decent_opt.state.checksums import Checksums
 from decent_opt.state.param_groups import DUE, GAMMA, ROUND, STEP
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
-from decent_opt.theory import late_gamma
+from decent_opt.theory.consensus import late_gamma
 from decent_opt.topology import Peers, Topology
 
 
