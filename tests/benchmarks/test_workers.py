@@ -7,14 +7,17 @@ import torch
 
 from benchmarks import jsonl
 from benchmarks.tiny_gpt import TinyTask
-from benchmarks.workers import DDP, Case, Model, Muon, train
-from decent_opt.testing import seeded
+from benchmarks.workers import DDP, Case, Model, Muon, train, work_quantized
+from decent_opt.testing import run_ranks, seeded
 
 
 def test_the_quantized_all_reduce_follows_ddp_with_a_seventh_of_the_bits():
-    ddp, quantized = (train(Case(options, 4, 5, 0, "sgd", 0.3, 1.0), TinyTask) for options in (DDP, "allreduce:bits=4"))
-    assert quantized["loss"] == pytest.approx(ddp["loss"], rel=0.003)  # a tenth of what the five steps gain
-    assert quantized["bits"] == pytest.approx(7.07, abs=0.01)  # 1.5 messages, with many scales for narrow matrices
+    case = Case("allreduce:bits=4", 4, 5, 0, "sgd", 0.3, 1.0)
+    found = run_ranks(work_quantized, 4, "loopback", (case, TinyTask(4, 5, 0)))
+    expected = train(case._replace(options=DDP), TinyTask)
+    assert found[0]["loss"] == pytest.approx(expected["loss"], rel=0.003)  # the tolerance of the stored runs below
+    # 1.5 messages, with many scales for such narrow matrices
+    assert sum(worker["bits"] for worker in found) / 4 == pytest.approx(7.07, abs=0.01)
 
 
 @pytest.mark.long
