@@ -130,8 +130,9 @@ OPTIMIZER_UPDATES = PrivateApi(
     "sparse", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks", "Optimizer()._optimizer_step_post_hooks")}
 )
 
-SCALED_ALLREDUCE = PrivateApi(
-    "a GradScaler with the quantized all-reduce outside DDP", {"torch.amp": ("GradScaler._check_inf_per_device",)}
+END_OF_BACKWARD = PrivateApi(
+    "averaging gradients outside DDP",
+    {"torch": ("_C._current_autograd_node", "_C._current_graph_task_id", "autograd.Variable._execution_engine")},
 )
 
 LOCAL_STEPS = PrivateApi(

@@ -8,7 +8,7 @@
 
     ddp_model.register_comm_hook(GossipState(optimizer, ddp=ddp_model, algorithm="pd", period=8), gossip_hook)
 
-With `algorithm="allreduce"`, `decentralize` instead registers `quantized_hook` and leaves the rest of DDP as it is.
+By default, `decentralize` instead registers `quantized_hook` and leaves the rest of DDP as it is.
 """
 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
@@ -27,17 +27,12 @@ from torch.utils.hooks import RemovableHandle
 from decent_opt import islands
 from decent_opt._private_api import GOSSIP_HOOK
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
 from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
-from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync, is_grad_sync_disabled
-from decent_opt.integrations._internal.ddp.script_hooks import (
-    plain_scale_of,
-    register_quantized_hook,
-    warn_if_hook_is_lost,
-)
+from decent_opt.integrations._internal.ddp.integration import DDPIntegration
+from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import CombinedOptimizer, together
@@ -61,7 +56,6 @@ def decentralize(
     config: Source = None,
     hosts: Hosts | None = None,
     meet: str | None = None,
-    choose_method: bool = True,
     **options: Any,
 ) -> Decentralized: ...
 @overload
@@ -72,7 +66,6 @@ def decentralize(
     config: Source = None,
     hosts: Hosts | None = None,
     meet: str | None = None,
-    choose_method: bool = True,
     **options: Any,
 ) -> list[Decentralized]: ...
 def decentralize(
@@ -82,21 +75,17 @@ def decentralize(
     config: Source = None,
     hosts: Hosts | None = None,
     meet: str | None = None,
-    choose_method: bool = True,
     **options: Any,
 ) -> Decentralized | list[Decentralized]:
     """Replace DDP's all-reduce with a method for slow networks, and return the optimizer to step.
 
-    By default that is the 1-bit sync for Adam and its variants, and for SGD with momentum on up to 8 workers. Other
-    optimizers get the quantized all-reduce, which then runs in the optimizer's step.
-
-    With `algorithm="allreduce"` or `"blocks"`, DDP keeps averaging gradients, through `quantized_hook`, and its
-    `no_sync`, buffers and `find_unused_parameters` work as before. The gradients of a plain module are averaged in
-    the optimizer's step.
+    With `algorithm="allreduce"`, the default, and with `"sparse"` or `"blocks"`, DDP keeps averaging gradients, through
+    `quantized_hook`, and its `no_sync`, buffers and `find_unused_parameters` work as before. The gradients of a plain
+    module are averaged at the end of each backward pass outside `optimizer.no_sync()`.
 
     Args:
         model: A `DistributedDataParallel` model, which may be compiled, or a plain module, since DDP is not required.
-            Unless `hosts` or `algorithm="allreduce"` is set, DDP's gradient all-reduce, its exchange of the
+            With local steps and without `hosts`, DDP's gradient all-reduce, its exchange of the
             used-parameter map (`find_unused_parameters`) and its buffer broadcast are disabled permanently. `no_sync`
             still works but has no effect.
         optimizer: A torch optimizer for the model's parameters, or a decent-opt optimizer, which is returned as is. It
@@ -107,7 +96,7 @@ def decentralize(
         meet: For elastic training, the "host:port" of any machine in the run. If the address is this machine's own and
             no run is listening there, this machine starts the run. Defaults to the environment variable
             DECENT_OPT_MEET. See docs/elastic.md.
-        choose_method, config, options: As in `Decentralized`. `process_group` defaults to the DDP model's group, and
+        config, options: As in `Decentralized`. `process_group` defaults to the DDP model's group, and
             `timeout` to that group's timeout.
 
     Returns:
@@ -119,7 +108,6 @@ def decentralize(
     if hosts is not None and not isinstance(hosts, Hosts):
         raise ConfigError(f"hosts must be None or the result of host_groups(), got {hosts!r}.")
     inner = getattr(model, "_orig_mod", model)
-    module = inner
     if (meet := meet or os.environ.get(islands.VARIABLE)) is not None:
         if hosts is not None or not isinstance(optimizer, torch.optim.Optimizer):
             raise ConfigError("meet must be used with a single optimizer and without hosts.")
@@ -130,46 +118,26 @@ def decentralize(
                 "model must be DistributedDataParallel(model, process_group=hosts.intra_node) with hosts, so that "
                 f"gradients are averaged within each host, got {type(inner).__name__}."
             )
-        module, options["process_group"] = inner.module, hosts
-    elif isinstance(inner, DistributedDataParallel):
-        module = inner.module
-        if inner.process_group is not dist.group.WORLD:
-            options.setdefault("process_group", inner.process_group)
-    if isinstance(optimizer, Sequence):
-        wrappers = together(optimizer, model=module, config=config, choose_method=choose_method, **options)
-    elif isinstance(optimizer, Decentralized):
-        if config is not None or options.keys() - {"process_group"}:
-            given = sorted([*options, *(["config"] if config is not None else [])])
+        options["process_group"] = hosts
+    elif isinstance(inner, DistributedDataParallel) and inner.process_group is not dist.group.WORLD:
+        options.setdefault("process_group", inner.process_group)
+    group = options.pop("process_group", None)
+    if isinstance(optimizer, Decentralized):
+        if given := sorted([*options.keys() - {"default_algorithm"}, *(["config"] if config is not None else [])]):
             raise ConfigError(
                 f"Options must be passed to the optimizer's constructor if it is already decentralized, got {given}."
             )
-        wrappers = [optimizer]
-    else:
-        wrappers = [Decentralized(optimizer, model=module, config=config, choose_method=choose_method, **options)]
-    last = wrappers[-1]
-    last.monitor.report.info = engine_info.DDP
-    _take_over(inner, last, hosts)
-    if isinstance(inner, DistributedDataParallel):
-        wait_as_long_as(inner.process_group, last.rounds)
-    watch(module, last)
-    return wrappers if isinstance(optimizer, Sequence) else last
-
-
-def _take_over(model: nn.Module, optimizer: Decentralized, hosts: Hosts | None) -> None:
-    """Replace DDP's all-reduce by the quantized one, or turn it off unless it runs inside hosts."""
-    if not isinstance(model, DistributedDataParallel):
-        return
-    # A script that sets no options may rely on DDP not communicating: to skip a step on one rank, or to leave
-    # parameters unused.
-    if (worker := optimizer.allreduce_worker) is not None and not optimizer.defaulted_to_allreduce:
-        register_quantized_hook(model, worker.allreduce, worker.config, inside_hosts=hosts is not None)
-        if not is_grad_sync_disabled(model):
-            reduced = [p for p in model.module.parameters() if p.requires_grad]
-            worker.leave_averaging_to_hook(reduced, model.join if hosts is None else None)
-    elif hosts is None:
-        warn_if_hook_is_lost(model)
-        optimizer.monitor.report.plain_scale = plain_scale_of(model)
-        disable_grad_sync(model)
+        if isinstance(inner, DistributedDataParallel) or optimizer.allreduce_worker is None:
+            optimizer.move_to(DDPIntegration(inner, group, None, inside_hosts=hosts is not None))
+        optimizer.monitor.report.info = engine_info.DDP
+        return optimizer
+    integration = DDPIntegration(inner, group, options.pop("transport", None), inside_hosts=hosts is not None)
+    options = {"default_algorithm": "allreduce", **options, "config": config, "integration": integration}
+    wrappers = (
+        together(optimizer, **options) if isinstance(optimizer, Sequence) else [Decentralized(optimizer, **options)]
+    )
+    wrappers[-1].monitor.report.info = engine_info.DDP
+    return wrappers if isinstance(optimizer, Sequence) else wrappers[0]
 
 
 class GossipState:

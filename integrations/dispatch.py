@@ -53,10 +53,10 @@ def decentralize(
 ) -> Decentralized | list[Decentralized]:
     """Replace the model's gradient all-reduce with a method for slow networks, and return the optimizer to step.
 
-        optimizer = decentralize(model, optimizer, algorithm="allreduce")  # or "onebit", "pd", "cpd", "blocks"
+        optimizer = decentralize(model, optimizer)  # or algorithm="sparse", "blocks", "onebit", "pd", "cpd"
 
-    Call it on every rank, after wrapping or sharding the model. Without options, Adam and its variants get the 1-bit
-    sync, and so does SGD with momentum on up to 8 workers. Other optimizers get the quantized all-reduce.
+    Call it on every rank, after wrapping or sharding the model. The default method is the quantized
+    all-reduce, which averages the gradients before `backward()` returns. A resumed run keeps its checkpoint's method.
 
     Args:
         model: A `DistributedDataParallel` model, a model after FSDP2's `fully_shard`, or a plain module. It may be

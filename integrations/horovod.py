@@ -9,7 +9,8 @@ The quantized all-reduce keeps `hvd.DistributedOptimizer` and bit-identical repl
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
     quantize_gradients(optimizer, bits=4)
 
-`decentralize` replaces `hvd.DistributedOptimizer` and `hvd.broadcast_parameters`, and offers all algorithms:
+`decentralize` replaces `hvd.DistributedOptimizer` and `hvd.broadcast_parameters`, and offers all algorithms. Its
+default is the quantized all-reduce, at the end of each backward pass:
 
     optimizer = decentralize(model, optimizer, algorithm="pd", period=8, topology="ring")
 
@@ -94,6 +95,8 @@ def decentralize(
         )
     timeout = getattr(resolve(config, options), "timeout", 300.0)
     transport = HorovodTransport(process_set, timeout)
-    wrapper = Decentralized(optimizer, model=model, config=config, transport=transport, choose_method=True, **options)
+    wrapper = Decentralized(
+        optimizer, model=model, config=config, transport=transport, default_algorithm="allreduce", **options
+    )
     wrapper.monitor.report.info = engine_info.HOROVOD
     return wrapper

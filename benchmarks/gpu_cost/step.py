@@ -152,6 +152,7 @@ class Rank:
         self._clip: Callable[..., Tensor] = nn.utils.clip_grad_norm_
         if setup.method != "none":
             self.optimizer = self._decentralized(setup)
+        if isinstance(self.optimizer, Decentralized):
             self._clip = self.optimizer.clip_grad_norm_
 
     def step(self, number: int) -> Step:
@@ -198,9 +199,11 @@ class Rank:
         """Complete the round in flight, and end the message thread."""
         if isinstance(self.optimizer, Decentralized):
             self.optimizer.close()
+        if self._allreduce is not None:
+            self._allreduce.close()
         self._transport.close()
 
-    def _decentralized(self, setup: Setup) -> Decentralized:
+    def _decentralized(self, setup: Setup) -> torch.optim.Optimizer:
         """Wrap the optimizer as the integrations for DDP and FSDP2 do."""
         model: nn.Module = nn.ParameterList(self._parameters)
         options = {"algorithm": setup.method, "report": False, **dict(setup.options)}
@@ -214,7 +217,7 @@ class Rank:
                 bucket_bytes=bytes_of_buckets(config) // self._divisor,
             )
             self._allreduce.monitor.report.enabled = False
-            return Decentralized(self.optimizer, model=model, allreduce=self._allreduce, **options)
+            return self.optimizer  # The all-reduce adds nothing to its step.
         if setup.layout == "ddp":
             return Decentralized(self.optimizer, model=model, transport=self._transport, **options)
         model = ShardedModel(model)

@@ -39,8 +39,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.param_groups import SHARD, STEP
-from decent_opt.state.saved_options import add_missing_options
-from decent_opt.worker.allreduce import AllReduceWorker
+from decent_opt.state.saved_options import add_missing_options, saved_method
 from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
@@ -95,6 +94,9 @@ def load(
         transport.gather("has written what it writes")
         found = find(path, transport)
         saved_options = json.loads(found.about.options)
+        if isinstance(optimizer, Decentralized) and saved_options and not found.about.identical:
+            # Local steps start first, because their workers decide which parts each rank reads.
+            optimizer.resume_method(SavedMethod({}))
         with own_is_wanted():
             state = _read(path, keys, found, bare_model, optimizer, transport)
         with agreement(transport):
@@ -106,14 +108,14 @@ def load(
                 add_missing_options(state["optimizer"]["param_groups"], saved_options)
         if isinstance(optimizer, Decentralized) and found.about.identical:
             optimizer.resume_method(SavedMethod(options_to_save(saved_options)))
-        elif isinstance(optimizer, Decentralized) and STEP in state["optimizer"]["param_groups"][0]:
-            optimizer.fall_back_to_rounds()
+        elif isinstance(optimizer, Decentralized) and (saved := saved_method(state["optimizer"]["param_groups"][0])):
+            optimizer.resume_method(saved)  # Early releases saved no options.
         with agreement(transport), own_is_wanted():
             if bare_model is not None:
                 _load_model(bare_model, state["model"])
             if optimizer is not None:
                 _load_optimizer(optimizer, state["optimizer"])
-            if (worker := _allreduce_worker(optimizer)) is not None:
+            if isinstance(optimizer, Decentralized) and (worker := optimizer.allreduce_worker) is not None:
                 worker.resume_at(state.get("step", worker.steps))
             if hook is not None:
                 hook.load_state_dict(state["hook"])
@@ -229,18 +231,11 @@ def _log_reinitialized_state(found: Found, here: RankLayout) -> None:
         )
 
 
-def _allreduce_worker(optimizer: torch.optim.Optimizer | None) -> AllReduceWorker | None:
-    return optimizer.allreduce_worker if isinstance(optimizer, Decentralized) else None
-
-
 def _check_kind(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     """Raise `ConfigError` if the state is another optimizer's. A method with rounds may load a plain optimizer's."""
-    can_fall_back = isinstance(optimizer, Decentralized) and optimizer.defaulted_to_allreduce
-    if (worker := _allreduce_worker(optimizer)) is not None and not can_fall_back:
-        worker.check_loadable(state["optimizer"])
     kind = type(optimizer).__name__
     base = base_of(optimizer)
-    mixes = can_fall_back or STEP in optimizer.param_groups[0]
+    mixes = isinstance(optimizer, Decentralized) or STEP in optimizer.param_groups[0]
     saved_mixes = STEP in state["optimizer"]["param_groups"][0]
     named, own = (
         ("base", base) if "base" in state else ("kind", kind)

@@ -37,8 +37,7 @@ def own_is_wanted() -> Iterator[None]:
 def watch(model: nn.Module, optimizer: Decentralized) -> None:
     """Warn once if the model's `state_dict` is called while the replicas differ."""
     stop_watching(model)
-    if optimizer.allreduce_worker is None or optimizer.defaulted_to_allreduce:  # the latter may load another method
-        _handles[model] = model.register_state_dict_pre_hook(_Reads(optimizer))
+    _handles[model] = model.register_state_dict_pre_hook(_Reads(optimizer))
 
 
 def stop_watching(model: nn.Module) -> None:

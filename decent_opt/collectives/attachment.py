@@ -2,6 +2,7 @@
 
     attach       connects the model's ranks, and lets the engine's adapter replace the collectives
     each step    the adapter marks backward passes and exchanges, asks whether to hold gradients, and ends the step
+    resume_with  changes to the method of a checkpoint, and `resume_at` to its step
     pause        completes held gradients, and runs the framework's own collectives until `resume`
     retire       does the same for good, frees the memory, and stops counting steps
     close        also restores everything that the adapter has replaced
@@ -13,7 +14,7 @@ gradients, and how held parts are added to them. `docs/architecture.md` shows ho
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -36,6 +37,7 @@ from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.config import DecentConfig
+from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import Unsupported
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.engine_info import EngineInfo
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
 
 
 _ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the attachment lives as long as the model
+Connect = Callable[[DecentConfig, Monitor | None], QuantizedAllReduce]
 
 
 class ExchangeObserver(Protocol):
@@ -86,12 +89,14 @@ class EngineAdapter(ABC):
         exchanges_once_per_step: Whether the engine manages accumulation, so that each exchange is an optimizer step.
         checks_tensor_parallel_peers: Whether the adapter makes sure that they quantize alike.
         defers_gradients: Whether its units share their transfers once the strict steps have passed.
+        has_plain_collectives: Whether the engine's own collectives reach all ranks, so that the launcher may pause it.
     """
 
     info: EngineInfo
     exchanges_once_per_step = False
     checks_tensor_parallel_peers = False
     defers_gradients = False
+    has_plain_collectives = True
 
     @abstractmethod
     def layout(self) -> Layout:
@@ -139,6 +144,25 @@ class EngineAdapter(ABC):
         return None
 
 
+class ModuleAdapter(EngineAdapter):
+    """The adapter of a model without an engine, for which `worker/gradient_exchange.py` reports the exchanges."""
+
+    has_plain_collectives = False
+
+    def __init__(self, ranks: int, device: torch.device, info: EngineInfo) -> None:
+        self.info = info
+        self._layout = Layout([], ranks, device)  # No module, because each of its optimizers may have an attachment.
+
+    def layout(self) -> Layout:
+        return self._layout
+
+    def install(self, attachment: Attachment) -> None:
+        """There are no collectives to replace."""
+
+    def follow_exchanges(self, attachment: Attachment) -> None:
+        """The optimizer does."""
+
+
 def distinct_groups(groups: Iterable[dist.ProcessGroup]) -> list[dist.ProcessGroup]:
     """Return the first group for each set of several ranks."""
     by_ranks: dict[tuple[int, ...], dist.ProcessGroup] = {}
@@ -153,11 +177,13 @@ def attach(
     config: DecentConfig,
     monitor: Monitor | None = None,
     allreduce: QuantizedAllReduce | None = None,
+    connect: Connect | None = None,
 ) -> Attachment:
     """Compress a model's collectives, after closing its earlier attachment. Collective over the model's ranks.
 
     Args:
         allreduce: Takes the place of a new all-reduce over the layout's replicas. The caller closes it.
+        connect: Creates the all-reduce, for replicas that the layout's process group does not describe.
 
     Raises:
         ConfigError, Disagreement: On every rank, if an option is invalid or differs between ranks.
@@ -167,9 +193,9 @@ def attach(
         if (earlier := vars(module).get(_ATTRIBUTE)) is not None:
             earlier.close()
     debug("attach %s to %d ranks on %s with %s", type(adapter).__name__, layout.ranks, layout.device, config.given())
-    attachment = Attachment(adapter, layout, config, monitor, allreduce)
+    attachment = Attachment(adapter, layout, config, monitor, allreduce, connect)
     try:
-        if process.on_attach is not None:
+        if process.on_attach is not None and adapter.has_plain_collectives:
             process.on_attach(attachment)
         if attachment.is_active:
             attachment._install()
@@ -208,6 +234,7 @@ class Attachment:
         config: DecentConfig,
         monitor: Monitor | None,
         allreduce: QuantizedAllReduce | None,
+        connect: Connect | None = None,
     ) -> None:
         self.adapter = adapter
         self.config = config
@@ -222,7 +249,9 @@ class Attachment:
         self.is_retired = False
         self.is_closed = False
         self._owns_allreduce = allreduce is None
-        if allreduce is None and layout.replicas is not None:
+        if connect is not None:
+            allreduce = connect(config, monitor)
+        elif allreduce is None and layout.replicas is not None:
             allreduce = connect_replicas(layout.replicas, config, monitor)
         self._allreduce = allreduce
         self.state = _state_without_replicas(config, monitor) if allreduce is None else allreduce.state
@@ -364,6 +393,17 @@ class Attachment:
 
     # -- the lifecycle, between forward and backward passes ------------------------------------------------------
 
+    def resume_with(self, method: ResolvedMethod) -> None:
+        """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
+        self.state.resume_with(method)
+        self.config = method.config
+
+    def resume_at(self, steps: int) -> None:
+        """Continue the records, and the warm-up of `sparse`, after the steps of a checkpoint."""
+        self.state.step = steps
+        if self.state.sparse is not None:
+            self.state.sparse.resume_at(steps)
+
     def drain(self, is_draining: bool = True) -> None:
         """Make `sparse` catch up in the next exchange and step, so that a pause loses nothing. Collective."""
         if self.state.sparse is not None:
@@ -459,8 +499,9 @@ class Attachment:
         self.steps.ignores_optimizers = False
         if (sparse := self.state.sparse) is None or not self.has_collectives:
             return
+        # Threads and Horovod have no votes in the background, and `sparse` then asks over the all-reduce's transports.
         sparse.bind(
-            self._control,
+            self._control or ([] if self._allreduce is None else self._allreduce.levels),
             self.steps,
             ends_steps=ends_steps,
             has_replicas=self.state.has_replicas,

@@ -2,47 +2,60 @@
 
 from __future__ import annotations
 
-import logging
+from contextlib import suppress
 from functools import partial
 from typing import Any
+from weakref import ref
 
 import torch
 import torch.distributed as dist
 
+from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.collectives.allreduce.blocks import BlockAllReduce
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.communication import Hosts, ShardedHosts, Transport, connect
+from decent_opt.communication import Hosts, Transport
 from decent_opt.config import DecentConfig
-from decent_opt.config.method import SavedMethod, resolve_method
+from decent_opt.config.method import SavedMethod, leaves_method_open, resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.optimizer_events import follow_scalers
 from decent_opt.monitoring.process import process
-from decent_opt.optim.default_method import DefaultAllReduce, reason_for_allreduce
+from decent_opt.optim.integration import Integration
 from decent_opt.optim.wrapper import OptimizerWrapper
+from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.optimizer_state import apart_from_base
 from decent_opt.state.param_groups import ROUND, STEP
-from decent_opt.state.sharding import Transports
-from decent_opt.worker.allreduce import AllReduceWorker, connect_allreduce
+from decent_opt.worker.allreduce import AllReduceWorker
+from decent_opt.worker.backward_hooks import add_hook, remove_hooks
 from decent_opt.worker.base import BaseWorker
 from decent_opt.worker.worker import Worker
 
-logger = logging.getLogger(__name__)
+
+def initial_config(requested: DecentConfig | ConfigError, optimizer: Any, default: str) -> DecentConfig | ConfigError:
+    """Return the options with which optimizers start, which have the default method unless they name one.
+
+    An optimizer that is built for local steps, or has loaded their state, keeps them.
+    """
+    if isinstance(requested, ConfigError) or default != "allreduce" or not leaves_method_open(requested):
+        return requested
+    for one in getattr(optimizer, "joined", [optimizer]):
+        if isinstance(one, LearnsFromAverages) or any(STEP in group for group in one.param_groups):
+            return requested
+    return DecentConfig.load(requested, algorithm=default)
 
 
 class ConnectedOptimizer(OptimizerWrapper):
     """The base class of `Decentralized`, which holds its options and its connection to the other workers."""
 
     monitor: Monitor
-    _config: DecentConfig | ConfigError
+    _requested: DecentConfig | ConfigError  # the user's options
+    _config: DecentConfig | ConfigError  # those of the present method, which may be the default or a checkpoint's
     _model: torch.nn.Module | None
     _buffers: list[torch.Tensor]  # for older pickles, which store the buffers instead of the model
     _at_start: dict[str, int] | None
     _subset: bool
+    _integration: Integration
     _rounds: BaseWorker | None
-    _chooses_method: bool
-    _default: DefaultAllReduce | None
-    _steps: int  # with "allreduce", the step counter of a copy that has not connected yet
+    _steps: int  # with "allreduce", the step counter of a worker that has yet to start
     _saved_blocks: dict[str, Any] | None  # the same for the state of m/n blocks
 
     def connect(
@@ -50,143 +63,115 @@ class ConnectedOptimizer(OptimizerWrapper):
         process_group: dist.ProcessGroup | Hosts | None = None,
         model: torch.nn.Module | None = None,
         transport: Transport | None = None,
-        allreduce: QuantizedAllReduce | None = None,
     ) -> BaseWorker:
-        """Connect to the other workers. This is a collective operation.
-
-        It is called by the constructor, and on first use after unpickling.
+        """Connect a copied or unpickled optimizer to the other workers, as its first use does. Collective.
 
         Raises:
             ConfigError: If both `process_group` and `transport` are given, or if the optimizer was created with one of
                 them and neither is given. They cannot be pickled, so they must be passed again.
         """
-        process.served_optimizers.add(self)
-        if model is not None:
-            self._model = model
-        if allreduce is not None:
-            self._adopt(allreduce)
-            return self.rounds
-        if process_group is not None and transport is not None:
-            raise ConfigError(
-                "Only one of transport and process_group may be given, got both. A transport already defines its "
-                "workers."
-            )
         if self._subset and process_group is None and transport is None:
             raise ConfigError(
                 "This optimizer was constructed with a process_group or a transport. After copying or unpickling it, "
                 "call connect(process_group) or connect(transport=...)."
             )
-        timeout = getattr(self._config, "timeout", None)
-        intra_node = None
-        sharded = isinstance(process_group, ShardedHosts)
-        if isinstance(process_group, Hosts):
-            intra_node = connect(process_group.intra_node, timeout)
-            process_group = process_group.inter_node
-        self._process_group = process_group
-        self._finds_hosts = transport is None and intra_node is None
-        if transport is None:
-            transport = connect(process_group, timeout)
-        transports = Transports(transport, intra_node, sharded)
-        if self._chooses_method:
-            self._choose_method(transport.size)
-        if isinstance(self._config, DecentConfig) and not self._config.has_rounds:
-            self._start_allreduce(self._config, transports)
-        else:
-            self._start_rounds(transports)
-        return self.rounds
+        self._integration = Integration(self._model if model is None else model, process_group, transport)
+        return self._start()
 
-    def _choose_method(self, workers: int) -> None:
-        """Select the quantized all-reduce if the options name no method and the 1-bit sync does not suit this run."""
-        self._chooses_method = False
-        if isinstance(self._config, ConfigError):
+    def move_to(self, integration: Integration) -> None:
+        """Let a framework's integration take over an optimizer that was constructed for a plain module. Collective."""
+        if (worker := self.allreduce_worker) is None:
+            self.rounds  # noqa: B018 - A copy connects here.
+            integration.hand_over_to_rounds(self.wrappers)
             return
-        optimizers = getattr(self.mixed, "joined", [self.mixed])
-        if (reason := reason_for_allreduce(optimizers, self._config, workers)) is not None:
-            self._default = DefaultAllReduce(self._config, reason, frozenset(self.mixed.param_groups[0]))
-            self._config = DecentConfig.load(self._config, algorithm="allreduce")
-            self.monitor.report.reason = reason
-            self.monitor.report.is_tunable = False
-
-    def _start_allreduce(self, config: DecentConfig, transports: Transports) -> None:
-        group = self._process_group
-        make = partial(connect_allreduce, config, transports, self.monitor, group, self._finds_hosts)
-        fresh = self._at_start is None
-        self._rounds = AllReduceWorker.connect(self.mixed, config, make, transports, self._model, fresh, group)
-        self._rounds.resume_at(self._steps)
-        self._at_start = {}
-        if self._saved_blocks is not None:
-            self._load_blocks_state(self._saved_blocks)
-            self._saved_blocks = None
-
-    def _start_rounds(self, transports: Transports) -> None:
-        self._rounds = Worker(
-            self.mixed,
-            self._config,
-            transports.inter_node,
-            self.monitor,
-            buffers=self._buffers,
-            model=self._model,
-            intra_node=transports.intra_node,
-            at_start=self._at_start,
-            sharded=transports.sharded,
-        )
-        self._at_start = self._rounds.non_optimized.at_start
-
-    def _adopt(self, allreduce: QuantizedAllReduce) -> None:
-        """Step on the gradients that an integration averages with this all-reduce."""
-        if isinstance(self._config, ConfigError):
-            raise self._config
-        allreduce.monitor.sinks += self.monitor.sinks
-        self.monitor = allreduce.monitor
-        transports = Transports(allreduce.transport, allreduce.intra_node)
-        self._rounds = AllReduceWorker(self.mixed, self._config, allreduce, transports, self._model)
-        self._rounds.steps = self._steps
-
-    @property
-    def defaulted_to_allreduce(self) -> bool:
-        """Whether this run uses the quantized all-reduce although its options do not ask for it."""
-        return self._default is not None
-
-    def fall_back_to_rounds(self) -> None:
-        """Replace an all-reduce that was chosen by default with the method of earlier releases. Collective.
-
-        It is called for a saved run of that method, and when the script sets an option of rounds in `param_groups`.
-        """
-        if self._default is None:
-            return
-        self._config = self._default.requested
-        self._default = None
-        self.monitor.report.reason = None
-        if self._rounds is not None:
-            self._start_rounds(self._rounds.hand_over_transports())
+        integration.process_group = self._integration.process_group
+        integration.transport = self._integration.transport
+        integration.transports = self._integration.transports
+        self._integration = integration
+        self._steps = worker.steps
+        self._saved_blocks = self._blocks_state()
+        worker.stop()
+        self._start()
 
     def resume_method(self, saved: SavedMethod) -> None:
-        """Continue with a checkpoint's method of averaging gradients, unless the options select another. Collective."""
-        worker = self.rounds
-        requested = self._config if self._default is None else self._default.requested
-        assert isinstance(requested, DecentConfig)
-        method = resolve_method(requested, saved=saved)
-        if method.config.has_rounds or worker.elastic is not None:  # Islands need rounds.
+        """Continue with the method of a checkpoint, unless the options select another. Collective if it changes.
+
+        Between local steps and averaged gradients, the present method ends, and the integration that set the model up
+        starts the saved one. A `Worker` itself changes between the methods with local steps, when it gets their state.
+
+        Raises:
+            ConfigError: If the saved replicas differ, and the options ask for a method that keeps them identical.
+        """
+        if saved.has_rounds and not self._uses_allreduce:
             return
-        self._config = method.config
-        is_changed = not saved.matches(worker.config)
-        if isinstance(worker, AllReduceWorker):
-            worker.configure(method)
-        else:
-            self._start_allreduce(method.config, worker.hand_over_transports())
-            self._default = DefaultAllReduce(requested, method.reason, frozenset(self.mixed.param_groups[0]))
-            self.monitor.report.reason = method.reason
-        if is_changed and self._default is not None and worker.transport.rank == 0 and not worker.alone:
-            logger.warning(
-                "This run continues with the checkpoint's method, but averages gradients in the optimizer's step. If "
-                'the saved run used DDP or FSDP2, pass algorithm="%s": otherwise the resume may not be bit-exact, and '
-                "only optimizer.clip_grad_norm_ clips the mean gradient.",
-                method.name,
+        worker = self.rounds
+        requested = self._requested
+        assert isinstance(requested, DecentConfig)
+        if saved.has_rounds and not requested.has_rounds:
+            raise ConfigError(
+                'The optimizer state must come from a plain optimizer or from algorithm="allreduce", got that of a '
+                "method whose replicas differ. Resume with the options of the saved run. To switch methods afterward, "
+                "call consensus_() and load rank 0's plain_state_dict() on all ranks."
             )
+        method = resolve_method(requested, saved=saved)
+        if not saved.has_rounds and (method.config.has_rounds or worker.elastic is not None):  # Islands need rounds.
+            return
+        self._config = requested if saved.has_rounds else method.config
+        if isinstance(worker, AllReduceWorker) and not saved.has_rounds:
+            worker.attachment.resume_with(method)
+        else:
+            worker.stop()
+            self._start()
+            self.monitor.report.reason = method.reason
+
+    def _start(self) -> BaseWorker:
+        """Start the method of `_config`."""
+        process.served_optimizers.add(self)
+        remove_hooks(parameters_of(self.mixed))  # An earlier optimizer may have averaged their gradients.
+        integration = self._integration
+        if isinstance(self._config, DecentConfig) and not self._config.has_rounds:
+            worker = integration.start_allreduce(self.mixed, self._config, self.monitor, fresh=self._at_start is None)
+            self._rounds = worker
+            self._at_start = {}
+            self.monitor = worker.attachment.monitor
+            if self._steps:
+                worker.resume_at(self._steps)
+            if self._saved_blocks is not None:
+                self._load_blocks_state(self._saved_blocks)
+            self._steps = 0
+            self._saved_blocks = None
+        else:
+            integration.prepare_rounds(self.mixed)
+            transports = integration.connect(getattr(self._config, "timeout", None))
+            self._rounds = Worker(
+                self.mixed,
+                self._config,
+                transports.inter_node,
+                self.monitor,
+                buffers=self._buffers,
+                model=integration.model,
+                intra_node=transports.intra_node,
+                at_start=self._at_start,
+                sharded=transports.sharded,
+            )
+            self._at_start = self._rounds.non_optimized.at_start
+        self._model = integration.model
+        self._share_worker()
+        if not self._uses_allreduce:
+            integration.hand_over_to_rounds(self.wrappers)
+        return self._rounds
+
+    def _share_worker(self) -> None:
+        """Pass the worker and its options on to the other optimizers of the model, if there are any."""
+
+    @property
+    def wrappers(self) -> list[Any]:
+        """The optimizers that share this one's worker, in the order of their steps."""
+        return [self]
 
     @property
     def _blocks(self) -> BlockAllReduce | None:
-        return self._rounds.allreduce.blocks if isinstance(self._rounds, AllReduceWorker) else None
+        return self._rounds.attachment.state.blocks if isinstance(self._rounds, AllReduceWorker) else None
 
     def _blocks_state(self) -> dict[str, Any] | None:
         return self._saved_blocks if self._blocks is None else self._blocks.state_dict()
@@ -232,7 +217,7 @@ class ConnectedOptimizer(OptimizerWrapper):
         if self._uses_allreduce:
             own["_steps"] = self.decent_step
             own["_saved_blocks"] = self._blocks_state()
-            own["_default"] = self._default
+            own["_requested"] = self._requested
         return {"base": base, "_bare": bare, **own}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -245,13 +230,17 @@ class ConnectedOptimizer(OptimizerWrapper):
         self._subset = False
         self._steps = 0
         self._saved_blocks = None
-        self._chooses_method = False
-        self._default = None
         self.equal_at = 0  # the last step at which all replicas are known to be identical
         self.monitor = Monitor()
         follow_scalers()  # A copy connects in its first step, which a scaler may already have entered.
         super().__setstate__(state)
         self.state.update(self.__dict__.pop("_bare", {}))
+        # Up to version 0.6.0, the user's options were stored only if the all-reduce was a default, under another key.
+        default = self.__dict__.pop("_default", None)
+        self.__dict__.setdefault("_requested", self._config if default is None else default.requested)
+        if "_steps" in state:
+            for parameter in parameters_of(self.base):
+                add_hook(parameter, partial(_connect_in_backward, ref(self)))
 
     @property
     def decent_step(self) -> int:
@@ -268,3 +257,11 @@ class ConnectedOptimizer(OptimizerWrapper):
     def decent_round(self) -> int:
         """The number of completed communication rounds. With `algorithm="allreduce"`, every step counts as one."""
         return self.decent_step if self._uses_allreduce else int(self.param_groups[0][ROUND])
+
+
+def _connect_in_backward(reference: ref[ConnectedOptimizer], parameter: torch.Tensor) -> None:
+    """Connect a copy at its first gradient, so that this pass too is averaged before the script clips it."""
+    if (optimizer := reference()) is not None:
+        with suppress(ConfigError):  # The step raises it, and the script may never take one with this copy.
+            if (worker := optimizer.allreduce_worker) is not None and worker.exchange is not None:
+                worker.exchange.note_gradient(parameter)

@@ -11,32 +11,26 @@ With `algorithm="allreduce"` or `"blocks"` there are no rounds: every gradient i
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
-from torch.nn.utils import clip_grad_norm_ as torch_clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Hosts, SurvivorsTransport, Transport
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.config.method import SavedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.optim.connection import ConnectedOptimizer
-from decent_opt.state.initial_sync import (
-    check_steps_alone,
-)
+from decent_opt.optim.connection import ConnectedOptimizer, initial_config
+from decent_opt.optim.integration import Integration
+from decent_opt.state.initial_sync import check_steps_alone
 from decent_opt.state.optimizer_state import BLOCKS, for_base, restore_own_entries, without_own_entries
-from decent_opt.state.param_groups import STEP
-from decent_opt.worker.allreduce import AllReduceWorker
+from decent_opt.state.saved_options import saved_method
 from decent_opt.worker.local_step import Scaling
 
 Closure = Callable[[], Any]
-# These optimizers share work or parameters across ranks and require identical gradients.
 
 
 class Decentralized(ConnectedOptimizer):
@@ -47,8 +41,8 @@ class Decentralized(ConnectedOptimizer):
     Construction is collective: it compares the configuration across ranks and broadcasts the parameters of rank 0. With
     a single rank, the wrapper behaves exactly like the base optimizer.
 
-    With `algorithm="allreduce"` the wrapper instead averages quantized gradients once per step, in `clip_grad_norm_` or
-    else in `step`. Replicas then stay bit-identical, and `state_dict` is exactly the base optimizer's. What is said
+    With `algorithm="allreduce"` the wrapper instead averages quantized gradients at the end of each backward
+    pass. Replicas then stay bit-identical, and `state_dict` is exactly the base optimizer's. What is said
     about it below also holds for `algorithm="blocks"`, whose `state_dict` adds this rank's error feedback.
 
     With local steps, Adam's first moment contains some of its worker's own noise, so its norm differs between ranks and
@@ -67,12 +61,9 @@ class Decentralized(ConnectedOptimizer):
             they hold one replica in shards (see `integrations.fsdp`).
         transport: A connection to the other workers, for use when torch.distributed does not connect them. It keeps its
             own timeout.
-        allreduce: For integrations, a `QuantizedAllReduce` that is already attached to the model, so that gradients
-            arrive averaged. It implies its own `algorithm` and `bits`. The wrapper then only steps `base`
-            and never inspects its parameters, which may be DTensors. It does not communicate at construction, shares
-            `allreduce.monitor`, and closes `allreduce` in `close`. Calling `end_step` is up to the integration.
-        choose_method: Whether to use the quantized all-reduce where the options name no method and the 1-bit sync does
-            not suit the optimizer (`config/method.py`), as `decentralize` does.
+        integration: For `decentralize`, the framework's `Integration`, in place of `model`, `process_group` and
+            `transport`.
+        default_algorithm: For `decentralize`, the method of a new run whose options name none.
         options: The fields of `DecentConfig`, such as period, topology, warmup_steps, global_every, outer_momentum,
             momentum_sync, algorithm, bits, compressor, order, gamma, bucket_mb, timeout, sync_init and report.
 
@@ -98,8 +89,8 @@ class Decentralized(ConnectedOptimizer):
         sinks: Iterable[Callable[[RoundRecord], object]] = (),
         process_group: dist.ProcessGroup | Hosts | None = None,
         transport: Transport | None = None,
-        allreduce: QuantizedAllReduce | None = None,
-        choose_method: bool = False,
+        integration: Integration | None = None,
+        default_algorithm: str = "cpd",
         **options: Any,
     ) -> None:
         if isinstance(base, Decentralized) or not isinstance(base, torch.optim.Optimizer):
@@ -107,23 +98,13 @@ class Decentralized(ConnectedOptimizer):
                 f"base must be a torch optimizer that is not already decentralized, got {type(base).__name__}"
             )
         check_steps_alone(base)
-        if allreduce is not None and isinstance(merged := resolve(config, {}), DecentConfig):
-            config = merged  # No source may override the method that is already attached.
-        if allreduce is not None and allreduce.blocks is not None:
-            options |= allreduce.blocks.config.given()
-        elif allreduce is not None and allreduce.state.sparse is not None:
-            options |= allreduce.state.sparse.config.given()
-        elif allreduce is not None:
-            # Default values are left out, because they would override those of a checkpoint.
-            in_force = DecentConfig(bits=allreduce.bits, lossless=allreduce.lossless)
-            options.setdefault("algorithm", "allreduce")
-            options |= in_force.model_dump(include={"bits", "lossless"}, exclude_defaults=True)
-        resolved = self._resolve(config, options)
-        self.__setstate__({"base": base, "_config": resolved, "_model": model, "_at_start": None})
+        integration = integration or Integration(model, process_group, transport)
+        self.__setstate__({"base": base, "_config": self._resolve(config, options), "_at_start": None})
+        self._config = initial_config(self._requested, self.mixed, default_algorithm)
+        self._subset = not integration.can_reconnect
+        self._integration = integration
         self.monitor = Monitor(sinks)
-        self._chooses_method = choose_method
-        self._subset = process_group is not None or transport is not None or allreduce is not None
-        self.connect(process_group, transport=transport, allreduce=allreduce)
+        self._start()
 
     def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:
         """Resolve the configuration from `options`, then `config`, then `config_defaults`."""
@@ -132,7 +113,7 @@ class Decentralized(ConnectedOptimizer):
     @property
     def _step_supports_amp_scaling(self) -> bool:
         """Whether GradScaler calls `step` even on an overflow, so that a rank that overflowed still communicates."""
-        if (worker := self.allreduce_worker) is None or worker.exchange is not None:
+        if not self._uses_allreduce:
             return True
         return bool(getattr(self.base, "_step_supports_amp_scaling", False))
 
@@ -181,14 +162,13 @@ class Decentralized(ConnectedOptimizer):
         Raises:
             ConfigError: If `algorithm` is "allreduce" and the state was saved by another method.
         """
-        if any(STEP in group for group in state_dict["param_groups"]):
-            self.fall_back_to_rounds()
-        if BLOCKS in state_dict:
+        if (saved := saved_method(state_dict["param_groups"][0])) is not None:
+            self.resume_method(saved)
+        elif BLOCKS in state_dict:
             self.resume_method(SavedMethod(state_dict[BLOCKS]["options"]))
         if self.counts_steps and (BLOCKS in state_dict or self.decent_step or state_dict["state"]):
             self._load_blocks_state(state_dict.get(BLOCKS))
         if self._uses_allreduce:
-            AllReduceWorker.check_loadable(state_dict)
             self.base.load_state_dict(state_dict)
         else:
             if self._rounds is not None:
@@ -210,8 +190,6 @@ class Decentralized(ConnectedOptimizer):
         Returns:
             The result of the base optimizer's step: the closure's loss, or None.
         """
-        if self._default is not None and self._default.is_overridden(self.mixed.param_groups[0]):
-            self.fall_back_to_rounds()
         return self.rounds.run_step(self, Scaling.of(self), closure)
 
     @contextmanager
@@ -227,8 +205,16 @@ class Decentralized(ConnectedOptimizer):
         With `algorithm="allreduce"`, such a worker contributes zero gradients, as under DDP's `join`. At the end it
         takes the parameters and optimizer state of the last worker. Its learning rate scheduler does not advance.
         """
-        with self.rounds.join([self]):
+        with self.rounds.join(self.wrappers):
             yield
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Return a context manager inside which backward passes do not average their gradients, like DDP's `no_sync`.
+
+        Use it for all but the last pass of a step, so that accumulated gradients are sent once. The step averages those
+        of a plain module that are still local. Local steps never average gradients in a backward pass.
+        """
+        return nullcontext() if (worker := self.allreduce_worker) is None else worker.no_sync()
 
     def skip_step(self) -> None:
         """Count a step without applying this worker's gradient, as in `if norm > limit: optimizer.skip_step()`.
@@ -236,8 +222,8 @@ class Decentralized(ConnectedOptimizer):
         All workers must count the same steps. A worker that omits `step` instead misses a round, and the others wait
         for it. During the warm-up, the mean gradient of the other workers is still applied.
 
-        With `algorithm="allreduce"`, all workers skip the update. If a hook averages the gradients in the backward
-        pass, all of them must call this. Otherwise, as in a run that chose this method by default, one is enough.
+        With `algorithm="allreduce"`, all workers skip the update. With DDP or FSDP2, all of them must call
+        this. With a plain module, one is enough.
         """
         self.rounds.skip_step(self)
 
@@ -246,11 +232,9 @@ class Decentralized(ConnectedOptimizer):
 
         With `momentum_pull`, which is enabled by default for AdamW and for SGD with momentum, that norm is estimated
         without communication and returned. Otherwise this calls torch's function, which uses the norm of the local
-        gradient. With `algorithm="allreduce"`, it averages the gradients and clips them, and is collective. In a run
-        that chose that method by default, an infinite `max_norm` returns the local norm without communication.
+        gradient. With `algorithm="allreduce"`, it equals torch's function, but first averages any gradients that
+        `no_sync` has kept local.
         """
-        if self._default is not None and max_norm == math.inf:  # a query, which a script may make on one rank only
-            return torch_clip_grad_norm_(parameters, max_norm, *args, **kwargs)
         return self.rounds.clip_grad_norm_(parameters, max_norm, *args, **kwargs)
 
     def train(self) -> None:

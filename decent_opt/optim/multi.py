@@ -21,6 +21,7 @@ from torch import Tensor
 from decent_opt.config.method import SavedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.optim.decentralized import Decentralized
+from decent_opt.optim.integration import Integration
 
 _COPIED = (
     "A copy of an optimizer that was wrapped together with others cannot communicate. Wrap the copies of all of them: "
@@ -45,8 +46,7 @@ def together(optimizers: Sequence[torch.optim.Optimizer], **options: Any) -> lis
                 f"Each optimizer in a list must be a plain torch optimizer, got {type(optimizer).__name__}"
             )
     last = PrimaryOptimizer(optimizers, **options)
-    last.earlier = [SecondaryOptimizer(optimizer, last) for optimizer in optimizers[:-1]]
-    return [*last.earlier, last]
+    return last.wrappers
 
 
 class PrimaryOptimizer(Decentralized):
@@ -54,28 +54,24 @@ class PrimaryOptimizer(Decentralized):
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer], **options: Any) -> None:
         self._joined = CombinedOptimizer(optimizers)
-        self.earlier: list[SecondaryOptimizer] = []
+        self._earlier = [SecondaryOptimizer(optimizer, self) for optimizer in optimizers[:-1]]
         super().__init__(optimizers[-1], **options)
-
-    def fall_back_to_rounds(self) -> None:
-        """Replace the method of all optimizers. See `Decentralized.fall_back_to_rounds`."""
-        super().fall_back_to_rounds()
-        self._share_method()
 
     def resume_method(self, saved: SavedMethod) -> None:
         """Replace the method of all optimizers. See `Decentralized.resume_method`."""
         super().resume_method(saved)
-        self._share_method()
+        self._share_worker()
 
-    def _share_method(self) -> None:
-        for earlier in self.__dict__.get("earlier", ()):  # a copy has none
-            earlier.follow(self)
+    def _share_worker(self) -> None:
+        for earlier in self.wrappers[:-1]:
+            earlier._config = self._config
+            earlier._rounds = self._rounds
+            earlier.monitor = self.monitor
 
-    @contextmanager
-    def join(self) -> Iterator[None]:
-        """Return one context manager for uneven inputs that covers all optimizers. See `Decentralized.join`."""
-        with self.rounds.join([*self.earlier, self]):
-            yield
+    @property
+    def wrappers(self) -> list[Any]:
+        """All wrappers, in the given order. A copy has only itself."""
+        return [*self.__dict__.get("_earlier", ()), self]
 
     @property
     def mixed(self) -> torch.optim.Optimizer:
@@ -91,31 +87,22 @@ class SecondaryOptimizer(Decentralized):
     counts_steps: ClassVar[bool] = False
 
     def __init__(self, base: torch.optim.Optimizer, last: PrimaryOptimizer) -> None:
-        self.__setstate__({"base": base})
-        self.follow(last)
-
-    def follow(self, last: PrimaryOptimizer) -> None:
-        """Share the last optimizer's method and worker."""
-        self._config = last._config
-        self._default = last._default
-        self._rounds = last.rounds
+        self.__setstate__({"base": base, "_config": None})  # The last optimizer sets it when its worker starts.
         self._last = last
-        self.monitor = last.monitor
-
-    def fall_back_to_rounds(self) -> None:
-        """Replace the method of all optimizers. See `Decentralized.fall_back_to_rounds`."""
-        if self._default is not None:
-            self._leader.fall_back_to_rounds()
 
     def resume_method(self, saved: SavedMethod) -> None:
         """Replace the method of all optimizers. See `Decentralized.resume_method`."""
-        self._leader.resume_method(saved)
+        if self._uses_allreduce or not saved.has_rounds:  # Otherwise nothing changes, so a copy may load too.
+            self._leader.resume_method(saved)
 
-    @contextmanager
-    def join(self) -> Iterator[None]:
-        """Return the last optimizer's context manager for uneven inputs, which covers all optimizers."""
-        with self._leader.join():
-            yield
+    def move_to(self, integration: Integration) -> None:
+        """Move all optimizers. See `Decentralized.move_to`."""
+        self._leader.move_to(integration)
+
+    @property
+    def wrappers(self) -> list[Any]:
+        """All wrappers, in the given order."""
+        return self._leader.wrappers
 
     def consensus_(self) -> None:
         """Average the parameters of all optimizers. See `Decentralized.consensus_`."""

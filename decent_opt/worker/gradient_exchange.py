@@ -1,186 +1,204 @@
-"""Average the gradients of a plain module with the quantized all-reduce, once per optimizer step.
+"""Average the gradients that no framework averages, such as those of a plain module.
 
-Without DDP nothing marks the last backward pass of a step, so the gradients are averaged when they are first needed:
-in `clip_grad_norm_`, or else in `step`. Each exchange has three steps:
+As with DDP, that happens at the end of each backward pass outside `no_sync`. The optimizer's step averages what
+remains, such as gradients that the script has assigned. Each exchange has three steps:
 
-1. All-reduce a few flags per parameter, in host memory: is it selected, and does it have a dense or a sparse gradient?
+1. All-reduce a few flags in host memory: where is each rank, and which gradients does it have?
 2. Fill in zeros for the gradients that only other ranks have.
 3. Average the gradients.
 
-The flags also let a rank take part that skips its step or has run out of batches.
+The flags let a rank take part that has run fewer backward passes, skips its step, or has run out of batches.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
-from itertools import chain
+import logging
+from collections.abc import Callable, Container, Iterable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from decent_opt._compile import untraced
-from decent_opt._patching import replaced
-from decent_opt._private_api import SCALED_ALLREDUCE
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt._private_api import END_OF_BACKWARD
+from decent_opt.collectives.attachment import Attachment
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.optimizer_events import scaled_step
 from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.worker.local_step import Scaling
+from decent_opt.worker.backward_hooks import add_hook, after_backward, hook_of, remove_hooks
+
+logger = logging.getLogger(__name__)
+
+
+class _Status(NamedTuple):
+    """What a rank is doing, or after an exchange, what any rank is doing. A rank without batches sets nothing.
+
+    Attributes:
+        is_early: It has not reached the optimizer's step.
+        is_in_step: It has, and waits there for the others.
+        skips: It skips this step.
+        is_unscaled: A GradScaler has unscaled and checked its local gradients.
+    """
+
+    is_early: bool = False
+    is_in_step: bool = False
+    skips: bool = False
+    is_unscaled: bool = False
 
 
 class GradientExchange:
-    """Averages gradients, and remembers which ones were averaged in the current step.
+    """Averages gradients with an attachment's all-reduce, and ends with that attachment.
 
     Args:
         transports: together they reach all ranks: one transport, or one across hosts and one inside.
+        reduced: the parameters whose gradients DDP averages, or none for a plain module.
+        is_ddp_holding: returns whether the script is inside DDP's `no_sync`.
 
     Attributes:
-        hooked: the parameters whose gradients a hook on the model averages instead.
+        is_holding: whether backward passes leave the gradients local.
     """
 
     def __init__(
         self,
-        allreduce: QuantizedAllReduce,
+        attachment: Attachment,
         transports: Sequence[Transport],
-        optimizer: torch.optim.Optimizer,
-        model: torch.nn.Module | None,
+        reduced: Container[Tensor] = (),
+        is_ddp_holding: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._allreduce = allreduce
+        self.is_holding = False
+        self.is_plain_module = not reduced
+        self._attachment = attachment
         self._transports = transports
-        self._optimizer = optimizer
-        self._model = model
-        self.hooked: set[Tensor] = set()
-        self._averaged: set[Tensor] = set()
-        self._dropped: set[Tensor] = set()
-        self._has_sent = False
-        self._backward_hooks: list[RemovableHandle] = []
+        self._reduced = reduced
+        self._is_ddp_holding = is_ddp_holding
+        self._hooks: dict[Tensor, RemovableHandle | None] = {}  # in the same order on all ranks
+        self._local: set[Tensor] = set()  # those that a backward pass has changed since their exchange
+        self._averaged: set[Tensor] = set()  # in this step
+        self._backward_id = -1
+        self._has_warned = False
+        attachment.step_hooks.on_undo(lambda: remove_hooks(list(filter(self._owns, self._hooks))))
 
-    def own(self, parameters: Iterable[Tensor]) -> list[Tensor]:
-        """Return those of the parameters whose gradients this object averages, rather than a hook."""
-        return [p for p in parameters if self._is_ours(p)]
-
-    def _is_ours(self, parameter: Tensor) -> bool:
-        if self.hooked and (parameter in self.hooked or not parameter.requires_grad):
-            return False
-        return not is_ddp_ignored(parameter)
+    def watch(self, parameters: Iterable[Tensor]) -> None:
+        """Average the gradients of these parameters too, unless another optimizer's exchange does."""
+        for p in parameters:
+            if not (p in self._reduced or is_ddp_ignored(p) or hook_of(p)):
+                if not self._hooks:
+                    END_OF_BACKWARD.check()
+                self._hooks[p] = add_hook(p, self.note_gradient)
 
     @property
     def is_needed(self) -> bool:
-        """Whether the optimizer trains any parameter that no hook covers, such as one that was unfrozen later."""
-        return any(self._is_ours(p) for group in self._optimizer.param_groups for p in group["params"])
+        """Whether the model has no DDP, or any trained parameter that DDP does not cover."""
+        return self.is_plain_module or any(
+            p.requires_grad and hook_of(p) in (None, own) for p, own in self._hooks.items()
+        )
 
-    def is_dropped(self, parameters: Iterable[Tensor]) -> bool:
-        """Return whether some rank has skipped this step's update of these parameters."""
-        return not self._dropped.isdisjoint(parameters)
+    @untraced
+    def note_gradient(self, parameter: Tensor) -> None:
+        """Have a parameter's new gradient averaged at the end of this backward pass."""
+        self._local.add(parameter)
+        self._averaged.discard(parameter)
+        if (backward_id := torch._C._current_graph_task_id()) != self._backward_id:
+            self._backward_id = backward_id
+            after_backward(self._end_backward)
 
-    def forget(self, parameters: Iterable[Tensor] | None = None) -> None:
-        """Mark the gradients of these parameters (default: all) as local again."""
-        self._averaged.difference_update(tuple(self._averaged) if parameters is None else parameters)
-        self._dropped &= self._averaged
-        while self._backward_hooks and not self._averaged:
-            self._backward_hooks.pop().remove()
+    def average_for_clipping_(self) -> None:
+        """Average the gradients, unless the backward pass has done so. Collective."""
+        if self.is_needed and (self._local or not self._averaged):
+            self._exchange(self._local or set(self._hooks), _Status(is_early=True))
 
-    def average_for_clipping_(self, parameters: Sequence[Tensor]) -> None:
-        """Average gradients ahead of the step. Collective.
+    def complete_(self, parameters: Sequence[Tensor], skips: bool = False) -> bool:
+        """Average what remains of the gradients that a step is about to use. Collective.
+
+        Returns:
+            Whether the step takes place, which it does not if any rank skips it.
 
         Raises:
-            ConfigError: a gradient belongs neither to the optimizer nor to the model, so other ranks cannot match it.
+            ConfigError: on all ranks, if a GradScaler has decided by local gradients.
         """
-        known = set(self._parameters())
-        for p in parameters:
-            if p.grad is not None and p not in known and not is_ddp_ignored(p):
-                raise ConfigError(
-                    "parameters must belong to the optimizer or its model, got another one of shape "
-                    f"{tuple(p.shape)}. Pass the model that holds it as model=."
-                )
-        if self.is_dropped(parameters):
-            return
-        self._averaged.difference_update(parameters)  # the script may have changed them since an earlier call
-        self.average_(self.own(parameters))
-        # If the script now omits the step, or accumulates further, the next backward pass makes gradients local again.
-        leaves = (getattr(p, "whole", p) for p in parameters if p.requires_grad)  # under FSDP2, p is a local shard
-        self._backward_hooks += [leaf.register_post_accumulate_grad_hook(lambda _: self.forget()) for leaf in leaves]
-
-    def average_scaled_(self, parameters: Sequence[Tensor], scaling: Scaling) -> None:
-        """Average the pending gradients of a step, and share a GradScaler's overflow among all ranks. Collective."""
-        scaling.unscale_(parameters)
-        own = [] if self.is_dropped(parameters) else self.own(parameters)
-        pending = [p for p in own if p not in self._averaged]
-        dense = [p.grad for p in pending if p.grad is not None and not p.grad.is_sparse and p.numel()]
-        if scaling.found_inf is not None and dense:
-            # The script may have clamped the values that overflowed. A NaN reaches all ranks.
-            dense[0].masked_fill_(scaling.found_inf.to(dense[0].device) > 0, math.nan)
-        if own:
-            self.average_(own)  # after clipping this sends only the flags, which tell whether any rank skips
-        if scaling.found_inf is not None and not self.is_dropped(parameters):
-            scaling.found_inf = _check_for_overflow_again()
+        is_unscaled = scaled_step() is not None and not self._local.isdisjoint(parameters)
+        own = _Status(is_in_step=True, skips=skips, is_unscaled=is_unscaled)
+        has_waited = False
+        while (status := self._exchange(set(parameters) - self._averaged, own)).is_early:
+            has_waited = True
+        self._local.difference_update(parameters)
+        self._averaged.difference_update(parameters)
+        if status.skips:
+            return False
+        if status.is_unscaled:
+            raise ConfigError(
+                "Gradients must be averaged before a GradScaler checks them, got local ones. Run the last backward "
+                "pass of a step outside no_sync(), and on all ranks."
+            )
+        if has_waited and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "Other ranks have run more backward passes than this one, so their gradients stayed local until the "
+                "optimizer's step, also while they were clipped. Run all passes but the last inside "
+                "`with optimizer.no_sync():`."
+            )
+        return True
 
     def shadow_until_all_are_done(self) -> None:
         """Contribute zeros to the other ranks' exchanges until all ranks have called this. Collective."""
-        parameters = self._parameters()
-        active = True
-        while active:
-            for p in parameters:
+        status = _Status(is_early=True)
+        while any(status):
+            for p in self._hooks:
                 p.grad = None
-            active = self.average_([])
-            self.end_step()
+            status = self._exchange(set(), _Status())
+            if status.is_in_step:
+                self._attachment.steps.end_step()
+        self._local.clear()
+        self._averaged.clear()
+
+    def _owns(self, parameter: Tensor) -> bool:
+        return hook_of(parameter) is self._hooks[parameter]
+
+    def _end_backward(self) -> None:
+        """Reentrant checkpointing queues this several times, of which the first counts."""
+        has_ended = self._backward_id == -1
+        self._backward_id = -1
+        if not (has_ended or self.is_holding or self._is_ddp_holding()):
+            self._exchange(self._local, _Status(is_early=True))
 
     @untraced
     @torch.no_grad()
-    def average_(self, selected: Sequence[Tensor], skip: bool = False) -> bool:
-        """Average the gradients of the parameters that any rank selects, and return whether there are any. Collective.
+    def _exchange(self, selected: Container[Tensor], own: _Status) -> _Status:
+        """Average the gradients that any rank has selected, if all ranks are at the same point and none skips.
 
-        A missing gradient counts as zero if another rank has one, and stays None otherwise. Gradients that were
-        already averaged in this step are not sent again.
-
-        Args:
-            skip: drop the selected gradients on all ranks instead.
+        A missing gradient counts as zero if another rank has one, and stays None otherwise.
         """
         # 1. All-reduce the flags. They are in host memory, so reading them does not synchronize with an accelerator.
-        parameters = self._parameters()
-        own = set(selected)
-        pending = (p.grad if p in own and p not in self._averaged else None for p in parameters)
-        rows = [(p in own, _is_dense(g), _is_sparse(g), skip) for p, g in zip(parameters, pending, strict=True)]
-        flags = torch.tensor(rows, dtype=torch.float32, device="cpu")
+        parameters = list(filter(self._owns, self._hooks))
+        offered = (p.grad if p in selected else None for p in parameters)
+        kinds = [flag for gradient in offered for flag in (_is_dense(gradient), _is_sparse(gradient))]
+        flags = torch.tensor([*own, *kinds], dtype=torch.float32, device="cpu")
         for transport in self._transports:
             transport.average_([flags])
+        status = _Status(*flags[: len(own)].bool().tolist())
+        if status.skips or (status.is_early and status.is_in_step):
+            return status
 
         # 2. Fill in zeros, and give the gradients the same layout on all ranks.
         gradients = {}
-        for p, (is_selected, is_dense, is_sparse, anyone_skips) in zip(parameters, flags.tolist(), strict=True):
-            if not is_selected:
-                continue
-            self._averaged.add(p)
-            if anyone_skips:
-                self._dropped.add(p)
-            elif is_dense or is_sparse:
+        for p, (is_dense, is_sparse) in zip(parameters, flags[len(own) :].view(-1, 2).tolist(), strict=True):
+            if is_dense or is_sparse:
                 p.grad = _dense_gradient(p) if is_dense else _sparse_gradient(p)
                 gradients[p] = p.grad
+        if status.is_early:
+            self._local.clear()
+        self._averaged.update(gradients)
 
-        # 3. Average the gradients.
+        # 3. Average the gradients. With DDP, they are part of the exchange that its hook has counted.
         if gradients:
-            sparse = self._allreduce.state.sparse  # Unlike those of a hook, these gradients have been unscaled.
-            with nullcontext() if sparse is None else replaced(sparse, loss_scale=lambda: 1.0):
-                self._allreduce.average_(list(gradients.values()), list(gradients))
-            self._has_sent = True
-        return bool(flags.any())
-
-    def end_step(self) -> None:
-        """Emit one record for the gradients of all optimizers, and mark them as local again."""
-        self.forget()
-        if self._has_sent:
-            self._has_sent = False
-            self._allreduce.end_step()
-
-    def _parameters(self) -> list[Tensor]:
-        """Return every parameter that may be averaged, in the same order on all ranks."""
-        optimized = (p for group in self._optimizer.param_groups for p in group["params"])
-        others = () if self._model is None else self._model.parameters()
-        return [p for p in dict.fromkeys(chain(optimized, others)) if not is_ddp_ignored(p)]
+            if self.is_plain_module:
+                self._attachment.begin_exchange()
+            self._attachment.allreduce.average_(list(gradients.values()), list(gradients))
+            self._attachment.end_step()
+            self._attachment.end_exchange()
+        return status
 
 
 def _is_dense(gradient: Tensor | None) -> bool:
@@ -208,22 +226,3 @@ def _sparse_gradient(parameter: Tensor) -> Tensor:
     indices = torch.empty((1, 0), dtype=torch.int64, device=parameter.device)
     values = parameter.new_empty((0, *parameter.shape[1:]))
     return torch.sparse_coo_tensor(indices, values, parameter.shape, check_invariants=False)
-
-
-@untraced
-def _check_for_overflow_again() -> Tensor:
-    """Make the GradScaler that is calling `step` check the averaged gradients, and return its new overflow flag.
-
-    It has checked this rank's local gradients, and would adjust its scale by that result.
-
-    Raises:
-        ConfigError: `found_inf` was set by something other than a GradScaler.
-    """
-    SCALED_ALLREDUCE.check()
-    if (step := scaled_step()) is not None:
-        flags = list(step.scaler._check_inf_per_device(step.optimizer).values())
-        return torch.stack([flag.to(flags[0].device) for flag in flags]).amax() if flags else torch.zeros(())
-    raise ConfigError(
-        'found_inf must be set by a torch.amp.GradScaler with algorithm="allreduce" and no DDP, got another source. '
-        "Wrap the model in DistributedDataParallel."
-    )

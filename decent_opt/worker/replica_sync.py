@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import io
 import logging
-import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -16,7 +15,7 @@ from torch import Tensor, nn
 
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
-from decent_opt.config import DecentConfig, short_repr
+from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.state.buffer_rules import asked_rule, persistent_buffers
 from decent_opt.state.initial_sync import (
@@ -40,21 +39,26 @@ class ReplicaSync:
     Attributes:
         replicas: transports that together reach all ranks that hold the same tensors as this one.
         is_plain_module: whether no framework synchronizes the model.
-        syncs_buffers: whether the options ask to synchronize buffers that DDP already broadcasts.
     """
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, config: DecentConfig, layout: Transports, model: nn.Module | None
+        self,
+        optimizer: torch.optim.Optimizer,
+        config: DecentConfig,
+        layout: Transports,
+        model: nn.Module | None,
+        is_plain_module: bool,
     ) -> None:
         self.optimizer = optimizer
-        self.config = config
         self.transport = layout.inter_node
         self.copies = layout.intra_node if layout.have_copies else None
-        self.shards = layout.shards
         self.replicas = [one for one in (self.transport, self.copies) if one is not None]
+        self.alone = all(transport.size == 1 for transport in self.replicas)
         self.bucket_bytes = bytes_of_buckets(config)
-        self.is_plain_module = False
-        self.syncs_buffers = False
+        self.is_plain_module = is_plain_module and not self.alone
+        self._buffer_rules = config.buffers
+        # DDP broadcasts buffers itself, so there only the option asks for more.
+        self._syncs_buffers = not self.alone and (is_plain_module or "buffers" in config.model_fields_set)
         self._model = model
         self._has_warned = False
 
@@ -77,10 +81,7 @@ class ReplicaSync:
     def consensus_distance(self) -> float:
         """Return the workers' distance from their average, which is 0 unless the script has set different weights."""
         parameters = self._differing_parameters()
-        own = distance(self.transport, parameters, [None] * len(parameters), self.bucket_bytes) if parameters else 0.0
-        if self.shards is None:
-            return own
-        return math.hypot(*self.shards.gather(own))
+        return distance(self.transport, parameters, [None] * len(parameters), self.bucket_bytes) if parameters else 0.0
 
     @torch.no_grad()
     def average_diverged_parameters(self, step: int) -> bool:
@@ -99,18 +100,6 @@ class ReplicaSync:
             )
         self._has_warned = True
         return True
-
-    def warn_about_other_parameters(self) -> None:
-        """Warn if an optimizer that is not wrapped trains part of the model on local gradients."""
-        own = set(parameters_of(self.optimizer))
-        named = shared_parameters(parameters_of(self.optimizer), self._model).items()
-        others = {name: p for name, p in named if p.requires_grad and p not in own and mixer_of(p) is None}
-        if others and (names := differing(self.transport, others)) and self.transport.rank == 0:
-            logger.warning(
-                "The workers differ in %s, which this optimizer does not train. If another one does, pass both: "
-                "decentralize(model, [first, second]).",
-                short_repr(names),
-            )
 
     def catch_up(self, bases: Sequence[torch.optim.Optimizer], transport: Transport, step: int) -> int:
         """Take the parameters and optimizer states of the rank that has taken the most steps, and return its count."""
@@ -159,17 +148,17 @@ class ReplicaSync:
         broadcast: dict[str, Tensor] = {}
         for name, buffer in matching_buffers(self.replicas, buffers).items():
             is_statistic = name.rpartition(".")[2].startswith("running_")
-            rule = asked_rule(self.config.buffers, name) or ("average" if is_statistic else "broadcast")
+            rule = asked_rule(self._buffer_rules, name) or ("average" if is_statistic else "broadcast")
             (averaged if rule == "average" and buffer.is_floating_point() else broadcast)[name] = buffer
         self.broadcast_(broadcast)
         self._average_(list(averaged.values()))
 
     def _unsynchronized_buffers(self) -> dict[str, Tensor]:
-        """Return the buffers of a plain module. DDP broadcasts them itself, so there only the option asks for more."""
-        if self._model is None or not (self.is_plain_module or self.syncs_buffers):
+        """Return the buffers that no framework keeps equal."""
+        if self._model is None or not self._syncs_buffers:
             return {}
         named = persistent_buffers(self._model).items()
-        return {name: buffer for name, buffer in named if asked_rule(self.config.buffers, name) != "local"}
+        return {name: buffer for name, buffer in named if asked_rule(self._buffer_rules, name) != "local"}
 
 
 def _broadcast_state_(optimizer: torch.optim.Optimizer, transport: Transport, source: int, bucket_bytes: int) -> None:

@@ -202,14 +202,13 @@ class Worker:
                 if part is not None:
                     part.close()
 
-    def hand_over_transports(self) -> Transports:
-        """Stop working, and return the transports, still open, for another worker."""
+    def stop(self) -> None:
+        """Stop working, and leave the transports open for another worker."""
         self.finish_round()
         self.replica.release()
         for group in self.optimizer.param_groups:
             for key in group.keys() - param_groups.without_ours(group).keys():
                 del group[key]
-        return self.hosts.choose(None, self.algorithm.transports)
 
     # -- one optimizer step --------------------------------------------------------------------------------------
 

@@ -21,13 +21,12 @@ import torch
 from torch import nn
 from typer.testing import CliRunner
 
-from decent_opt import ConfigError, DecentConfig, Decentralized, decentralize
+from decent_opt import ConfigError, Decentralized, decentralize
 from decent_opt.cli import app
 from decent_opt.config.method import TITLES, SavedMethod
 from decent_opt.integrations import deepspeed, fsdp
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.optim.default_method import reason_for_allreduce
 from decent_opt.testing import run_ranks
 
 Options = dict[str, Any]
@@ -203,7 +202,7 @@ def wrap(entry_point: str, optimizer: str, options: Options) -> Decentralized:
 def running_method(optimizer: Decentralized) -> str:
     """Return the method by the class that runs it, because the 1-bit sync's config says "cpd"."""
     if optimizer.allreduce_worker is not None:
-        return "allreduce" if optimizer.allreduce_worker.allreduce.blocks is None else "blocks"
+        return "allreduce" if optimizer.allreduce_worker.attachment.state.blocks is None else "blocks"
     names = {"OneBitSync": "onebit", "CPDSGDMAlgorithm": "cpd", "PDSGDMAlgorithm": "pd"}
     return f"{names[type(optimizer.rounds.algorithm).__name__]}/{optimizer.param_groups[0]['decent_period']}"
 
@@ -243,8 +242,8 @@ def select_in_framework(options: Options, column: str) -> str:
         config = deepspeed._ready(deepspeed._resolved(None, {"decent_opt": options}))
     else:
         optimizer = OPTIMIZERS[column.removeprefix("FSDP2,")]([torch.ones(4)])
-        method = fsdp._gradient_method(optimizer, None, options, choose_method=True, has_one_replica=False)
-        return "local" if method is None else method.name
+        initial = fsdp._initial_config(optimizer, None, options, "allreduce")
+        return "local" if initial is None else initial.algorithm
     return "local" if config.has_rounds else config.algorithm
 
 
@@ -278,11 +277,3 @@ def test_method_of_the_frameworks_and_the_command_line() -> None:
 def test_method_of_the_trainer_and_accelerate() -> None:
     table = parse(HUGGING_FACE)
     assert observe(table, select_in_hugging_face) == table
-
-
-@pytest.mark.parametrize(
-    ("name", "workers", "uses_allreduce"), [("SGDM", 8, False), ("SGDM", 9, True), ("AdamW", 9, False)]
-)
-def test_default_depends_on_the_number_of_workers(name: str, workers: int, uses_allreduce: bool) -> None:
-    reason = reason_for_allreduce([OPTIMIZERS[name]([torch.ones(4)])], DecentConfig(), workers)
-    assert (reason is not None) == uses_allreduce

@@ -1,22 +1,26 @@
-"""Which method `decentralize` chooses without options, and that older scripts and checkpoints work with it."""
+"""`decentralize` without options: it averages gradients as DDP does, and a saved run keeps its own method."""
 
 from __future__ import annotations
 
 import copy
 import logging
+import math
 import pickle
+from contextlib import nullcontext
+from functools import partial
 from unittest import mock
 
 import pytest
 import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.checkpoint import checkpoint as recompute
 
-from decent_opt import ConfigError, DecentConfig, checkpoint
+from decent_opt import ConfigError, DecentError, Decentralized, checkpoint
 from decent_opt.integrations import fsdp
 from decent_opt.integrations.ddp import decentralize, host_groups
-from decent_opt.optim.default_method import reason_for_allreduce
 from decent_opt.testing import run_ranks
-from tests.helpers.torch_features import needs_muon
 from tests.integrations.ddp.small_ddp import batch, flat, net, train
 from tests.integrations.fsdp import small_fsdp
 from tests.optim.small_model import assert_identical
@@ -24,54 +28,8 @@ from tests.optim.small_model import assert_identical
 optim = torch.optim
 
 
-def matrix():
-    return [torch.nn.Parameter(torch.ones(2, 2))]
-
-
-def lion_like():
-    optimizer = optim.SGD(matrix())
-    return optim.Optimizer(optimizer.param_groups[0]["params"], {"lr": 0.1, "betas": (0.9, 0.99)})
-
-
-def muon_and_adam_groups():
-    return optim.Optimizer([{"params": matrix()}, {"params": matrix(), "betas": (0.9, 0.95), "eps": 1e-8}], {"lr": 1})
-
-
-@pytest.mark.parametrize(
-    ("make", "workers", "allreduce"),
-    [
-        (lambda: [optim.AdamW(matrix())], 64, False),
-        (lambda: [optim.Adam(matrix()), optim.RAdam(matrix())], 4, False),
-        (lambda: [optim.SGD(matrix(), momentum=0.9)], 8, False),
-        (lambda: [optim.SGD(matrix(), momentum=0.9)], 9, True),
-        (lambda: [optim.SGD(matrix())], 2, True),
-        pytest.param(lambda: [optim.Muon(matrix()), optim.AdamW(matrix())], 2, True, marks=needs_muon),
-        (lambda: [optim.SGD(matrix(), momentum=0.9), optim.AdamW(matrix())], 2, True),
-        (lambda: [optim.Adafactor(matrix())], 2, True),
-        (lambda: [optim.RMSprop(matrix(), momentum=0.9)], 2, True),
-        (lambda: [lion_like()], 2, True),
-        (lambda: [muon_and_adam_groups()], 2, True),
-    ],
-)
-def test_the_default_follows_the_optimizer(make, workers, allreduce):
-    assert (reason_for_allreduce(make(), DecentConfig(), workers) is not None) == allreduce
-
-
-@pytest.mark.parametrize(
-    ("options", "allreduce"),
-    [
-        ({"timeout": 5.0, "bucket_mb": 1.0, "on_peer_loss": "raise"}, True),
-        ({"period": "auto"}, False),
-        ({"on_peer_loss": "continue"}, False),
-        ({"algorithm": "onebit"}, False),
-        ({"period": 8}, False),
-        ({"warmup_steps": 3}, False),
-        ({"sync_init": False}, False),
-        ({"shard_state": True}, False),
-    ],
-)
-def test_options_that_need_rounds_keep_them(options, allreduce):
-    assert (reason_for_allreduce([optim.RMSprop(matrix())], DecentConfig(**options), 4) is not None) == allreduce
+def plain(module):
+    return module
 
 
 def start(wrap=DDP, **options):
@@ -111,51 +69,147 @@ def test_the_default_equals_the_named_all_reduce(ranks):
     assert_identical(ranks.run(default_and_named, 3))
 
 
-def older_script(rank):
-    """Do what a script may do after `decentralize`, but not under DDP's own all-reduce."""
-    model, optimizer = start()
-    model.module.skip = rank == 1  # unused parameters, without find_unused_parameters
-    before = flat(model)
-    for clips_first in (False, True):
-        if rank == 0 or clips_first:
-            model(batch(rank, 0)).square().mean().backward()
-            optimizer.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step() if rank == 0 else optimizer.skip_step()
-        optimizer.zero_grad()
-    assert torch.equal(flat(model), before)
-    with optimizer.join():
-        train(model, optimizer, rank, range(1 + 2 * rank))
-    assert not torch.equal(flat(model), before)
-    assert optimizer.consensus_distance() == 0
+class Layers(nn.Module):
+    """Its first and last layers may be recomputed in passes of their own, and some ranks may skip the middle one."""
 
-    with torch.no_grad():
-        model.module.last.bias.fill_(rank)
-    assert optimizer.consensus_distance() == pytest.approx(0.5**0.5)
-    with optimizer.averaged():
-        assert model.module.last.bias.tolist() == [0.5, 0.5]
-    assert model.module.last.bias.tolist() == [rank, rank]
-    optimizer.consensus_()
+    def __init__(self, scenario):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.middle, self.last = (nn.Linear(8, 8) for _ in range(3))
+        self.call = partial(recompute, use_reentrant=True) if scenario == "reentrant" else lambda layer, x: layer(x)
 
-    optimizer.param_groups[0]["period"] = 2
-    train(model, optimizer, rank, range(4))
-    assert (optimizer.rounds.config.algorithm, optimizer.decent_round) == ("cpd", 2)
-    optimizer.consensus_()
-    optimizer.close()
-    return flat(model)
+    def forward(self, x, skips):
+        x = self.call(self.first, x.requires_grad_()).tanh()
+        return self.call(self.last, x if skips else self.middle(x)).square().mean()
 
 
-def test_scripts_for_the_earlier_default_keep_working(ranks):
-    assert_identical(ranks.run(older_script, 2))
+def clipped_run(rank, scenario, engine):
+    """Return the gradients after each step's backward passes, and the final weights, of one script."""
+    module = Layers(scenario)
+    # DDP never reduces a parameter that was frozen when it was built, so the reference freezes it later.
+    module.middle.requires_grad_(scenario != "unfrozen" or engine == "reference")
+    model = module if engine == "module" else DDP(module, find_unused_parameters=scenario in ("unused", "unfrozen"))
+    groups = [module.first, module.middle, module.last] if scenario == "several" else [module]
+    optimizers = [optim.SGD(group.parameters(), 0.5, 0.9) for group in groups]
+    if engine != "reference":
+        optimizers = decentralize(model, optimizers, algorithm="allreduce", lossless=True)
+    no_sync = optimizers[0].no_sync if engine == "module" else model.no_sync
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024, enabled=scenario == "scaled")
+    torch.manual_seed(rank)
+    seen = []
+    for step in range(4):
+        skips = (scenario == "unused" and step != rank) or (scenario == "unfrozen" and step < 2)
+        if step == 2:
+            module.middle.requires_grad_()
+        for context in {"no_sync": [no_sync, no_sync], "accumulated": [nullcontext]}.get(scenario, []):
+            with context():
+                model(torch.randn(4, 8), skips).backward()
+        factor = math.inf if (scenario, step, rank) == ("scaled", 1, 1) else 1
+        scaler.scale(factor * model(torch.randn(4, 8), skips)).backward()
+        scaler.unscale_(optimizers[0])
+        seen.append(
+            [None if p.grad is None else p.grad.isfinite().all() and p.grad.clone() for p in module.parameters()]
+        )
+        nn.utils.clip_grad_norm_(module.parameters(), 0.05)
+        for optimizer in optimizers:
+            scaler.step(optimizer)
+            optimizer.zero_grad()
+        scaler.update()
+    if engine != "reference":
+        if scenario != "unfrozen":
+            assert len(optimizers[0].monitor.records) == (8 if scenario == "accumulated" else 4)
+        optimizers[-1].close()
+    return seen, flat(module), scaler.get_scale()
 
 
-def resumed(rank, folder):
-    saved_model, saved = start(choose_method=False)  # the default of earlier releases
+def against_plain_ddp(rank, engine):
+    for scenario in ("simple", "no_sync", "accumulated", "unused", "unfrozen", "reentrant", "several", "scaled"):
+        # The sums differ only in their order.
+        expected = clipped_run(rank, scenario, "reference")
+        actual = clipped_run(rank, scenario, engine)
+        torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-7, msg=partial("{}: {}".format, scenario))
+
+
+@pytest.mark.parametrize("engine", ["module", "ddp"])
+def test_the_script_sees_and_clips_the_mean_gradient_as_under_plain_ddp(ranks, engine):
+    ranks.run(against_plain_ddp, 2, (engine,))
+
+
+def test_ranks_with_different_numbers_of_backward_passes(caplog):
+    def work(rank, holds):
+        weight = nn.Parameter(torch.zeros(2))
+        optimizer = Decentralized(optim.SGD([weight], 1.0), algorithm="allreduce")
+        with optimizer.no_sync() if holds else nullcontext():
+            for _ in range(2 * rank):
+                weight.sum().backward()
+        if holds:
+            assert optimizer.clip_grad_norm_([weight], 10.0) == pytest.approx(2 * 2**0.5)
+        optimizer.step()
+        assert weight.tolist() == [-2, -2]
+
+    for holds in (True, False):
+        run_ranks(work, 3, "loopback", (holds,))
+        assert ("more backward passes than this one" in caplog.text) != holds
+
+
+def test_gradients_that_the_script_assigns_are_averaged_in_the_step():
+    def work(rank):
+        weight = nn.Parameter(torch.zeros(2))
+        optimizer = Decentralized(optim.SGD([weight], 1.0), algorithm="allreduce")
+        for _ in range(2):
+            (weight.grad,) = torch.autograd.grad(rank * weight.sum(), weight)
+            optimizer.step()
+        assert weight.tolist() == [-1, -1]
+
+    run_ranks(work, 2, "loopback")
+
+
+def test_a_scaler_must_not_check_local_gradients():
+    def work(rank):
+        model, optimizer = start(plain)
+        scaler = torch.amp.GradScaler("cpu")
+        with optimizer.no_sync():
+            scaler.scale(model(batch(rank, 0)).square().mean()).backward()
+        with pytest.raises(ConfigError, match="outside no_sync"):
+            scaler.step(optimizer)
+
+    run_ranks(work, 2, "loopback")
+
+
+def test_a_closed_optimizer_leaves_the_model_alone():
+    def work(rank):
+        model, optimizer = start(plain)
+        optimizer.close()
+        if rank == 0:
+            model(batch(rank, 0)).sum().backward()
+        with pytest.raises(DecentError, match="it was closed"):
+            optimizer.step()
+
+    run_ranks(work, 2, "loopback")
+
+
+def test_consensus_of_a_plain_module_whose_replicas_the_script_has_separated():
+    def work(rank):
+        model, optimizer = start(plain)
+        nn.init.constant_(model.last.bias, rank)
+        assert optimizer.consensus_distance() == pytest.approx(0.5**0.5)
+        with optimizer.averaged():
+            assert model.last.bias.tolist() == [0.5, 0.5]
+        assert model.last.bias.tolist() == [rank, rank]
+        optimizer.consensus_()
+        assert optimizer.consensus_distance() == 0
+
+    run_ranks(work, 2, "loopback")
+
+
+def resumed(rank, folder, wrap):
+    saved_model, saved = start(wrap, algorithm="onebit")
     train(saved_model, saved, rank, range(3))
     checkpoint.save(folder, model=saved_model, optimizer=saved)
     state = copy.deepcopy((saved_model.state_dict(), saved.state_dict()))
     train(saved_model, saved, rank, range(3, 6))
     for from_folder in (True, False):
-        model, optimizer = start()
+        model, optimizer = start(wrap)
         if from_folder:
             checkpoint.load(folder, model=model, optimizer=optimizer)
         else:
@@ -166,7 +220,7 @@ def resumed(rank, folder):
         optimizer.close()
     saved.close()
 
-    saved_model, several = start_two(choose_method=False)
+    saved_model, several = start_two(algorithm="cpd", period=2)
     train_all(saved_model, several, rank, range(3))
     states = copy.deepcopy([one.state_dict() for one in (saved_model, *several)])
     train_all(saved_model, several, rank, range(3, 6))
@@ -179,32 +233,54 @@ def resumed(rank, folder):
     optimizers[-1].close()
 
 
-def test_a_saved_run_keeps_its_method(ranks, tmp_path):
-    ranks.run(resumed, 2, (tmp_path / "saved",))
+@pytest.mark.parametrize("wrap", [DDP, plain])
+def test_a_saved_run_keeps_its_method(ranks, tmp_path, wrap):
+    ranks.run(resumed, 2, (tmp_path / "saved", wrap))
+
+
+def test_an_optimizer_with_local_steps_resumes_a_saved_all_reduce(ranks, tmp_path):
+    ranks.run(resumed_all_reduce, 2, (tmp_path / "saved",))
+
+
+def resumed_all_reduce(rank, folder):
+    saved_model, saved = start(plain, algorithm="blocks")
+    train(saved_model, saved, rank, range(3))
+    checkpoint.save(folder, model=saved_model, optimizer=saved)
+    train(saved_model, saved, rank, range(3, 6))
+    model = net()
+    optimizer = Decentralized(optim.RMSprop(model.parameters(), 0.01), model=model)
+    checkpoint.load(folder, model=model, optimizer=optimizer)
+    train(model, optimizer, rank, range(3, 6))
+    assert torch.equal(flat(model), flat(saved_model))
+    saved.close()
+    optimizer.close()
 
 
 def test_a_pickled_run_keeps_the_all_reduce():
     def work(rank):
-        model, optimizer = start(wrap=lambda module: module)
+        model, optimizer = start(plain)
         train(model, optimizer, rank, range(2))
         simulator, copied = pickle.loads(pickle.dumps((model, optimizer)))
         train(model, optimizer, rank, range(2, 4))
         train(simulator, copied, rank, range(2, 4))
-        assert copied.defaulted_to_allreduce
         assert torch.equal(flat(model), flat(simulator))
+        simulator, copied = pickle.loads(pickle.dumps((model, optimizer)))
+        simulator(batch(rank, 4)).sum().backward()  # It connects here.
+        return torch.cat([p.grad.flatten() for p in simulator.parameters()])
 
-    run_ranks(work, 2, backend="loopback")
+    assert_identical(run_ranks(work, 2, backend="loopback"))
 
 
-def test_an_optimizer_that_is_not_wrapped_is_reported(caplog):
+@pytest.mark.parametrize("wraps_both", [False, True])
+def test_another_optimizer_of_a_plain_module_gets_mean_gradients_too(wraps_both):
     def work(rank):
         model = net()
         wrapped = decentralize(model, optim.RMSprop(model.first.parameters()))
-        train_all(model, [wrapped, optim.SGD(model.last.parameters())], rank, range(3))
+        other = optim.SGD(model.last.parameters())
+        train_all(model, [wrapped, decentralize(model, other) if wraps_both else other], rank, range(3))
+        return flat(model)
 
-    with caplog.at_level(logging.WARNING):
-        run_ranks(work, 2, backend="loopback")
-    assert caplog.text.count("The workers differ in ['last.weight', 'last.bias']") == 1
+    assert_identical(run_ranks(work, 2, backend="loopback"))
 
 
 def test_several_optimizers_share_records_but_not_checkpoints(tmp_path):
@@ -223,11 +299,9 @@ def test_several_optimizers_share_records_but_not_checkpoints(tmp_path):
 
 def test_replicas_that_the_script_separates_are_reunited(caplog):
     def work(rank):
-        model, optimizer = start(wrap=lambda module: module)
+        model, optimizer = start(plain)
         torch.nn.init.constant_(model.last.bias, rank)
         train(model, optimizer, rank, range(100))
-        if rank == 0:  # a query is not collective
-            assert optimizer.clip_grad_norm_(model.parameters(), float("inf")) > 0
         return flat(model)
 
     with caplog.at_level(logging.WARNING):
@@ -239,8 +313,10 @@ def test_parameters_of_another_optimizer_with_local_steps_may_differ(caplog):
     def work(rank):
         model = net()
         parameters = list(model.parameters())
-        bases = [optim.RMSprop(parameters[:2]), optim.AdamW(parameters[2:])]
-        train_all(model, [decentralize(model, base) for base in bases], rank, range(100))
+        first = decentralize(model, optim.RMSprop(parameters[:2]))
+        train_all(
+            model, [first, decentralize(model, optim.AdamW(parameters[2:]), algorithm="onebit")], rank, range(100)
+        )
         return model.last.weight.detach()
 
     with caplog.at_level(logging.WARNING):
@@ -248,8 +324,14 @@ def test_parameters_of_another_optimizer_with_local_steps_may_differ(caplog):
     assert "The replicas differ" not in caplog.text
 
 
-def test_a_period_in_a_parameter_group_keeps_rounds():
-    assert reason_for_allreduce([optim.RMSprop([{"params": matrix(), "period": 4}])], DecentConfig(), 4) is None
+def test_a_period_in_a_parameter_group_names_the_missing_algorithm():
+    model, optimizer = start(plain)
+    optimizer.param_groups[0]["period"] = 4
+    message = r'param_groups\[0\]\["period"\] must be unset .* got 4. Pass algorithm='
+    with pytest.raises(ConfigError, match=message):
+        optimizer.step()
+    with pytest.raises(ConfigError, match=message):
+        decentralize(model, optim.RMSprop([{"params": model.parameters(), "period": 4}]))
 
 
 def saving_one_replica(rank):
@@ -275,8 +357,6 @@ def on_hosts(rank):
     hosts = host_groups(2)
     model, optimizer = start(wrap=lambda module: DDP(module, process_group=hosts.intra_node), hosts=hosts)
     train(model, optimizer, rank, range(3))
-    assert optimizer.defaulted_to_allreduce
-    optimizer.consensus_()
     optimizer.close()
     return flat(model)
 
@@ -289,45 +369,50 @@ def train_shards(model, optimizer, rank, steps):
     norms = []
     for step in steps:
         small_fsdp.loss_of(model, small_fsdp.rows(rank, step)).backward()
-        norms.append(optimizer.clip_grad_norm_(model.parameters(), 0.1).full_tensor().item())
+        norms.append(nn.utils.clip_grad_norm_(model.parameters(), 0.1).full_tensor().item())
         optimizer.step()
         optimizer.zero_grad()
     return norms
 
 
-def start_shards(kind, **options):
-    model, mesh = small_fsdp.sharded(hybrid=True)
+def start_shards(kind, hybrid, **options):
+    model, mesh = small_fsdp.sharded(hybrid=hybrid)
     return model, fsdp.decentralize(model, kind(model.parameters(), lr=0.01), mesh=mesh, **options)
 
 
-def on_shards(rank, folder):
-    results = []
-    for options in ({}, {"algorithm": "allreduce"}):
-        model, optimizer = start_shards(optim.SGD, **options)
-        norms = train_shards(model, optimizer, rank, range(3))
-        assert optimizer.consensus_distance() == 0
-        results.append((norms, small_fsdp.whole(model)))
-        optimizer.close()
-    torch.testing.assert_close(results[0], results[1], rtol=1e-2, atol=1e-4)  # padded shards are quantized differently
-
-    for choose_method in (True, False):
-        saved_model, saved = start_shards(optim.RMSprop, choose_method=choose_method)
-        train_shards(saved_model, saved, rank, range(2))
-        checkpoint.save(folder / str(choose_method), model=saved_model, optimizer=saved)
-        train_shards(saved_model, saved, rank, range(2, 4))
-        model, optimizer = start_shards(optim.RMSprop)
-        checkpoint.load(folder / str(choose_method), model=model, optimizer=optimizer)
-        train_shards(model, optimizer, rank, range(2, 4))
-        assert optimizer.defaulted_to_allreduce == choose_method
-        assert torch.equal(small_fsdp.whole(model), small_fsdp.whole(saved_model))
-        saved.close()
-        optimizer.close()
-
-    _, optimizer = start_shards(optim.Adafactor)  # it cannot step shards
-    assert optimizer.rounds.config.algorithm == "allreduce"
+def on_shards(rank, folder, hybrid):
+    reference, _ = small_fsdp.sharded(hybrid=True)
+    expected = train_shards(reference, optim.SGD(reference.parameters(), lr=0.01), rank, range(3))
+    model, optimizer = start_shards(optim.SGD, hybrid)
+    # Quantization changes the norm of the mean gradient by far less than the other replica's data would.
+    assert train_shards(model, optimizer, rank, range(3)) == pytest.approx(expected, rel=1e-2)
+    with pytest.raises(ConfigError, match="set_requires_all_reduce"), optimizer.no_sync():
+        pass
     optimizer.close()
-    return results[0][1]
+    result = small_fsdp.whole(model)
+
+    for algorithm in ("allreduce", "cpd", "onebit"):
+        saved_model, saved = start_shards(optim.AdamW, hybrid, algorithm=algorithm)
+        train_shards(saved_model, saved, rank, range(2))
+        checkpoint.save(folder / algorithm, model=saved_model, optimizer=saved)
+        weights, state = copy.deepcopy((saved_model.state_dict(), saved.state_dict()))
+        for entries in state["state"].values():  # as version 0.6.0 stored those of its default all-reduce
+            entries.update({name: value.to_local() for name, value in entries.items() if isinstance(value, DTensor)})
+        train_shards(saved_model, saved, rank, range(2, 4))
+        for from_folder in (True, False):
+            model, optimizer = start_shards(optim.AdamW, hybrid)
+            if from_folder:
+                checkpoint.load(folder / algorithm, model=model, optimizer=optimizer)
+            else:
+                model.load_state_dict(weights)
+                optimizer.load_state_dict(state)
+            train_shards(model, optimizer, rank, range(2, 4))
+            assert torch.equal(small_fsdp.whole(model), small_fsdp.whole(saved_model))
+            optimizer.close()
+        saved.close()
+    return result
 
 
-def test_fsdp_defaults_and_resumes_identically(ranks, tmp_path):
-    assert_identical(ranks.run(on_shards, 4, (tmp_path,)))
+@pytest.mark.parametrize("hybrid", [True, False])
+def test_fsdp_clips_the_mean_gradient_and_resumes_with_the_saved_method(ranks, tmp_path, hybrid):
+    assert_identical(ranks.run(on_shards, 4, (tmp_path, hybrid)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import pickle
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -31,14 +32,15 @@ def against_manual_loop(rank: int, clip: bool, several: bool) -> Tensor:
         return [torch.optim.AdamW(model.parameters(), 0.01)]
 
     model = make_model(rank)
-    wrappers = decentralize(model, optimizers(model), bits=3)
+    wrappers = decentralize(model, optimizers(model), algorithm="allreduce", bits=3)
     reference = make_model(0)
     plain = optimizers(reference)
     allreduce = QuantizedAllReduce(connect(), 3)
     for step in range(3):
         for one in (model, reference):
             one.zero_grad()
-            loss_of(one, rank, step).backward()
+            with wrappers[0].no_sync():
+                loss_of(one, rank, step).backward()
             loss_of(one, rank, step + 50).backward()
         allreduce.average_([p.grad for p in reference.parameters()])
         if clip:
@@ -61,16 +63,21 @@ def test_step_equals_manual_averaging(clip: bool, several: bool) -> None:
     assert_identical(on_threads(against_manual_loop, clip, several))
 
 
+def overflow(gradient: Tensor) -> Tensor:
+    gradient = gradient.clone()
+    gradient[0, 0] = math.inf
+    return gradient
+
+
 def overflow_on_one_rank(rank: int, how: str, fused: bool) -> Tensor:
     model = make_model(0)
-    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), 0.01, fused=fused), bits=4)
+    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), 0.01, fused=fused), algorithm="allreduce")
     scaler = torch.amp.GradScaler("cpu", init_scale=1024)
     for step in range(3):
         before = flat(model)
         optimizer.zero_grad()
-        scaler.scale(loss_of(model, rank, step)).backward()
-        if (step, rank) == (1, 1):
-            model[2].weight.grad[0, 0] = math.inf
+        with model[2].weight.register_hook(overflow) if (step, rank) == (1, 1) else nullcontext():
+            scaler.scale(loss_of(model, rank, step)).backward()
         if how != "step":
             scaler.unscale_(optimizer)
         if how == "clip":
@@ -109,7 +116,9 @@ def test_a_gradient_that_only_some_ranks_have_counts_as_zero_on_the_others(ranks
 
 def skipping(rank: int, closure: bool) -> Tensor:
     model = make_model(0)
-    optimizers = decentralize(model, [torch.optim.AdamW(model[i].parameters(), 0.01) for i in (0, 2)], bits=4)
+    optimizers = decentralize(
+        model, [torch.optim.AdamW(model[i].parameters(), 0.01) for i in (0, 2)], algorithm="allreduce"
+    )
     for step in range(5):
 
         def backward(step: int = step) -> Tensor:
@@ -142,7 +151,7 @@ def test_skipped_steps_keep_replicas_identical(closure: bool) -> None:
 
 def uneven(rank: int) -> Tensor:
     model = make_model(0)
-    optimizer = PDSGDM(model.parameters(), 0.1, model=model, bits=4)
+    optimizer = PDSGDM(model.parameters(), 0.1, model=model, algorithm="allreduce")
 
     def train(steps: range) -> None:
         for step in steps:
@@ -184,7 +193,7 @@ def test_lbfgs_sees_the_same_loss_on_all_ranks() -> None:
 
 def buffers(rank: int) -> None:
     model = nn.BatchNorm1d(2)
-    optimizer = decentralize(model, torch.optim.SGD(model.parameters(), 0.1), bits=4)
+    optimizer = decentralize(model, torch.optim.SGD(model.parameters(), 0.1), algorithm="allreduce")
     model.running_mean.fill_(rank)
     model.num_batches_tracked.fill_(rank + 5)
     with optimizer.averaged():
@@ -200,7 +209,7 @@ def test_consensus_equalizes_the_buffers_of_a_plain_module() -> None:
 
 def copies(rank: int) -> Tensor:
     model = make_model(rank)
-    optimizer = Decentralized(torch.optim.SGD(model[0].parameters(), 0.1, 0.9), bits=4)
+    optimizer = Decentralized(torch.optim.SGD(model[0].parameters(), 0.1, 0.9), algorithm="allreduce")
     optimizer.add_param_group({"params": list(model[2].parameters())})
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
     loss_of(model, rank, 0).backward()
@@ -220,21 +229,6 @@ def copies(rank: int) -> Tensor:
 
 def test_added_groups_schedulers_and_copies() -> None:
     assert_identical(on_threads(copies))
-
-
-def attached(rank: int) -> None:
-    x = nn.Parameter(torch.full((2,), float(rank)))
-    allreduce = QuantizedAllReduce(connect(), 2)
-    optimizer = Decentralized(torch.optim.SGD([x], 1.0), allreduce=allreduce)
-    x.grad = torch.full((2,), float(rank))
-    optimizer.step()
-    assert not x.any()  # neither the parameter nor its gradient was exchanged
-    assert optimizer.monitor is allreduce.monitor
-    assert optimizer.rounds.config.to_dict() == {"algorithm": "allreduce", "bits": 2}
-
-
-def test_with_an_attached_allreduce_the_wrapper_only_steps() -> None:
-    on_threads(attached)
 
 
 def disagree(rank: int, options: list[dict[str, Any]], match: str) -> None:
@@ -259,16 +253,16 @@ def test_ranks_that_disagree_all_raise(options: list[dict[str, Any]], match: str
 def test_features_that_need_rounds_raise_with_advice() -> None:
     model = make_model(0)
     with pytest.raises(ConfigError, match=r"torch\.optim\.AdamW"):
-        LocalAdamW(model.parameters(), bits=4)
+        LocalAdamW(model.parameters(), algorithm="allreduce")
     with pytest.raises(ConfigError, match="quantized_hook"):
-        GossipState(torch.optim.SGD(model.parameters(), 0.1), bits=4)
+        GossipState(torch.optim.SGD(model.parameters(), 0.1), algorithm="allreduce")
     with pytest.raises(ConfigError, match="with meet"):
         decentralize(model, torch.optim.SGD(model.parameters(), 0.1), bits=4, meet="127.0.0.1:1")
 
 
 def test_the_state_of_another_method_is_rejected_until_it_is_made_plain() -> None:
     other = PDSGDM(make_model(0).parameters(), 0.1)
-    optimizer = PDSGDM(make_model(0).parameters(), 0.5, bits=4)
+    optimizer = PDSGDM(make_model(0).parameters(), 0.5, algorithm="allreduce")
     with pytest.raises(ConfigError, match="plain_state_dict"):
         optimizer.load_state_dict(other.state_dict())
     optimizer.load_state_dict(other.plain_state_dict())
@@ -277,7 +271,9 @@ def test_the_state_of_another_method_is_rejected_until_it_is_made_plain() -> Non
 
 def probed_by_one_rank(rank: int) -> Tensor:
     model = make_model(0)
-    optimizers = decentralize(model, [torch.optim.AdamW(model[i].parameters(), 0.01) for i in (0, 2)], bits=4)
+    optimizers = decentralize(
+        model, [torch.optim.AdamW(model[i].parameters(), 0.01) for i in (0, 2)], algorithm="allreduce"
+    )
     if rank == 0:
         spare = copy.deepcopy(optimizers[0].base.state_dict())
         get_optimizer_state_dict(model, optimizers[0])  # steps once to create the state

@@ -591,7 +591,7 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "allreduce": allreduce(adamw, algorithm="allreduce"),
     "default_rmsprop": allreduce(rmsprop),
     "pickled_allreduce": pickled(lambda m: Decentralized(adamw(m), model=m, bits=3)),
-    "pickled_default_rmsprop": pickled(lambda m: Decentralized(rmsprop(m), model=m, choose_method=True)),
+    "pickled_default_rmsprop": pickled(lambda m: Decentralized(rmsprop(m), model=m, default_algorithm="allreduce")),
     "pickled_quantized_hook": pickled_quantized_hook,
     "saved_bits": saved_options(rmsprop, bits=2),
     "blocks": allreduce(sgd, algorithm="blocks"),

@@ -84,6 +84,7 @@ class QuantizedAllReduce:
 
     Attributes:
         state: The method and the records, which the model's sharded collectives share.
+        closes_transports: Whether `close` closes the transports, which it must not if they serve others too.
         on_close: Functions that release the model's other connections.
         timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
             side stream of its own wraps the wait for that stream in `timer.span("exposed")`.
@@ -105,7 +106,7 @@ class QuantizedAllReduce:
         self.transport = transport
         self.intra_node = intra_node if intra_node is not None and intra_node.size > 1 else None
         self.bucket_bytes = bucket_bytes
-        for level in self._levels:
+        for level in self.levels:
             with agreement(level) as fingerprint:
                 fingerprint.update(_checked_options(bits, bucket_bytes))
         if state is None:
@@ -116,6 +117,7 @@ class QuantizedAllReduce:
         self.monitor = self.state.monitor
         self.meter = self.state.meter
         self.timer = self.meter.timer
+        self.closes_transports = True
         self.on_close: list[Callable[[], None]] = []
         self._background = Background(transport)
         self._scratch = Scratch()
@@ -235,7 +237,7 @@ class QuantizedAllReduce:
         self.meter.costs.gradient_bytes += sum(part.numel for part in parts) * buffer.itemsize
         if (sparse := self._sparse) is not None:
             with self.meter.encoding():
-                due = keep_due_slices_(sparse, buffer, matrices, parameters, turn, self._levels)
+                due = keep_due_slices_(sparse, buffer, matrices, parameters, turn, self.levels)
             parts = self._partitions(due, self.bits, buffer.dtype, buffer.device)
         is_exact = self.state.is_exact
         for part in parts:
@@ -441,19 +443,19 @@ class QuantizedAllReduce:
         """Make all connections for tensors on this device. The first call is collective."""
         if device not in self._devices:
             self._devices.add(device)
-            for level in self._levels:
+            for level in self.levels:
                 connect_sends(level, device)
 
     def check_same(self, values: Mapping[str, str]) -> None:
         """Raise `Disagreement` on every rank unless all ranks make this call, with the same named values."""
-        for level in self._levels:
+        for level in self.levels:
             with agreement(level) as fingerprint:
                 fingerprint.update(values)
 
     def on_any_rank(self, flag: bool) -> bool:
         """Return the logical OR over the ranks, in one round trip between hosts. No reduction may be unfinished."""
         with self._blocking():
-            for level in self._levels:
+            for level in self.levels:
                 flags = torch.full((level.size, 1), flag, dtype=torch.uint8, device="cpu")
                 receives = {peer: flags[peer] for peer in range(level.size) if peer != level.rank}
                 send_and_receive(level, dict.fromkeys(receives, flags[level.rank]), receives)
@@ -462,7 +464,7 @@ class QuantizedAllReduce:
 
     def check_collective_access(self) -> None:
         """Raise unless all ranks access their gradients at this point."""
-        for level in self._levels:
+        for level in self.levels:
             with expecting_access(level), agreement(level) as fingerprint:
                 fingerprint["the next action of decent-opt"] = "completing gradients"
 
@@ -475,15 +477,17 @@ class QuantizedAllReduce:
         self._indices.clear()
         if self.state.sparse is not None:
             self.state.sparse.close()
-        for level in self._levels:
-            level.close()
+        if self.closes_transports:
+            for level in self.levels:
+                level.close()
         while self.on_close:
             self.on_close.pop()()
 
     # -- helpers -------------------------------------------------------------------------------------------------
 
     @property
-    def _levels(self) -> list[Transport]:
+    def levels(self) -> list[Transport]:
+        """The transports that, one after the other, reach all ranks."""
         return [self.transport] if self.intra_node is None else [self.intra_node, self.transport]
 
     @property
@@ -504,11 +508,11 @@ class QuantizedAllReduce:
             self._deferred = None
 
     def _turn(self, parameters: Sequence[Hashable]) -> Turn:
-        return WHOLE if self._sparse is None else shared_turn(self._sparse, parameters, self._levels)
+        return WHOLE if self._sparse is None else shared_turn(self._sparse, parameters, self.levels)
 
     def _compare_layout(self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device) -> None:
         """Check that all ranks have this layout and the same method. Called once per layout."""
-        for level in self._levels:
+        for level in self.levels:
             with agreement(level) as fingerprint:
                 fingerprint["method"] = self.method
                 fingerprint["gradients to average"] = _describe(matrices, dtype)
@@ -524,7 +528,7 @@ class QuantizedAllReduce:
         return [partition(chunk, bits, dtype, self.transport.size, *host) for chunk in bands]
 
     def _average_sparse(self, tensor: Tensor) -> None:
-        for level in self._levels:
+        for level in self.levels:
             # A copy, because ranks that are threads would otherwise see this rank overwrite the tensor.
             parts = level.gather(tensor.coalesce().to("cpu", copy=True))
             tensor.copy_(sum(parts[1:], parts[0]).coalesce() / level.size)

@@ -21,7 +21,15 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt._compile import untraced
 from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.collectives.attachment import (
+    Attachment,
+    Connect,
+    EngineAdapter,
+    Layout,
+    ModuleAdapter,
+    attach,
+    attachment_of,
+)
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
@@ -46,10 +54,6 @@ _CASTS = [
 ]
 
 logger = logging.getLogger(__name__)
-
-
-# DDP accepts only one hook, but a model may get a second optimizer.
-_states: WeakKeyDictionary[DistributedDataParallel, QuantizedState] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -114,11 +118,19 @@ _replaced: WeakKeyDictionary[DistributedDataParallel, Hook] = WeakKeyDictionary(
 
 
 class DDPAdapter(EngineAdapter):
-    """Runs `quantized_hook` in a model's slot. The hook ends each step itself, because it also works on its own."""
+    """Runs `quantized_hook` in a model's slot. The hook ends each step itself, because it also works on its own.
+
+    Args:
+        state: The hook's state, if the caller has connected it. Otherwise it gets the attachment's all-reduce.
+        inside_hosts: Whether DDP's process group has only the ranks of one host.
+    """
 
     info = DDP
 
-    def __init__(self, ddp: DistributedDataParallel, state: QuantizedState) -> None:
+    def __init__(
+        self, ddp: DistributedDataParallel, state: QuantizedState | None = None, inside_hosts: bool = False
+    ) -> None:
+        self.has_plain_collectives = not inside_hosts
         self._ddp: Any = ref(ddp)  # A wrapper in a cycle would keep reducing gradients after the script drops it.
         self._state = state
 
@@ -127,7 +139,8 @@ class DDPAdapter(EngineAdapter):
         return Layout([ddp], ddp.process_group.size(), ddp.device, replicas=ddp.process_group)
 
     def install(self, attachment: Attachment) -> None:
-        attachment.replacements.set(_register_slot(self._ddp(), self._state), state=self._state)
+        state = self._state or QuantizedState.around(attachment.allreduce)
+        attachment.replacements.set(_register_slot(self._ddp(), state), state=state)
 
     def follow_exchanges(self, attachment: Attachment) -> None:
         attachment.step_hooks.set(_slots[self._ddp()], attachment=attachment)
@@ -163,7 +176,7 @@ def install_hook(ddp: DistributedDataParallel, state: QuantizedState, config: De
         config: The options of the model's attachment. None if DDP's own all-reduce cannot take the hook's place,
             because it reaches only some of the ranks. The model then gets no attachment.
     """
-    if not is_installed(ddp) and (hook := hook_of(ddp)) is not None and not hook.is_mean_of(ddp):
+    if (hook := _hook_that_stays(ddp)) is not None:
         _warn_of_plain(ddp, hook, state.monitor)
         return False
     if config is None:
@@ -171,6 +184,11 @@ def install_hook(ddp: DistributedDataParallel, state: QuantizedState, config: De
     else:
         attach(DDPAdapter(ddp, state), config, allreduce=state.allreduce)
     return True
+
+
+def _hook_that_stays(ddp: DistributedDataParallel) -> Hook | None:
+    hook = None if is_installed(ddp) else hook_of(ddp)
+    return None if hook is None or hook.is_mean_of(ddp) else hook
 
 
 def _register_slot(ddp: DistributedDataParallel, state: QuantizedState) -> _Slot:
@@ -290,43 +308,48 @@ def _warn_of_plain(ddp: DistributedDataParallel, hook: Hook, monitor: Monitor) -
         )
 
 
-def register_quantized_hook(
-    ddp: DistributedDataParallel, allreduce: QuantizedAllReduce, config: DecentConfig, inside_hosts: bool = False
-) -> None:
-    """Make DDP average its gradients with this all-reduce, during the backward pass.
+def attach_to_ddp(
+    ddp: DistributedDataParallel,
+    config: DecentConfig,
+    monitor: Monitor | None = None,
+    connect: Connect | None = None,
+    inside_hosts: bool = False,
+) -> Attachment:
+    """Make DDP average its gradients with the quantized all-reduce, in place of any earlier one. Collective.
 
     Args:
-        inside_hosts: whether DDP's process group has only the ranks of one host.
+        connect: As in `attach`. By default the all-reduce is over DDP's process group.
+        inside_hosts: Whether that group has only the ranks of one host.
 
     Raises:
-        ConfigError: the model's hook can neither stay nor be replaced, or DDP cannot know which parameters other hosts
-            have used.
+        ConfigError: If the model's hook can neither stay nor be replaced, or DDP cannot know which parameters other
+            hosts have used.
     """
-    if is_grad_sync_disabled(ddp):
-        return  # it is a plain module now, so the worker averages the gradients in the step
     algorithm = config.algorithm
     if inside_hosts and (ddp.find_unused_parameters or ddp.static_graph):
         raise ConfigError(
             f'hosts must be None with algorithm="{algorithm}" and find_unused_parameters or static_graph. '
             "Build DistributedDataParallel on all ranks; hosts are then detected automatically."
         )
-    if ddp in _states and is_installed(ddp):
-        if _states[ddp].allreduce.method != allreduce.method:
-            logger.warning(
-                "A DDP model has only one hook, so all its gradients now use %s instead of %s.",
-                allreduce.method.removeprefix("hadamard:"),
-                _states[ddp].allreduce.method.removeprefix("hadamard:"),
-            )
-        _states[ddp].use(allreduce)
-    else:
-        hook = hook_of(ddp)
-        # Inside hosts, only our hook would connect them.
-        if hook is not None and (hook.is_ours or (inside_hosts and not hook.is_mean_of(ddp))):
+    connect = connect or (lambda config, monitor: QuantizedAllReduce.from_config(config, ddp.process_group, monitor))
+    if (hook := _hook_that_stays(ddp)) is not None:
+        if hook.is_ours or inside_hosts:  # Inside hosts, only our hook would connect them.
             raise ConfigError(
                 f'model must not have a communication hook with algorithm="{algorithm}", which registers its own, got '
                 f"{hook.name}. Remove the call of register_comm_hook."
             )
-        _states[ddp] = QuantizedState.around(allreduce)
-    if install_hook(ddp, _states[ddp], None if inside_hosts else config):
-        watch_ddp(ddp.module, allreduce.monitor.report)
-    allreduce.index(ddp.module.parameters())
+        attachment = attach(ModuleAdapter(ddp.process_group.size(), ddp.device, DDP), config, monitor, connect=connect)
+        _warn_of_plain(ddp, hook, attachment.monitor)
+        return attachment
+    earlier = attachment_of(ddp)
+    before = None if earlier is None else earlier.state.method
+    attachment = attach(DDPAdapter(ddp, inside_hosts=inside_hosts), config, monitor, connect=connect)
+    if before not in (None, attachment.state.method):
+        logger.warning(
+            "A DDP model has only one hook, so all its gradients now use %s instead of %s.",
+            attachment.state.method.removeprefix("hadamard:"),
+            str(before).removeprefix("hadamard:"),
+        )
+    watch_ddp(ddp.module, attachment.monitor.report)
+    attachment.allreduce.index(ddp.module.parameters())
+    return attachment

@@ -63,7 +63,7 @@ def decentralize_shards(
     mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
     others = without_layout(merge(config), mesh)
     base: torch.optim.Optimizer = optimizer.optimizer
-    inner = decentralize(model, base, mesh=mesh, choose_method=False, config=others)
+    inner = decentralize(model, base, mesh=mesh, default_algorithm="cpd", config=others)
     optimizer.optimizer = inner
     return inner
 

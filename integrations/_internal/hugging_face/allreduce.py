@@ -17,13 +17,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import Attachment, attach
+from decent_opt.collectives.attachment import Attachment, ModuleAdapter, attach
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import Unsupported
-from decent_opt.integrations._internal.ddp.script_hooks import check_reducer, register_quantized_hook
+from decent_opt.integrations._internal.ddp.script_hooks import attach_to_ddp, check_reducer
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from decent_opt.integrations._internal.hugging_face.layout import (
@@ -33,6 +33,7 @@ from decent_opt.integrations._internal.hugging_face.layout import (
     is_fsdp1,
     keeps_sharding,
 )
+from decent_opt.monitoring.engine_info import DDP
 from decent_opt.monitoring.process import is_decentralized, process
 from decent_opt.state.initial_sync import (
     check_steps_alone,
@@ -52,9 +53,6 @@ _ATTRIBUTE = "_decent_model"  # of the plain optimizer. Copies and pickles of an
 class AttachedModel:
     """What the Trainer and Accelerate keep for a model whose gradients are averaged.
 
-    Args:
-        exchange: The attachment of an FSDP model, or the all-reduce of DDP's hook.
-
     Attributes:
         config: The options in force.
         requested: The user's options. The launcher sets them, because `config` includes its default.
@@ -65,17 +63,14 @@ class AttachedModel:
         model: nn.Module,
         optimizers: Sequence[Any],
         config: DecentConfig,
-        exchange: Attachment | QuantizedAllReduce,
+        attachment: Attachment,
     ) -> None:
         self.config = config
         self.requested = config
-        self.state = exchange.state
+        self.state = attachment.state
         self._model = model
         self._optimizers = optimizers
-        self._exchange = exchange
-        self._reduced = [
-            p for p in model.parameters() if p.requires_grad and isinstance(model, DistributedDataParallel)
-        ]
+        self._attachment = attachment
         self._steps = 0
         self._wrappers: list[Any] = list(filter(is_decentralized, optimizers))
         if not self._wrappers:  # The user's own wrapper counts its steps.
@@ -87,31 +82,24 @@ class AttachedModel:
     def configure(self, method: ResolvedMethod) -> None:
         """Continue with the method of a checkpoint."""
         self.config = method.config
-        self.state.resume_with(method)
-        if self._wrappers:
-            self._wrappers[-1].rounds.config = method.config
+        self._attachment.resume_with(method)
 
     def resume_at(self, steps: int) -> None:
         """Continue counting steps, also in the records, from this number."""
-        self.state.step = steps
-        if self.state.sparse is not None:
-            self.state.sparse.resume_at(steps)
+        self._attachment.resume_at(steps)
         self._set_steps(steps)
 
     def wrapper_of(self, optimizer: Optimizer) -> Decentralized:
         """Return an optimizer's wrapper. This does not communicate, so one rank may ask alone."""
+        from decent_opt.optim.integration import AttachedIntegration
         from decent_opt.optim.multi import together
 
         if not self._wrappers:
             ddp = self._model if isinstance(self._model, DistributedDataParallel) else None
             model = self._model if ddp is None else ddp.module
-            allreduce = self._exchange.allreduce if isinstance(self._exchange, Attachment) else self._exchange
-            self._wrappers = together(self._optimizers, model=model, allreduce=allreduce, config=self.config)
+            integration = AttachedIntegration(model, self._attachment, ddp)
+            self._wrappers = together(self._optimizers, integration=integration, config=self.config)
             self._set_steps(self._steps)
-            if ddp is not None and allreduce.size > 1:  # The optimizer may have parameters outside the model.
-                worker: Any = self._wrappers[-1].rounds
-                worker.start_averaging()
-                worker.leave_averaging_to_hook(self._reduced, ddp.join)
         wrapper: Decentralized = self._wrappers[self._optimizers.index(optimizer)]
         return wrapper
 
@@ -141,13 +129,12 @@ def attach_allreduce(
         check_reducer(inner)
     for optimizer in optimizers:
         check_steps_alone(optimizer)
-    exchange: Attachment | QuantizedAllReduce
     if is_fsdp1(accelerator):
-        exchange = attach(FSDP1Adapter(model), config)
+        attachment = attach(FSDP1Adapter(model), config)
     elif keeps_sharding(accelerator) and has_own_parallelism(accelerator, model) and not is_ddp:
-        exchange = _attach_to_own_mesh(inner, config)
+        attachment = _attach_to_own_mesh(inner, config)
     elif accelerator.distributed_type == DistributedType.FSDP:
-        exchange = _attach_to_fsdp2(accelerator, inner, optimizers, config)
+        attachment = _attach_to_fsdp2(accelerator, inner, optimizers, config)
     elif accelerator.num_processes > 1 and not is_ddp:
         raise Unsupported(
             f'model must be wrapped in DistributedDataParallel with algorithm="{config.algorithm}", got '
@@ -159,10 +146,13 @@ def attach_allreduce(
 
         wrapper: Any = ddp.decentralize(model, optimizers[0] if len(optimizers) == 1 else optimizers)
         config = wrapper.rounds.config
-        exchange = wrapper.rounds.allreduce
-    else:
-        exchange = _attach_to_ddp(inner, optimizers, config) if is_ddp else QuantizedAllReduce.from_config(config)
-    return AttachedModel(inner, optimizers, config, exchange)
+        attachment = wrapper.rounds.attachment
+    elif is_ddp:
+        attachment = _attach_to_ddp(inner, optimizers, config)
+    else:  # a single process
+        adapter = ModuleAdapter(1, accelerator.device, DDP)
+        attachment = attach(adapter, config, connect=lambda *_: QuantizedAllReduce.from_config(config))
+    return AttachedModel(inner, optimizers, config, attachment)
 
 
 def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
@@ -178,18 +168,16 @@ def wrapper_of(optimizer: Optimizer) -> Decentralized | None:
     return None if attached is None else attached.wrapper_of(optimizer)
 
 
-def _attach_to_ddp(
-    ddp: DistributedDataParallel, optimizers: Sequence[Optimizer], config: DecentConfig
-) -> QuantizedAllReduce:
-    allreduce = QuantizedAllReduce.from_config(config, ddp.process_group)
+def _attach_to_ddp(ddp: DistributedDataParallel, optimizers: Sequence[Optimizer], config: DecentConfig) -> Attachment:
+    attachment = attach_to_ddp(ddp, config)
+    allreduce = attachment.allreduce
     ranks = connect(ddp.process_group, config.explicit_timeout or time_limit(ddp.process_group), cpu_only=True)
     with closing(ranks), agreement(ranks, PIPELINE_HINT) as fingerprint:
         fingerprint.update(replica_fingerprint(optimizers, config, ddp.module, fresh=True))
     if config.sync_init and allreduce.size > 1:
         replicas = list(filter(None, [allreduce.transport, allreduce.intra_node]))
         take_values_of_rank_0(replicas, parameters_of(*optimizers), ddp.module, bytes_of_buckets(config))
-    register_quantized_hook(ddp, allreduce, config)
-    return allreduce
+    return attachment
 
 
 # Both import on demand, because other runs must not depend on the private classes of FSDP2.

@@ -45,12 +45,12 @@ class Workers:
         self.hosts, options = choose_hosts(model, base, size)
         self._guard: DriftGuard | None = None
         if self.hosts is None:
-            self.optimizer: Decentralized = decentralize(model, base, choose_method=False, config=config, **options)
+            self.optimizer: Decentralized = decentralize(model, base, default_algorithm="cpd", config=config, **options)
             if self.optimizer is not base:
                 suggest_hosts(model, self.optimizer.local_worker)
         else:
             self.optimizer = decentralize(
-                bare(model), base, choose_method=False, config=config, process_group=self.hosts
+                bare(model), base, default_algorithm="cpd", config=config, process_group=self.hosts
             )
             self.optimizer.join = lambda: refuse(size, JOIN)  # type: ignore[method-assign]
             self.optimizer.register_step_pre_hook(lambda *_: self._guard.before_step() if self._guard else None)

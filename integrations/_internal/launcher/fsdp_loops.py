@@ -137,9 +137,9 @@ class ShardedLoop(Loop):
         config = without_layout(merge(), mesh)
         with torch.no_grad():
             if len(bases) == 1:
-                wrappers = [decentralize(model, bases[0], choose_method=False, config=config)]
+                wrappers = [decentralize(model, bases[0], default_algorithm="cpd", config=config)]
             else:
-                wrappers = decentralize(model, bases, choose_method=False, config=config)
+                wrappers = decentralize(model, bases, default_algorithm="cpd", config=config)
         self._wrappers = dict(zip(self.members, wrappers, strict=True))
         self.rounds = wrappers[-1].local_worker
         vars(wrappers[-1])["counts_steps"] = False  # The script may step the members in any order.

@@ -515,7 +515,7 @@ def warnings_under_a_command(rank: int) -> tuple[int, set[str]]:
         export_layers([Layer(Priority.COMMAND, "--config", '{"bits": 2}')])
         os.environ["DECENT_OPT_CONFIG"] = "onebit"
         optimizer = decentralize(model, torch.optim.AdamW(model.parameters()))
-    bits = optimizer.rounds.allreduce.bits
+    bits = optimizer.rounds.attachment.allreduce.bits
     optimizer.close()
     return bits, {call.args[0] for call in warn.call_args_list}
 

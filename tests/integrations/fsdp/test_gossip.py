@@ -536,7 +536,7 @@ def test_table_lists_unsupported_setups_and_alternatives(ranks: RankPool) -> Non
 
 
 def test_optimizer_of_another_kind_warns(caplog: pytest.LogCaptureFixture) -> None:
-    from decent_opt.integrations.fsdp import check_optimizer
+    from decent_opt.integrations._internal.fsdp.integration import check_optimizer
 
     class Lion(torch.optim.SGD):
         pass
