@@ -1,4 +1,4 @@
-"""The task of `workers.py --model tiny`: a GPT with 58 thousand parameters, which is cheap enough for 64 workers."""
+"""The task of `workers.py --model tiny`: a GPT with 58 thousand parameters, on 16 tokens of context."""
 
 from __future__ import annotations
 
