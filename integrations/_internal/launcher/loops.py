@@ -25,6 +25,7 @@ from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
+from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
 from decent_opt.integrations._internal.launcher.averaging import (
     average_before,
     patch_averaging_points,
@@ -35,7 +36,7 @@ from decent_opt.integrations._internal.launcher.scalars import patch_scalars, wi
 from decent_opt.integrations._internal.launcher.skips import follow_skips, patch_skips
 from decent_opt.integrations._internal.launcher.stages import Loop, choose_members
 from decent_opt.integrations._internal.launcher_state import script
-from decent_opt.integrations.ddp import GossipState, disable_grad_sync, gossip_hook
+from decent_opt.integrations.ddp import GossipState, gossip_hook
 from decent_opt.monitoring.optimizer_events import Order, is_container, subscribe
 from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.optim.multi import CombinedOptimizer
