@@ -103,7 +103,7 @@ def trained(method: str, model: nn.Module, hosts: Hosts) -> tuple[nn.Module, Any
     if method == "common, hosts":
         inside = DistributedDataParallel(model, process_group=hosts.intra_node)
         return inside, decentralize(inside, optimizer, hosts=hosts, **COMMON), 1
-    return model, decentralize(model, optimizer, **(COMMON if method == "common" else {})), 1
+    return model, decentralize(model, optimizer, **(COMMON if method == "common" else {"algorithm": "onebit"})), 1
 
 
 def measure(cell: Cell, wanted: list[str], seconds: float) -> Iterator[jsonl.Row]:

@@ -104,6 +104,8 @@ class Decentralized(ConnectedOptimizer):
         self._subset = not integration.can_reconnect
         self._integration = integration
         self.monitor = Monitor(sinks)
+        if self._config is not self._requested:
+            self.monitor.report.reason = "it is the default"
         self._start()
 
     def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:

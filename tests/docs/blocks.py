@@ -49,7 +49,7 @@ def stand_ins(rank: int, text: str) -> dict[str, Any]:
     ddp_model = DistributedDataParallel(model)
     optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     if re.search(r"optimizer\.(averaged|join)|checkpoint\.", text) and "decentralize(" not in text:
-        optimizer = decentralize(ddp_model, optimizer)
+        optimizer = decentralize(ddp_model, optimizer, algorithm="onebit")
     parameters = list(model.parameters())
     return {
         "torch": torch, "DistributedDataParallel": DistributedDataParallel, "decentralize": decentralize,

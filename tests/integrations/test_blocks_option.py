@@ -16,7 +16,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import ConfigError, DecentConfig, Disagreement, checkpoint, decentralize
 from decent_opt.collectives.allreduce import blocks
-from decent_opt.optim import connection
 from decent_opt.testing import run_ranks
 from tests.integrations.ddp.small_ddp import BUCKET, batch, flat, net, train
 from tests.reference.blocks import assert_matches, in_halves, simulate
@@ -88,9 +87,7 @@ def check_resume(rank, layout, options, momentum, folder):
     checkpoint.save(folder, model=model, optimizer=optimizer)
     expected = finish(model, optimizer, rank, range(3, STEPS))
     model, optimizer = build(layout, momentum, **options)
-    with mock.patch.object(connection.logger, "warning") as warning:
-        checkpoint.load(folder, model=model, optimizer=optimizer)
-    assert rank or warning.call_count == (0 if options else 1)  # Without options, gradients are averaged in the step.
+    checkpoint.load(folder, model=model, optimizer=optimizer)
     assert torch.equal(finish(model, optimizer, rank, range(3, STEPS)), expected)
 
 

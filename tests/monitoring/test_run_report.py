@@ -445,7 +445,7 @@ def accumulated(rank: int, kind: str) -> str:
         ("DDP", "4 steps", 4),
         pytest.param("compiled", "4 steps", 4, marks=pytest.mark.long),
         pytest.param("one graph", "4 steps", 4, marks=pytest.mark.long),
-        ("plain module", "4 steps", 2),
+        ("plain module", "4 steps", 4),
         ("no steps", "8 gradient exchanges", 4),
     ],
 )
@@ -530,9 +530,14 @@ def report_text(
 @pytest.mark.parametrize(
     ("kind", "options", "start", "bits"),
     [
-        ("AdamW", {}, "1-bit sync, chosen because it is the default for AdamW", "1.1 bits"),
-        ("resumed", {}, "1-bit sync, chosen because the resumed run was saved with it", "1.1 bits"),
-        ("Adagrad", {}, "quantized all-reduce, chosen because the 1-bit sync does not suit Adagrad", "4 bits"),
+        ("AdamW", {"algorithm": "onebit"}, "1-bit sync", "1.1 bits"),
+        (
+            "resumed",
+            {"algorithm": "onebit"},
+            "1-bit sync, chosen because the resumed run was saved with it",
+            "1.1 bits",
+        ),
+        ("Adagrad", {}, "quantized all-reduce, chosen because it is the default", "4 bits"),
         ("AdamW", {"bits": 2}, "quantized all-reduce", "2 bits"),
         ("hook", {"bits": 3}, "quantized all-reduce", "3 bits"),
         ("AdamW", {"algorithm": "pd", "period": 4}, "PD-SGDM", "8 bits"),
@@ -551,8 +556,8 @@ def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], sta
     ("saved", "resumed", "start"),
     [
         ({"algorithm": "cpd", "period": 2}, {}, "CPD-SGDM, chosen because the resumed run was saved with it"),
-        ({}, {"period": 4}, "PD-SGDM"),
-        ({}, {"compressor": "int8"}, "CPD-SGDM"),
+        ({"algorithm": "onebit"}, {"algorithm": "pd", "period": 4}, "PD-SGDM"),
+        ({"algorithm": "onebit"}, {"algorithm": "cpd", "compressor": "int8"}, "CPD-SGDM"),
         ({"algorithm": "pd"}, {"algorithm": "onebit"}, "1-bit sync"),
     ],
     ids=str,

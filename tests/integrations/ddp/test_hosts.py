@@ -122,8 +122,8 @@ def signs(rank: int, kind: type[torch.optim.Optimizer], options: dict[str, Any],
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
-        pytest.param(torch.optim.AdamW, {}, marks=pytest.mark.long),
-        pytest.param(torch.optim.SGD, {}, marks=pytest.mark.long),
+        pytest.param(torch.optim.AdamW, {"algorithm": "onebit"}, marks=pytest.mark.long),
+        pytest.param(torch.optim.SGD, {"algorithm": "onebit"}, marks=pytest.mark.long),
         (torch.optim.SGD, {"algorithm": "cpd", "compressor": "int8", "topology": "complete", "period": 2}),
     ],
     ids=["AdamW", "SGD", "int8"],

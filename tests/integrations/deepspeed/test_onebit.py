@@ -62,7 +62,7 @@ def trained(engine: Any, cell: Cell, rank: int, steps: range = range(STEPS)) -> 
 def beside_ddp(rank: int) -> tuple[Tensor, Tensor]:
     found = trained(engine_of(Cell(), {}), Cell(), rank)
     base, scheduler = adamw(model := small.net())
-    optimizer = decentralize(model, base)
+    optimizer = decentralize(model, base, algorithm="onebit")
     for step in range(STEPS):
         optimizer.zero_grad()
         small.loss(model, rank, step).backward()
@@ -84,7 +84,9 @@ def beside_flat_ddp(rank: int, cell: Cell, offload: bool) -> None:
     groups = [list(group.values()) for group in engine.decent.masters.groups]
     simulators = {master: nn.Parameter(master.detach().clone()) for group in groups for master in group}
     base = torch.optim.AdamW([{"params": [simulators[master] for master in group]} for group in groups])
-    optimizer = decentralize(nn.ParameterList(simulators.values()), base, process_group=engine.mpu.inter_node)
+    optimizer = decentralize(
+        nn.ParameterList(simulators.values()), base, algorithm="onebit", process_group=engine.mpu.inter_node
+    )
 
     def copy_step(stepping: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         rates = {master: group["lr"] for group in stepping.param_groups for master in group["params"]}

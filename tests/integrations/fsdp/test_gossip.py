@@ -235,7 +235,7 @@ def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, cell: str, cut: int) 
 def clipped(rank: int, folder: str, resumes: bool) -> tuple[Tensor, ...]:
     """The default with AdamW, saved when moments are pulled. From there: norms, own norms, factors, the model."""
     net, mesh = sharded(seed=int(resumes))
-    optimizer, cut = make(net, mesh, "adamw", timeout=60), FIRST_STEPS + 3
+    optimizer, cut = make(net, mesh, "adamw", algorithm="onebit", timeout=60), FIRST_STEPS + 3
     if resumes:
         checkpoint.load(folder, model=net, optimizer=optimizer)
     norms, own, factors = [], [], []
@@ -314,7 +314,7 @@ def save_under_ddp(rank: int, folder: str) -> Tensor:
     """A worker's parameters when it has saved."""
     net = Net(0)
     model = DistributedDataParallel(net)
-    optimizer = ddp.decentralize(model, optimizer_of("adamw", net.parameters()), timeout=60)
+    optimizer = ddp.decentralize(model, optimizer_of("adamw", net.parameters()), algorithm="onebit", timeout=60)
     for step in range(3):
         optimizer.zero_grad()
         loss_of(model, rows(rank, step)).backward()
@@ -398,7 +398,7 @@ def test_the_period_counts_optimizer_steps(ranks: RankPool) -> None:
 
 def refused(rank: int, case: str) -> str:
     mesh, net = two_by_two(), Net(0)
-    options: dict[str, Any] = {"timeout": 30}
+    options: dict[str, Any] = {"algorithm": "cpd", "timeout": 30}
     model: nn.Module = net
     maker: Any = torch.optim.SGD
     if case == "ddp":

@@ -24,7 +24,9 @@ from tests.integrations.fsdp.tensor_parallel import Mlp, in_three_dimensions
 def train(rank: int, hybrid: bool) -> tuple[list[Tensor], int]:
     """The default with AdamW; a model over both dimensions says by itself which mesh it has."""
     net, mesh = sharded(hybrid=hybrid)
-    optimizer = decentralize(net, optimizer_of("adamw", net.parameters()), mesh=None if hybrid else mesh, timeout=60)
+    optimizer = decentralize(
+        net, optimizer_of("adamw", net.parameters()), mesh=None if hybrid else mesh, algorithm="onebit", timeout=60
+    )
     path = []
     for step in range(5):
         loss_of(net, rows(rank, step)).backward()

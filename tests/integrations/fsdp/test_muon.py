@@ -128,7 +128,7 @@ def refused(rank: int) -> None:
     for wrong in ([], ["adamw"]):
         model, _ = sharded(hybrid=True)
         with pytest.raises(ConfigError, match=r"optimizer must be a nonempty list of plain torch optimizers .*, got"):
-            decentralize(model, wrong if rank == 1 else both(model))
+            decentralize(model, wrong if rank == 1 else both(model), algorithm="onebit")
 
 
 def test_wrong_list_is_rejected_on_every_rank(ranks: RankPool) -> None:

@@ -170,7 +170,7 @@ def test_unused_parameters_get_the_error_of_ddp(ranks: RankPool) -> None:
 def test_custom_loop_gets_hosts_advice() -> None:
     model = net()
     with pytest.raises(ConfigError, match=r"host_size must be None or 1 here, got 2\. .* pass hosts="):
-        decentralize(model, torch.optim.AdamW(model.parameters()), host_size=2)
+        decentralize(model, torch.optim.AdamW(model.parameters()), algorithm="onebit", host_size=2)
 
 
 def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
@@ -184,7 +184,7 @@ def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
     model = DistributedDataParallel(gpt2(), process_group=hosts.intra_node)
     simulator = dict(zip(trainer.model.parameters(), model.parameters(), strict=True))
     groups = [{"params": [simulator[p] for p in group["params"]]} for group in trainer.optimizer.param_groups]
-    optimizer = decentralize(model, torch.optim.AdamW(groups, lr=0.01, weight_decay=0), hosts=hosts)
+    optimizer = decentralize(model, torch.optim.AdamW(groups, lr=0.01, weight_decay=0), algorithm="onebit", hosts=hosts)
     for number, (_, batch, tokens) in enumerate(call.args for call in steps.call_args_list):
         with nullcontext() if number % 2 else model.no_sync():
             # `tokens` counts those of all ranks, and gradients are averaged, not summed.

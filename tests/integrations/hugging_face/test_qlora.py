@@ -30,7 +30,7 @@ def train(rank: int) -> tuple[list[float], bool, int, Tensor]:
     model = Adapted()
     codes = model.codes.clone()
     ddp = DistributedDataParallel(model)
-    optimizer = decentralize(ddp, torch.optim.AdamW([model.up], lr=0.02), timeout=60)
+    optimizer = decentralize(ddp, torch.optim.AdamW([model.up], lr=0.02), algorithm="onebit", timeout=60)
     losses = []
     for step in range(60):
         x = torch.randn(16, 32, generator=torch.Generator().manual_seed(1000 * rank + step))
