@@ -135,6 +135,35 @@ def test_the_script_sees_and_clips_the_mean_gradient_as_under_plain_ddp(ranks, e
     ranks.run(against_plain_ddp, 2, (engine,))
 
 
+def sparse_run(rank, wrap):
+    torch.manual_seed(0)
+    model = wrap(nn.Linear(256, 256, bias=False))
+    optimizer = decentralize(model, optim.SGD(model.parameters(), 0.1, 0.9), algorithm="sparse")
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024, growth_interval=3)
+    for step in range(12):
+        inputs = torch.randn(4, 256, generator=torch.Generator().manual_seed(100 * step + rank))
+        scaler.scale(model(inputs).square().mean()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    result = flat(model), [sum(record.bytes_sent.values()) for record in optimizer.monitor.records]
+    with optimizer.join():
+        for _ in range(1 + 3 * rank):
+            model(inputs).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    optimizer.close()
+    return result, flat(model)
+
+
+def test_sparse_trains_a_plain_module_as_it_does_with_ddp(ranks):
+    (expected, _), _ = ranks.run(sparse_run, 2, (DDP,))
+    assert expected[1][-1] < 0.6 * expected[1][0]
+    results, after_join = zip(*ranks.run(sparse_run, 2, (plain,)), strict=True)
+    torch.testing.assert_close(results[0], expected, rtol=0, atol=0)
+    assert_identical(after_join)
+
+
 def test_ranks_with_different_numbers_of_backward_passes(caplog):
     def work(rank, holds):
         weight = nn.Parameter(torch.zeros(2))

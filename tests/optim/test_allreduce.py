@@ -171,6 +171,22 @@ def test_join_leaves_identical_parameters_and_state() -> None:
     assert_identical(on_threads(uneven))
 
 
+def sparse_on_threads(rank: int) -> Tensor:
+    model = make_model(0)
+    optimizer = Decentralized(torch.optim.SGD(model.parameters(), 0.1, 0.9), model=model, algorithm="sparse")
+    with optimizer.join():
+        for step in range(6 + 2 * rank):
+            loss_of(model, rank, step).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    optimizer.close()
+    return flat(model)
+
+
+def test_sparse_without_process_groups_keeps_replicas_identical() -> None:
+    assert_identical(on_threads(sparse_on_threads))
+
+
 def line_search(rank: int) -> Tensor:
     model = make_model(0)
     base = torch.optim.LBFGS(model.parameters(), max_iter=6, line_search_fn="strong_wolfe")
