@@ -78,7 +78,6 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("horovod.torch.optimizer", "DistributedOptimizer", "Cover another import path."),
         ("accelerate.state.PartialState", "_prepare_backend", "Connect the ranks on machines without a GPU."),
         ("accelerate.accelerator.Accelerator", "prepare", "Attach the method to models and optimizers."),
-        ("accelerate.accelerator.Accelerator", "load_state", "Resume with the method that saved the checkpoint."),
         ("transformers.trainer.Trainer", "__new__", "Add DecentTrainerMixin to every Trainer."),
         ("transformers.trainer.Trainer", "create_accelerator_and_postprocess", "Leave its accelerator to the mixin."),
         ("verl.single_controller.base.worker.Worker", "__init__", "Find the settings of an engine's rollout."),
@@ -113,7 +112,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.amp.GradScaler", "update", "Keep the loss scale equal on all ranks."),
         ("torch.optim.lr_scheduler.ReduceLROnPlateau", "step", "Use the mean of the ranks' metrics."),
     ],
-    "With the launcher, DecentTrainingArguments or shard_within_hosts": [
+    "With ZeRO or FSDP2 under the launcher, the Trainer, Accelerate or initialize": [
         ("accelerate.accelerator.Accelerator", "_prepare_deepspeed _prepare_fsdp2", "Shard all models within hosts."),
         (f"{_TRANSFORMERS_ZERO}.HfDeepSpeedConfig", "__init__", "Detect ZeRO-3 before a model is loaded."),
         (_TRANSFORMERS_ZERO, "initialize_weights_zero3", "Initialize ZeRO-3 weights on every host."),

@@ -4,9 +4,8 @@
 
 For a Trainer subclass, list the mixin first: `class MyTrainer(DecentTrainerMixin, Seq2SeqTrainer)`.
 
-With `algorithm="allreduce"` replicas are bit-identical, and the Trainer behaves like the plain one. With the other
-methods workers take local steps, and the Trainer evaluates and saves their average. With ZeRO or FSDP2 the model is
-sharded inside each host, and the hosts are the workers.
+With the default method, the Trainer behaves like the plain one, and ZeRO and FSDP keep their sharding. With local
+steps, it evaluates and saves the workers' average. A sharded model then gets one replica per host.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import Trainer, TrainingArguments
@@ -29,16 +28,19 @@ from decent_opt.config import Source
 from decent_opt.config.layers import Layer, Layers, Priority, spell_source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
-from decent_opt.integrations._internal.hugging_face.layout import asks_for_sparse, choose_sharding
+from decent_opt.integrations._internal.hugging_face.layout import choose_sharding
 from decent_opt.integrations._internal.hugging_face.recovery import recovery_for
 from decent_opt.integrations._internal.hugging_face.reference_cache import share_reference_cache
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
 from decent_opt.integrations._internal.hugging_face.same_job import same_job
 from decent_opt.integrations._internal.hugging_face.saving import raising_if_not_saved
-from decent_opt.integrations._internal.hugging_face.sharding import engines_by_host, launcher_keeps_sharding
+from decent_opt.integrations._internal.hugging_face.sharding import (
+    engines_by_host,
+    options_before_agreement,
+    prepare_for_sharding,
+)
 from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
-from decent_opt.integrations.accelerate import shard_within_hosts
 from decent_opt.monitoring.job_times import timed_save
 
 __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrainingArguments"]
@@ -64,7 +66,7 @@ class DecentArguments:
     def __post_init__(self) -> None:
         getattr(super(), "__post_init__", lambda: None)()
         if is_deepspeed_zero3_enabled():  # `from_pretrained` will shard the model before there is a Trainer.
-            shard_within_hosts(_source(None, self))
+            prepare_for_sharding(_source(None, self))
 
 
 @dataclass
@@ -95,16 +97,14 @@ class DecentTrainerMixin(_Base):
         ConfigError: If a setting is not supported. The message names an alternative, and docs/python-api.md lists them.
     """
 
-    decent_default_algorithm: ClassVar[str | None] = None
-    """Set to "allreduce" in a subclass to make it the method of new runs whose options do not name one."""
-
     def __init__(self, *args: Any, decent_opt: Source = None, **kwargs: Any) -> None:
         # Keep all our state under one attribute, so that it cannot collide with the names of other Trainer subclasses.
         self.decent = TrainerHooks(self, decent_opt)
         given = next((item for item in (*args, *kwargs.values()) if isinstance(item, TrainingArguments)), None)
         share_reference_cache(given)
-        plugin = None if _keeps_sharding(self, given) else getattr(given, "deepspeed_plugin", None)
-        with engines_by_host(plugin, _source(decent_opt, given)):  # TRL builds an engine for its reference model.
+        plugin = getattr(given, "deepspeed_plugin", None)
+        options = options_before_agreement(_source(decent_opt, given), plugin)
+        with nullcontext() if options is None else engines_by_host(plugin, options):  # for TRL's reference model
             super().__init__(*args, **kwargs)
         self.decent.config = _source(decent_opt, self.args)
         check_trainer(self)
@@ -127,8 +127,11 @@ class DecentTrainerMixin(_Base):
     def create_accelerator_and_postprocess(self) -> None:
         """Create the Trainer's Accelerator, which under FSDP2 gets a mesh of shard groups if it needs them."""
         super().create_accelerator_and_postprocess()
-        choose_sharding(self.accelerator, _keeps_sharding(self, self.args), getattr(self, "model", None))
-        install_mesh(self.accelerator, _source(self.decent.config, self.args))
+        source = _source(self.decent.config, self.args)
+        model = getattr(self, "model", None)
+        options = options_before_agreement(source, self.accelerator.state.deepspeed_plugin, model)
+        choose_sharding(self.accelerator, options is None, model)
+        install_mesh(self.accelerator, source)
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train the model, and return with the same weights on all workers.
@@ -235,11 +238,3 @@ def _source(argument: Source, args: object) -> Layers | None:
         shown = shlex.quote(flag) if isinstance(flag, str) else spell_source(flag)
         layers.append(Layer(Priority.FLAG, f"--decent_opt {shown}", flag))
     return Layers(tuple(layers)) if layers else None
-
-
-def _keeps_sharding(trainer: DecentTrainerMixin, args: TrainingArguments | None) -> bool:
-    """Return whether the method is `sparse`, or comes from the launcher and needs no replicas."""
-    source = _source(trainer.decent.config, args)
-    plugin = getattr(args, "deepspeed_plugin", None)
-    follows_launcher = trainer.decent_default_algorithm is not None and source is None
-    return launcher_keeps_sharding(plugin) if follows_launcher else asks_for_sparse(source, plugin)

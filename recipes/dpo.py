@@ -43,7 +43,6 @@ def train(settings: Settings, arguments: Arguments) -> None:
     tokenizer, train_set, test_set = load_inputs(settings, arguments, partial(load_data, convert=to_preference))
 
     enable(arguments.decent_opt)  # (*) It must precede `from_pretrained`, which shards the model under ZeRO-3.
-    arguments.decent_opt = None  # (*) Options in the Trainer's own arguments would select one replica per host.
 
     model = load_model(settings, arguments)
     # With adapters, the reference is the model without them. Precomputing uses the untrained model, except with FSDP.

@@ -42,7 +42,6 @@ def train(settings: Settings, arguments: Arguments) -> None:
     tokenizer, train_set, test_set = load_inputs(settings, arguments, load_data)
 
     enable(arguments.decent_opt)  # (*) It must precede `from_pretrained`, which shards the model under ZeRO-3.
-    arguments.decent_opt = None  # (*) Options in the Trainer's own arguments would select one replica per host.
 
     model = load_model(settings, arguments)
     arguments.model_init_kwargs = None  # They have been applied, but TRL would warn that it ignores them.

@@ -21,7 +21,7 @@ class _Change(NamedTuple):
         self.namespace[self.name] = self.replacement
 
     def revert(self) -> None:
-        if self.namespace.get(self.name) is not self.replacement:  # Someone else's later change must stay.
+        if self.namespace.get(self.name, _ABSENT) is not self.replacement:  # Someone else's later change must stay.
             return
         if self.original is _ABSENT:
             del self.namespace[self.name]

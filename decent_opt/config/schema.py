@@ -319,8 +319,8 @@ class OptionSchema(BaseModel):
     shard_group_size: Annotated[int, Field(ge=1, le=MAX_INTEGER)] | Literal["host"] | None = None
     """With ZeRO stages 1 to 3 or FSDP2, the number of consecutive ranks that together hold one replica.
 
-    "host" means the ranks of each host. With None, the launcher's "allreduce" keeps the script's own sharding, and all
-    other methods and entry points use "host". With `decentralize`, the mesh of an FSDP2 model defines the groups.
+    "host" means the ranks of each host. With None, local steps and random blocks use "host", and the other methods
+    keep the script's own sharding. With `decentralize`, the mesh of an FSDP2 model defines the groups.
     """
 
     report: bool = Field(default=True, repr=False)  # ranks compare the repr, and may differ in this option

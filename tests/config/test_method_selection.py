@@ -24,7 +24,7 @@ from typer.testing import CliRunner
 from decent_opt import ConfigError, Decentralized, decentralize
 from decent_opt.cli import app
 from decent_opt.config.method import TITLES, SavedMethod
-from decent_opt.integrations import deepspeed, fsdp
+from decent_opt.integrations import fsdp
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.testing import run_ranks
@@ -120,48 +120,48 @@ RESUMED_WITH_OPTIONS = """
 # The decisions that integrations take before they create a worker. After "local", FSDP2 continues like `decentralize`,
 # so RMSprop can still get the all-reduce. `config check` names the launcher's method.
 FRAMEWORKS = """
-    options              launcher   DeepSpeed  FSDP2,AdamW  FSDP2,RMSprop  FSDP2,Adafactor  check*
-    none                 allreduce  local      local        local          allreduce        allreduce
-    warmup_steps=0*      allreduce  local      local        local          allreduce        allreduce
-    warmup_steps=5       local      local      local        local          local            onebit
-    shard_state=False*   allreduce  local      local        local          allreduce        allreduce
-    sync_init=False      allreduce  local      local        local          local            allreduce
-    algorithm=allreduce  allreduce  allreduce  allreduce    allreduce      allreduce        allreduce
-    algorithm=onebit     local      local      local        local          local            onebit
-    algorithm=pd         local      local      local        local          local            pd
-    algorithm=cpd        local      local      local        local          local            cpd
-    bits=3               allreduce  allreduce  allreduce    allreduce      allreduce        allreduce
-    compressor=sign      local      local      local        local          local            onebit
-    compressor=int8      local      local      local        local          local            cpd
-    period=4             local      local      local        local          local            pd
-    period=auto          local      local      local        local          local            onebit
-    outer_momentum=0*    allreduce  local      local        local          allreduce        allreduce
-    overlap_steps=0*     allreduce  local      local        local          allreduce        allreduce
-    algorithm=blocks*    blocks     blocks     blocks       blocks         blocks           blocks
-    tau=0.5*             blocks     blocks     blocks       blocks         blocks           blocks
+    options              launcher   FSDP2,AdamW  FSDP2,RMSprop  FSDP2,Adafactor  check*
+    none                 allreduce  local        local          allreduce        allreduce
+    warmup_steps=0*      allreduce  local        local          allreduce        allreduce
+    warmup_steps=5       local      local        local          local            onebit
+    shard_state=False*   allreduce  local        local          allreduce        allreduce
+    sync_init=False      allreduce  local        local          local            allreduce
+    algorithm=allreduce  allreduce  allreduce    allreduce      allreduce        allreduce
+    algorithm=onebit     local      local        local          local            onebit
+    algorithm=pd         local      local        local          local            pd
+    algorithm=cpd        local      local        local          local            cpd
+    bits=3               allreduce  allreduce    allreduce      allreduce        allreduce
+    compressor=sign      local      local        local          local            onebit
+    compressor=int8      local      local        local          local            cpd
+    period=4             local      local        local          local            pd
+    period=auto          local      local        local          local            onebit
+    outer_momentum=0*    allreduce  local        local          allreduce        allreduce
+    overlap_steps=0*     allreduce  local        local          allreduce        allreduce
+    algorithm=blocks*    blocks     blocks       blocks         blocks           blocks
+    tau=0.5*             blocks     blocks       blocks         blocks           blocks
 """
 
-# The Trainer and Accelerate. The columns name the caller's default, and the method of the checkpoint.
+# The Trainer and Accelerate. The columns name the method of the checkpoint.
 HUGGING_FACE = """
-    options              none,new  allreduce,new  none,local  allreduce,local  none,bits=2  allreduce,bits=2
-    none                 local     bits=4         local       local            bits=2       bits=2
-    warmup_steps=0*      local     bits=4         local       local            bits=2       bits=2
-    warmup_steps=5       local     local          local       local            local        local
-    shard_state=False*   local     bits=4         local       local            bits=2       bits=2
-    sync_init=False      local     bits=4         local       local            bits=2       bits=2
-    algorithm=allreduce  bits=4    bits=4         error       error            bits=2       bits=2
-    algorithm=onebit     local     local          local       local            local        local
-    algorithm=pd         local     local          local       local            local        local
-    algorithm=cpd        local     local          local       local            local        local
-    bits=3               bits=3    bits=3         error       error            bits=3       bits=3
-    compressor=sign      local     local          local       local            local        local
-    compressor=int8      local     local          local       local            local        local
-    period=4             local     local          local       local            local        local
-    period=auto          local     local          local       local            local        local
-    outer_momentum=0*    local     bits=4         local       local            bits=2       bits=2
-    overlap_steps=0*     local     bits=4         local       local            bits=2       bits=2
-    algorithm=blocks*    blocks    blocks         error       error            blocks       blocks
-    tau=0.5*             blocks    blocks         error       error            blocks       blocks
+    options              new  local  bits=2
+    none                 bits=4         local            bits=2
+    warmup_steps=0*      bits=4         local            bits=2
+    warmup_steps=5       local          local            local
+    shard_state=False*   bits=4         local            bits=2
+    sync_init=False      bits=4         local            bits=2
+    algorithm=allreduce  bits=4         error            bits=2
+    algorithm=onebit     local          local            local
+    algorithm=pd         local          local            local
+    algorithm=cpd        local          local            local
+    bits=3               bits=3         error            bits=3
+    compressor=sign      local          local            local
+    compressor=int8      local          local            local
+    period=4             local          local            local
+    period=auto          local          local            local
+    outer_momentum=0*    bits=4         local            bits=2
+    overlap_steps=0*     bits=4         local            bits=2
+    algorithm=blocks*    blocks         error            blocks
+    tau=0.5*             blocks         error            blocks
 """
 
 
@@ -238,8 +238,6 @@ def select_in_framework(options: Options, column: str) -> str:
         return "/".join(name for name, title in TITLES.items() if f" {title}, because" in result.stderr)
     if column == "launcher":
         config = launcher_options(options)
-    elif column == "DeepSpeed":
-        config = deepspeed._ready(deepspeed._resolved(None, {"decent_opt": options}))
     else:
         optimizer = OPTIMIZERS[column.removeprefix("FSDP2,")]([torch.ones(4)])
         initial = fsdp._initial_config(optimizer, None, options, "allreduce")
@@ -248,10 +246,9 @@ def select_in_framework(options: Options, column: str) -> str:
 
 
 def select_in_hugging_face(options: Options, column: str) -> str:
-    default, saved = column.split(",")
     checkpoints = {"new": None, "local": SavedMethod({}), "bits=2": SavedMethod({"algorithm": "allreduce", "bits": 2})}
     accelerator: Any = SimpleNamespace(distributed_type="MULTI_GPU", state=SimpleNamespace(deepspeed_plugin=None))
-    config = allreduce_config(accelerator, options, None, None if default == "none" else default, checkpoints[saved])
+    config = allreduce_config(accelerator, options, saved=checkpoints[column])
     if config is None:
         return "local"
     return f"bits={config.bits}" if config.algorithm == "allreduce" else config.algorithm

@@ -39,7 +39,7 @@ def limits(rank: int, folder: str) -> tuple[float | None, dict[str, float]]:
     }
     with launched():
         model = net()
-        made["Accelerate"] = decentralized(prepare(Accelerator(), model, sgd(model))[1])
+        made["Accelerate"] = decentralized(prepare(Accelerator(), model, sgd(model), config="onebit")[1])
     with launched():
         trainer = trainer_of(folder, max_steps=1, optimizer_cls_and_kwargs=SGDM)
         trainer.train()

@@ -501,6 +501,109 @@ def fsdp(stored: Stored) -> list[float]:
     return found
 
 
+# -- the Python API on two hosts, with the defaults of 0.6.0: local steps, and one replica per host --------------------
+
+# Without quantization, a run that continues across hosts differs from the saved one only by rounding.
+LOSSLESS = {"algorithm": "allreduce", "lossless": True}
+# 0.6.0 wrote these runs without it. They shard the model before they see the checkpoint, and so must add it.
+BY_HOST = {"shard_group_size": "host"}
+
+
+def zero_config(kind: str) -> dict[str, Any]:
+    sharding = {"stage": int(kind[-1]), "reduce_bucket_size": 10**4, "stage3_param_persistence_threshold": 0}
+    return {"train_micro_batch_size_per_gpu": 4, "gradient_clipping": 0.0, "zero_optimization": sharding}
+
+
+def on_hosts(kind: str, script: Callable[[Stored], nn.Module]) -> Callable[[Stored], Any]:
+    """Run a script with "ddp", "fsdp" or a ZeRO stage such as "zero2", and return its model's whole weights."""
+
+    def run(stored: Stored) -> list[float]:
+        from decent_opt._patching import revert_patches
+        from tests.integrations.hugging_face.environment import launched
+        from tests.integrations.hugging_face.sharded_trainer import as_on_gpus, whole_weights
+
+        with launched() if kind == "ddp" else as_on_gpus(kind):
+            try:
+                return torch.cat([weight.flatten() for weight in whole_weights(script(stored)).values()]).tolist()
+            finally:
+                revert_patches()
+
+    return run
+
+
+def api_trainer(kind: str, options: dict[str, Any] | None = None) -> Callable[[Stored], Any]:
+    def script(stored: Stored) -> nn.Module:
+        from decent_opt.integrations.transformers import DecentTrainer, DecentTrainingArguments
+
+        engines = {"ddp": {"use_cpu": True}, "fsdp": {"fsdp": "full_shard", "fsdp_config": {"version": 2}}}
+        engine = engines.get(kind) or {"deepspeed": zero_config(kind) | {"gradient_clipping": "auto"}}
+        with chdir(stored.scratch):  # The Trainer would store an absolute output_dir.
+            arguments = DecentTrainingArguments(
+                output_dir=stored.folder.name, max_steps=STEPS + MORE, save_steps=STEPS, per_device_train_batch_size=4,
+                report_to=[], disable_tqdm=True, remove_unused_columns=False, learning_rate=0.01, **engine,
+                dataloader_pin_memory=False,
+            )  # fmt: skip
+            model = Answers()
+            if not stored.writes:  # Otherwise, starting over would end with the right weights too.
+                nn.init.zeros_(model.net[0].weight)
+            job = DecentTrainer(model=model, args=arguments, train_dataset=Pairs(), decent_opt=options)
+            job.train(resume_from_checkpoint=None if stored.writes else str(stored.folder))
+            if stored.writes and stored.rank == 0:
+                shutil.copytree(Path(stored.folder.name, f"checkpoint-{STEPS}"), stored.folder, dirs_exist_ok=True)
+        return model
+
+    return on_hosts(kind, script)
+
+
+def api_prepare(
+    kind: str, options: dict[str, Any] | None = None, within_hosts: bool = False
+) -> Callable[[Stored], Any]:
+    def script(stored: Stored) -> nn.Module:
+        from accelerate import Accelerator, DeepSpeedPlugin, FullyShardedDataParallelPlugin
+
+        from decent_opt.integrations.accelerate import decentralized, prepare, shard_within_hosts
+
+        if within_hosts:
+            shard_within_hosts()
+        plugin: dict[str, Any] = {}
+        if kind == "fsdp":
+            plugin["fsdp_plugin"] = FullyShardedDataParallelPlugin(fsdp_version=2)
+        elif kind != "ddp":
+            plugin["deepspeed_plugin"] = DeepSpeedPlugin(hf_ds_config=zero_config(kind))
+        accelerator, module = Accelerator(**plugin), net()
+        model, optimizer = prepare(accelerator, module, adamw(module), config=options)
+        accelerator.register_for_checkpointing(nn.Linear(1, 1))
+        method = model if kind.startswith("zero") else decentralized(optimizer)  # kept across the load
+        for step in range(0 if stored.writes else STEPS, STEPS + MORE):
+            if step == STEPS:
+                (accelerator.save_state if stored.writes else accelerator.load_state)(str(stored.folder))
+            accelerator.backward(loss(model, stored.rank, step))
+            optimizer.step()
+            optimizer.zero_grad()
+        method.consensus_()
+        return module
+
+    return on_hosts(kind, script)
+
+
+def api_initialize(kind: str, block: dict[str, Any], with_groups: bool = False) -> Callable[[Stored], Any]:
+    def script(stored: Stored) -> nn.Module:
+        from decent_opt.integrations.deepspeed import initialize, shard_groups
+
+        model = net()
+        config = zero_config(kind) | {"decent_opt": block}
+        mpu = shard_groups() if with_groups else None
+        engine = initialize(model=model, optimizer=adamw(model), config=config, mpu=mpu)[0]
+        for step in range(0 if stored.writes else STEPS, STEPS + MORE):
+            if step == STEPS:
+                (engine.save_checkpoint if stored.writes else engine.load_checkpoint)(str(stored.folder))
+            engine.backward(loss(engine, stored.rank, step))
+            engine.step()
+        return model
+
+    return on_hosts(kind, script)
+
+
 # -- unmodified scripts that are sharded across two hosts of two ranks -------------------------------------------------
 
 
@@ -609,6 +712,17 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "lost_host_zero2": lost_host(zero_stage=2, algorithm="allreduce", host_size=1),
     "cpd_preset": cpd_preset,
     "cpd_preset_by_host": on_two_hosts(cpd_preset),
+    "api_trainer_fsdp": api_trainer("fsdp"),
+    "api_trainer_zero3": api_trainer("zero3"),
+    "api_trainer_zero3_allreduce": api_trainer("zero3", LOSSLESS),
+    "api_prepare_ddp": api_prepare("ddp"),
+    "api_prepare_fsdp": api_prepare("fsdp", BY_HOST),
+    "api_prepare_zero2_within_hosts": api_prepare("zero2", within_hosts=True),
+    "api_prepare_fsdp_allreduce": api_prepare("fsdp", LOSSLESS),
+    "api_initialize_zero0": api_initialize("zero0", {}),
+    "api_initialize_zero2": api_initialize("zero2", BY_HOST),
+    "api_initialize_zero3_groups": api_initialize("zero3", {}, with_groups=True),
+    "api_initialize_zero1_allreduce": api_initialize("zero1", LOSSLESS),
     "pickled_ddp_allreduce": pickled_ddp(decentralized(algorithm="allreduce")),
     "pickled_ddp_cpd": pickled_ddp(decentralized(algorithm="cpd")),
     "pickled_ddp_blocks_hook": pickled_ddp(hooked(blocks)),
@@ -621,7 +735,7 @@ INEXACT = {"sparse", "pickled_sparse_hook", "launcher_zero3_sparse", "launcher_f
 INEXACT |= {"lost_host_cpd", "lost_host_zero2"}  # The optimizer's state is lost with the host.
 RANKS = {"zero": 4, "fsdp": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""
-RANKS |= {name: 4 for name in RUNS if name.startswith("launcher_") or name == "cpd_preset_by_host"}
+RANKS |= {name: 4 for name in RUNS if name.startswith(("launcher_", "api_")) or name == "cpd_preset_by_host"}
 
 
 def run(rank: int, name: str, folder: str, writes: bool, scratch: str) -> list[float]:

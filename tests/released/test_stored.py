@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from decent_opt import ConfigError
 from decent_opt.testing import RankPool
-from tests.released.runs import RANKS, run
+from tests.released.runs import RANKS, Stored, api_initialize, api_prepare, run
 
 ENDS = {
     folder: json.loads((folder / "ends.json").read_text("utf-8")) for folder in Path(__file__).parent.glob("format_*/")
@@ -31,7 +32,21 @@ def test_released_checkpoint_resumes_with_same_result(
         if module in ("accelerate", "deepspeed"):
             pytest.importorskip(module)
     # DeepSpeed and meshes leave process groups behind, which would slow down the tests of the session's own pool.
-    leaves_groups = name in ("deepspeed", "zero", "fsdp") or name.startswith(("launcher_", "lost_host"))
+    leaves_groups = name in ("deepspeed", "zero", "fsdp") or name.startswith(("launcher_", "lost_host", "api_"))
     pool: RankPool = request.getfixturevalue("deepspeed_ranks" if leaves_groups else "ranks")
     found = pool.run(run, RANKS.get(name, 2), (name, str(folder), False, str(tmp_path)))
     assert found == [pytest.approx(end, rel=0, abs=TOLERANCE) for end in ENDS[folder][name]]
+
+
+def resume_across_hosts(rank: int, name: str, scratch: Path) -> None:
+    script = api_prepare("fsdp") if name == "api_prepare_fsdp" else api_initialize("zero2", {})
+    with pytest.raises(ConfigError, match=r"local steps.* shard_group_size="):
+        script(Stored(rank, Path(__file__).with_name("format_1_0.6.0") / name, False, scratch))
+
+
+@pytest.mark.parametrize("name", ["api_prepare_fsdp", "api_initialize_zero2"])
+def test_local_steps_in_a_model_sharded_across_hosts_name_the_missing_option(
+    deepspeed_ranks: RankPool, name: str, tmp_path: Path
+) -> None:
+    pytest.importorskip("deepspeed")
+    deepspeed_ranks.run(resume_across_hosts, 4, (name, tmp_path))

@@ -1,7 +1,7 @@
-"""Run unchanged DeepSpeed programs with ZeRO inside each host and our exchange across hosts.
+"""Build DeepSpeed engines with ZeRO inside each host and our exchange across hosts.
 
-Such a program calls `zero.Init` and `deepspeed.initialize` separately and knows nothing of shard groups. Both calls
-therefore use groups that are created on first use and shared by the whole process.
+A program calls `zero.Init` and `initialize` separately, and may know nothing of shard groups. Both calls therefore use
+groups that are created on first use and shared by the whole process.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from copy import copy
 from functools import cache, wraps
-from typing import Any
+from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
 import torch
@@ -20,23 +20,25 @@ import torch.distributed as dist
 
 from decent_opt._patching import once, patch
 from decent_opt._private_api import DEEPSPEED
+from decent_opt.communication import time_limit
+from decent_opt.communication.hosts import groups_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.integrations import deepspeed as integration
+from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
 from decent_opt.integrations._internal.deepspeed.block_options import stage_of
-from decent_opt.integrations._internal.deepspeed.checks import check, has_optimizer, keeps_own_layout
+from decent_opt.integrations._internal.deepspeed.checks import check, check_world, has_optimizer, keeps_own_layout
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, equalize
 from decent_opt.integrations._internal.deepspeed.extension import give_each_rank_own_data
-from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
+from decent_opt.integrations._internal.deepspeed.gathered_edits import share_edits, share_engine_edits
 from decent_opt.integrations._internal.deepspeed.global_settings import (
     count_batches_globally,
     with_batch_per_rank,
     without_cross_host_sharding,
 )
-from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
+from decent_opt.integrations._internal.deepspeed.init import ShardGroups, has_shard_groups, init_distributed
 from decent_opt.integrations._internal.deepspeed.private_api import settings_of
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank, reshard
-from decent_opt.integrations._internal.distributed import add_memory_advice, group_size, raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import add_memory_advice, group_size, raise_on_all_ranks, shard_ranks
 
 # `deepspeed.initialize` takes its settings from one of these arguments, or from one of these attributes of `args`.
 _ARGUMENTS = ("config", "config_params")
@@ -66,13 +68,13 @@ def initialize_by_host(
 ) -> tuple[Any, Any, Any, Any]:
     """Build an engine from the arguments of an unchanged `deepspeed.initialize` call. Collective.
 
-    `train_batch_size` is that of all ranks. An engine without an optimizer, such as a reference model's, is sharded
-    within hosts too, but exchanges nothing. A patch of `deepspeed.initialize` that calls this function must be made
-    with `functools.wraps`.
+    `train_batch_size` is that of all ranks, unless the script passes shard groups as `mpu`, whose ranks DeepSpeed then
+    counts as usual. An engine without an optimizer, such as a reference model's, is sharded within hosts too, but
+    exchanges nothing. A patch of `deepspeed.initialize` that calls this function must be made with `functools.wraps`.
 
     Args:
         config: the decent-opt options, already merged with the block in DeepSpeed's settings.
-        attach: if False, the caller must call `integrations.deepspeed.attach` before the first step.
+        attach: if False, the caller must call `attach_engine` before the first step.
 
     Returns:
         (engine, optimizer, training_dataloader, lr_scheduler), as DeepSpeed.
@@ -87,19 +89,20 @@ def initialize_by_host(
     if is_kept:  # Stage 0 has no shards to move into hosts.
         result: tuple[Any, Any, Any, Any] = original(**given)
         if attach:
-            integration.attach(result[0], config)
+            attach_engine(result[0], config)
         return result
     with raise_on_all_ranks() as fingerprint:
+        check_call(given, config)
+        own_groups = given.get("mpu")
         settings = without_cross_host_sharding(settings_in(given))
-        given = _without_settings(given) | {"config": with_batch_per_rank(settings, dist.get_world_size())}
+        if own_groups is None:
+            settings = with_batch_per_rank(settings, dist.get_world_size())
+        given = _without_settings(given) | {"config": settings}
         stage = stage_of(settings)
         trains = has_optimizer(settings, given.get("optimizer"))
-        if trains:
-            check(settings, given.get("model"), given.get("optimizer"), config)
-        _check_no_model_parallelism(given)
         fingerprint["zero_optimization.stage"] = str(stage)
         fingerprint["shard_group_size"] = str(group_size(config))
-    groups = _shared_groups(config) if stage else None
+    groups = (own_groups or _shared_groups(config)) if stage else None
     with _advice_on_memory(groups):
         if groups is not None:
             given["mpu"] = groups
@@ -108,12 +111,28 @@ def initialize_by_host(
             engine, optimizer, _, scheduler = original(**given)
         if groups is not None:
             _adapt(engine, groups)
+            if own_groups is None:
+                count_batches_globally(engine, dist.get_world_size(groups.inter_node))
         if trains and attach:
-            integration.attach(engine, config)
+            attach_engine(engine, config)
         elif not trains and groups is not None and config.sync_init:
             equalize(engine, config)
             share_engine_edits(engine, identical=engine.module.parameters())
     return engine, optimizer, engine.training_dataloader, scheduler
+
+
+def check_call(given: dict[str, Any], config: DecentConfig) -> None:
+    """Raise `ConfigError` unless these arguments of `deepspeed.initialize`, by name, can build replicas."""
+    settings = without_cross_host_sharding(settings_in(given))
+    if has_optimizer(settings, given.get("optimizer")):
+        check(settings, given.get("model"), given.get("optimizer"), config)
+    for name in _GROUPS:
+        if given.get(name) is not None and not (stage_of(settings) and isinstance(given[name], ShardGroups)):
+            exception = " or, with ZeRO stages 1 to 3, the result of shard_groups()" if name == "mpu" else ""
+            raise ConfigError(
+                f"{name} must be None{exception}, because decent-opt forms the process groups of its replicas, got "
+                f"{given[name]!r}. Otherwise, use the default method without shard_group_size."
+            )
 
 
 def init_distributed_for(given: dict[str, Any]) -> None:
@@ -122,14 +141,21 @@ def init_distributed_for(given: dict[str, Any]) -> None:
 
 
 def call_keeps_layout(given: dict[str, Any], config: DecentConfig) -> bool:
-    """Return `keeps_own_layout` for the arguments of `deepspeed.initialize`, by name."""
+    """Return whether these arguments of `deepspeed.initialize`, by name, build an engine in the script's own layout."""
+    if isinstance(given.get("mpu"), ShardGroups) or has_shard_groups(given.get("model")):
+        return False
     has_groups = any(given.get(name) is not None for name in _GROUPS)
     return keeps_own_layout(settings_in(given), given.get("model"), has_groups, config)
 
 
-def is_shard_group(process_group: object) -> bool:
-    """Return whether this module has created a process group to hold one replica."""
-    return any(groups.intra_node is process_group for by_size in _groups.values() for groups in by_size.values())
+def form_shard_groups(size: int | Literal["host"] | None) -> ShardGroups:
+    """Create groups of `size` consecutive ranks, or by default of each host's ranks. Collective."""
+    init_distributed()
+    with raise_on_all_ranks():
+        check_world(DecentConfig(shard_group_size=size), dist.get_world_size())
+    groups = ShardGroups(groups_of(shard_ranks(None if size == "host" else size), time_limit()))
+    share_edits(groups.intra_node, groups.inter_node)
+    return groups
 
 
 def settings_in(given: dict[str, Any]) -> dict[str, Any]:
@@ -193,7 +219,7 @@ def _shared_groups(config: DecentConfig) -> ShardGroups:
     by_size = _groups.setdefault(dist.group.WORLD, {})
     size = group_size(config)
     if size not in by_size:
-        by_size[size] = integration.shard_groups(size)
+        by_size[size] = form_shard_groups(size)
     return by_size[size]
 
 
@@ -207,19 +233,9 @@ def _without_settings(given: dict[str, Any]) -> dict[str, Any]:
     return rest
 
 
-def _check_no_model_parallelism(given: dict[str, Any]) -> None:
-    for name in _GROUPS:
-        if given.get(name) is not None:
-            raise ConfigError(
-                f"{name} must be None, because decent-opt forms the process groups of its replicas, got "
-                f"{given[name]!r}. Use decent-opt run with its default method and no shard_group_size."
-            )
-
-
 def _adapt(engine: Any, groups: ShardGroups) -> None:
     """Make an engine that knows only its shard group behave as its program expects."""
     give_each_rank_own_data(engine)
-    count_batches_globally(engine, dist.get_world_size(groups.inter_node))
     # DeepSpeed gathers the model for global rank 0 only, but `save_on_each_node` needs it on every host.
     rank = 0 if engine.local_rank == 0 else dist.get_rank(groups.intra_node)
     engine._zero3_consolidated_16bit_state_dict = answering_rank(rank)(engine._zero3_consolidated_16bit_state_dict)

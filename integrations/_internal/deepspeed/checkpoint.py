@@ -28,6 +28,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, options_to_save
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
+from decent_opt.integrations._internal.deepspeed.global_settings import warn_if_batch_changed
 from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.monitoring.job_times import timed_save
@@ -151,6 +152,8 @@ class Checkpoints:
                 padding.copy_(values)
         else:
             result = load_mean(self.decent, saved["replicas"], load)
+        if saved is not None and saved["stage"]:
+            warn_if_batch_changed(self.decent.engine, (result[1] or {}).get("ds_config", {}), saved["shards"])
         if result[0] is not None:
             self.decent.enter_loaded(None if saved is None else saved["carrier"])
         return result

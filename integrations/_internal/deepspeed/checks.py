@@ -70,12 +70,22 @@ def check(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentCo
 
 def check_settings(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentConfig) -> None:
     """Raise `ConfigError` for the first problem that does not depend on the world size."""
+    check_plain_optimizer(optimizer)
     if not config.has_rounds:
         check_buffers(config)
     for problem in _problems(settings, model, optimizer, config):
         raise ConfigError(problem)
     if config.algorithm == "cpd":
         make_compressor(config.compressor)
+
+
+def check_plain_optimizer(optimizer: Any) -> None:
+    """Raise `ConfigError` for one of decent-opt's optimizers, which would communicate a second time."""
+    if isinstance(optimizer, (Decentralized, LearnsFromAverages)):
+        raise ConfigError(
+            f"optimizer must be a plain optimizer such as torch.optim.AdamW, got {type(optimizer).__name__}. The "
+            "decent_opt block adds the communication."
+        )
 
 
 def check_own_layout(config: DecentConfig, accumulation_steps: int | None) -> None:
@@ -120,11 +130,6 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
     if not stage and size is not None:
         yield f"shard_group_size must be None with ZeRO stage 0, where every rank holds a replica, got {size}."
     yield from _replica_problems(settings, model, config)
-    if isinstance(optimizer, (Decentralized, LearnsFromAverages)):
-        yield (
-            f"optimizer must be a plain optimizer such as torch.optim.AdamW, got {type(optimizer).__name__}. The "
-            "decent_opt block adds the communication."
-        )
     if not has_optimizer(settings, optimizer):
         yield "optimizer must be set in the DeepSpeed config or passed as an argument, got none to synchronize."
     if config.on_peer_loss != "raise":

@@ -9,6 +9,7 @@ from typing import Any
 import torch.distributed as dist
 
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK
 
 logger = logging.getLogger(__name__)
 
@@ -79,6 +80,27 @@ def count_batches_globally(engine: Any, replicas: int) -> None:
     engine.config["train_batch_size"] = engine.train_batch_size()
     engine.set_train_batch_size = set_train_batch_size
     engine.set_train_micro_batch_size = set_train_micro_batch_size
+
+
+def warn_if_batch_changed(engine: Any, saved: dict[str, Any], shards: int) -> None:
+    """Warn if a checkpoint's `train_batch_size` counted one shard group, and the same value now counts all ranks.
+
+    Args:
+        saved: DeepSpeed's settings in the checkpoint.
+        shards: The number of ranks in each of its shard groups.
+    """
+    is_derived = not saved.keys() >= {"train_micro_batch_size_per_gpu", "gradient_accumulation_steps"}
+    if not (BLOCK in saved and is_derived and (total := saved.get("train_batch_size"))):
+        return
+    per_rank = engine.train_micro_batch_size_per_gpu() * engine.gradient_accumulation_steps()
+    if per_rank * shards != total == engine.train_batch_size() and engine.global_rank == 0:
+        logger.warning(
+            "Each rank took %d samples per step in the saved run, but now takes %d, because train_batch_size counts "
+            "all ranks. To keep the batch size, set train_batch_size to %d.",
+            total // shards,
+            per_rank,
+            total // shards * dist.get_world_size(),
+        )
 
 
 @cache

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from typing import Any
+from weakref import WeakSet
 
 import torch.distributed as dist
+from torch import nn
 
 from decent_opt.communication import Hosts
 from decent_opt.integrations._internal.deepspeed.private_api import without_compiling
+
+_shard_groups: WeakSet[dist.ProcessGroup] = WeakSet()
 
 
 def init_distributed(*args: Any, **kwargs: Any) -> None:
@@ -33,9 +38,15 @@ def init_distributed(*args: Any, **kwargs: Any) -> None:
         deepspeed.init_distributed(*args, **kwargs)
 
 
-def has_global_shard_groups() -> bool:
-    """Return whether an engine was built with `ShardGroups`. DeepSpeed then uses them for all later engines too."""
-    return isinstance(getattr(sys.modules.get("deepspeed.utils.groups"), "mpu", None), ShardGroups)
+def has_shard_groups(model: object = None) -> bool:
+    """Return whether `zero.Init` has sharded this model within `ShardGroups`, or any engine was built with them.
+
+    DeepSpeed uses an engine's groups for all later engines too.
+    """
+    if isinstance(getattr(sys.modules.get("deepspeed.utils.groups"), "mpu", None), ShardGroups):
+        return True
+    parameters: Iterable[Any] = model.parameters() if isinstance(model, nn.Module) else ()
+    return any(hasattr(p, "ds_process_group") and p.ds_process_group in _shard_groups for p in parameters)
 
 
 class ShardGroups:
@@ -51,6 +62,7 @@ class ShardGroups:
     def __init__(self, hosts: Hosts) -> None:
         self.intra_node = hosts.intra_node
         self.inter_node = hosts.inter_node
+        _shard_groups.add(self.intra_node)
         # Each rank forms its own model-parallel group.
         self._model_parallel_group = dist.new_group([dist.get_rank()], use_local_synchronization=True)
 

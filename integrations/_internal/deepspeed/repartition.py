@@ -29,6 +29,7 @@ from decent_opt.communication import agreement, control
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import saved_files
 from decent_opt.integrations._internal.deepspeed.checkpoint import tag_of
+from decent_opt.integrations._internal.deepspeed.global_settings import warn_if_batch_changed
 from decent_opt.integrations._internal.deepspeed.partitions import Partition, repartition, repartition_frozen
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 
@@ -114,6 +115,7 @@ def _repartitioned(engine: Any, load_dir: Any, tag: Any, shards: int, resumes: b
         optimizer = repartition(saved, target, resumes)
         fingerprint["step of the checkpoint"] = str(model["global_steps"])
         fingerprint["digest of the checkpoint's weights"] = _digest(saved[0])
+    warn_if_batch_changed(engine, model.get("ds_config", {}), shards)
     del saved, target  # unmap the files, and let the optimizer free its previous state
     with replaced(
         engine,

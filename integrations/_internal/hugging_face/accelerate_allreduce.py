@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
@@ -17,12 +18,11 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
-from decent_opt.integrations._internal.fsdp1.adapter import compress_other_models
-from decent_opt.integrations._internal.hugging_face.allreduce import AttachedModel, attach_allreduce
+from decent_opt.integrations._internal.hugging_face.allreduce import AttachedModel, attach_allreduce, takes_local_steps
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host
-from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
-from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
+from decent_opt.integrations._internal.hugging_face.other_models import compress_other_models
+from decent_opt.integrations._internal.hugging_face.resume_check import PARTS, agree_before_loading
 from decent_opt.integrations._internal.hugging_face.round_metrics import report_allreduce
 from decent_opt.integrations._internal.hugging_face.run_file import (
     restore_metrics,
@@ -33,8 +33,13 @@ from decent_opt.monitoring.job_times import timed_save
 from decent_opt.monitoring.optimizer_steps import trains
 
 
-def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config: DecentConfig) -> Any:
+def prepare_allreduce(
+    accelerator: Accelerator, objects: tuple[Any, ...], config: DecentConfig, requested: DecentConfig
+) -> Any:
     """Return `accelerator.prepare(*objects)` with the quantized all-reduce on each model that an optimizer trains.
+
+    Args:
+        requested: The user's options, which override those of a checkpoint.
 
     Raises:
         ConfigError: If there is no optimizer, or if one trains none of the models.
@@ -52,9 +57,10 @@ def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config
     bases = [item.optimizer for item in prepared if isinstance(item, AcceleratedOptimizer)]
     for model in prepared:
         if isinstance(model, nn.Module) and (own := [base for base in bases if trains(base, model)]):
-            _RunState(accelerator, attach_allreduce(accelerator, model, own, config))
-    if is_fsdp1(accelerator):
-        compress_other_models(prepared, config)
+            attached = attach_allreduce(accelerator, model, own, config)
+            attached.requested = requested
+            _RunState(accelerator, attached)
+    compress_other_models(accelerator, prepared, config)
     return prepared
 
 
@@ -97,6 +103,8 @@ class _RunState:
         accelerator = self._accelerator
         each_node = accelerator.project_configuration.save_on_each_node
         if self._number == 0 and (accelerator.is_local_main_process if each_node else accelerator.is_main_process):
+            if not takes_local_steps(accelerator._optimizers):
+                shutil.rmtree(Path(folder, PARTS), ignore_errors=True)  # Left by an overwritten checkpoint.
             write_run_file(Path(folder), [attached.config for attached in attached_models(accelerator)], self._metrics)
         save_blocks(self.attached.state, folder, self._number)
 

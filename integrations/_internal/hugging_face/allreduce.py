@@ -6,8 +6,9 @@ script that asks for it, to have `monitor`, `averaged()` and the other methods t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from accelerate import Accelerator, DistributedType
@@ -21,7 +22,7 @@ from decent_opt.collectives.attachment import Attachment, ModuleAdapter, attach
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.config.method import ResolvedMethod
+from decent_opt.config.method import ResolvedMethod, SavedMethod
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.ddp.script_hooks import attach_to_ddp, check_reducer
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
@@ -55,7 +56,8 @@ class AttachedModel:
 
     Attributes:
         config: The options in force.
-        requested: The user's options. The launcher sets them, because `config` includes its default.
+        requested: The user's options, without the default method that `config` may include.
+        before_resume: Called when a wrapper is about to load a state. It may replace the all-reduce with local steps.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class AttachedModel:
     ) -> None:
         self.config = config
         self.requested = config
+        self.before_resume: Callable[[SavedMethod], None] = lambda _: None
         self.state = attachment.state
         self._model = model
         self._optimizers = optimizers
@@ -77,7 +80,7 @@ class AttachedModel:
             for optimizer in optimizers:
                 setattr(optimizer, _ATTRIBUTE, self)
                 process.served_optimizers.add(optimizer)
-            optimizers[-1].register_step_post_hook(self._count_step)
+            self._counting = optimizers[-1].register_step_post_hook(self._count_step)
 
     def configure(self, method: ResolvedMethod) -> None:
         """Continue with the method of a checkpoint."""
@@ -100,8 +103,24 @@ class AttachedModel:
             integration = AttachedIntegration(model, self._attachment, ddp)
             self._wrappers = together(self._optimizers, integration=integration, config=self.config)
             self._set_steps(self._steps)
+            for one in self._wrappers:
+                vars(one)["resume_method"] = partial(self._resume_method, one)
         wrapper: Decentralized = self._wrappers[self._optimizers.index(optimizer)]
         return wrapper
+
+    def give_way(self, optimizer: Optimizer, successor: Decentralized) -> Decentralized:
+        """Return the wrapper that takes an optimizer's local steps. If the script holds one, that becomes it."""
+        self._counting.remove()
+        if not self._wrappers:
+            return successor
+        wrapper: Decentralized = self._wrappers[self._optimizers.index(optimizer)]
+        wrapper.__class__ = type(successor)
+        wrapper.__dict__ = vars(successor)
+        return wrapper
+
+    def _resume_method(self, wrapper: Decentralized, saved: SavedMethod) -> None:
+        self.before_resume(saved)
+        type(wrapper).resume_method(wrapper, saved)
 
     def _count_step(self, *_: object) -> None:
         self._set_steps((self._wrappers[-1].decent_step if self._wrappers else self._steps) + 1)
@@ -162,9 +181,20 @@ def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
+def takes_local_steps(optimizers: Iterable[Optimizer]) -> bool:
+    """Return whether any of these prepared optimizers takes local steps."""
+    inner: list[Any] = list(map(unwrap_optimizer, optimizers))
+    return any(is_decentralized(optimizer) and optimizer.rounds.config.has_rounds for optimizer in inner)
+
+
+def attached_model_of(optimizer: Optimizer) -> AttachedModel | None:
+    """Return the result of `attach_allreduce` for a plain optimizer that was passed to it, or None for any other."""
+    return vars(optimizer).get(_ATTRIBUTE)
+
+
 def wrapper_of(optimizer: Optimizer) -> Decentralized | None:
     """Return the wrapper of a plain optimizer that was passed to `attach_allreduce`, or None for any other."""
-    attached: AttachedModel | None = vars(optimizer).get(_ATTRIBUTE)
+    attached = attached_model_of(optimizer)
     return None if attached is None else attached.wrapper_of(optimizer)
 
 

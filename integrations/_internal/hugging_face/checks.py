@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from transformers import Trainer
 
 _STEPS_IN_BACKWARD = "steps inside backward(), before the gradients are exchanged"
-_USE_DEFAULT = "run the unmodified script with decent-opt run, its default method and no shard_group_size"
+_USE_DEFAULT = "use the default method without shard_group_size"
 
 
 def check_accelerator(accelerator: Accelerator) -> None:

@@ -10,7 +10,7 @@ Accelerate uses this loader with `cpu_ram_efficient_loading`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -34,6 +34,8 @@ from decent_opt.monitoring.progress import Progress
 
 def loading_on_every_host(config: DecentConfig, fills_cache: bool) -> AbstractContextManager[None]:
     """Return a context in which Accelerate takes a model's weights from each host's own copy."""
+    if getattr(accelerate.accelerator.fsdp2_prepare_model, "func", None) is _prepare_model:  # A caller has done so.
+        return nullcontext()
     prepare = partial(_prepare_model, accelerate.accelerator.fsdp2_prepare_model, config, fills_cache)
     return replaced(accelerate.accelerator, fsdp2_prepare_model=prepare)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from decent_opt.config import DecentConfig, Source
-from decent_opt.config.merge import merge, resolve
+from decent_opt.config.merge import merge
 from decent_opt.integrations._internal.deepspeed.block_options import stage_of, with_block
 from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks, shard_ranks
 
@@ -27,12 +27,6 @@ def load_options(source: Source, deepspeed_plugin: Any) -> DecentConfig:
 def with_plugin(source: Source, deepspeed_plugin: Any) -> Source:
     """Return `source` together with the block in DeepSpeed's config, if there is one."""
     return with_block(source, {} if deepspeed_plugin is None else deepspeed_plugin.deepspeed_config)
-
-
-def asks_for_sparse(source: Source, deepspeed_plugin: Any) -> bool:
-    """Return whether the options select `sparse` in the script's own layout, which it keeps in every entry point."""
-    config = resolve(with_plugin(source, deepspeed_plugin), {})  # An error is raised later, on all ranks.
-    return isinstance(config, DecentConfig) and config.is_sparse and config.keeps_sharding
 
 
 def is_fsdp1(accelerator: Accelerator) -> bool:
@@ -58,7 +52,7 @@ def has_own_parallelism(accelerator: Accelerator, model: object = None) -> bool:
 
 
 def choose_sharding(accelerator: Accelerator, keep: bool, model: object = None) -> None:
-    """Decide whether a model that the script shards over all ranks stays so. By default it gets shard groups."""
+    """Decide whether a model that the script shards over all ranks stays so, or gets shard groups."""
     mesh = accelerator.torch_device_mesh
     has_replicas = accelerator.is_fsdp2 and mesh is not None and REPLICATE in mesh.mesh_dim_names
     is_one_replica = is_sharded(accelerator) and not has_replicas

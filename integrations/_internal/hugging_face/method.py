@@ -1,7 +1,7 @@
 """Ask `config/method.py` for the method of the Trainer or Accelerate, and verify that all ranks get the same.
 
 A new run with a single shard group has no replicas that could take local steps. It gets the all-reduce, which then does
-nothing. With FSDP1, the all-reduce is the default, and `sparse` the only other method.
+nothing. FSDP1 supports only the all-reduce and `sparse`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ def allreduce_config(
     accelerator: Accelerator,
     source: Source,
     optimizer: object = None,
-    default: str | None = None,
     saved: SavedMethod | None = None,
 ) -> DecentConfig | None:
     """Return the options of this run if it averages gradients, and None if it takes local steps.
@@ -40,7 +39,6 @@ def allreduce_config(
     Args:
         source: The options of the script's call, which are merged with all other sources.
         optimizer: The optimizer or its class, if known. One of decent_opt's own has chosen the method already.
-        default: "allreduce" if that is the method of a new run whose options do not name one.
         saved: The method of the checkpoint that the run resumes from, if it is known.
 
     Raises:
@@ -51,7 +49,7 @@ def allreduce_config(
             f"optimizer must be a plain torch optimizer with FSDP1, got {type(optimizer).__name__}, which would treat "
             "the ranks' shards as replicas. Pass one such as torch.optim.AdamW."
         )
-    config = _chosen_config(accelerator, source, optimizer, ALLREDUCE if is_fsdp1(accelerator) else default, saved)
+    config = _chosen_config(accelerator, source, optimizer, saved)
     if config is not None and is_fsdp1(accelerator):
         config = config.for_shards()
     check_sharded(accelerator, config)
@@ -65,7 +63,7 @@ def check_sharded(accelerator: Accelerator, config: DecentConfig | None = None) 
 
 
 def _chosen_config(
-    accelerator: Accelerator, source: Source, optimizer: Any, default: str | None, saved: SavedMethod | None
+    accelerator: Accelerator, source: Source, optimizer: Any, saved: SavedMethod | None
 ) -> DecentConfig | None:
     is_own = is_decentralized(optimizer) and not isinstance(optimizer, type)
     if is_own and optimizer.allreduce_worker is not None and source is None:
@@ -75,8 +73,7 @@ def _chosen_config(
     plugin = accelerator.state.deepspeed_plugin
     if source is None and plugin is not None and keeps_blocks(plugin.deepspeed_config):
         return None
-    entry_point = EntryPoint.LAUNCHER if default == ALLREDUCE else EntryPoint.OTHER
-    config = resolve_method(load_options(source, plugin), entry_point, saved=saved).config
+    config = resolve_method(load_options(source, plugin), EntryPoint.LAUNCHER, saved=saved).config
     return None if config.has_rounds else config
 
 
@@ -84,7 +81,6 @@ def agree_on_config(
     accelerator: Accelerator,
     source: Source,
     optimizer: object = None,
-    default: str | None = None,
     saved: SavedMethod | None = None,
     timeout: float | None = None,
 ) -> DecentConfig | None:
@@ -94,7 +90,7 @@ def agree_on_config(
         ConfigError, Disagreement: On every rank, if the options of any rank are invalid or the methods differ.
     """
     with agreement(control(timeout)) as fingerprint:
-        config = allreduce_config(accelerator, source, optimizer, default, saved)
+        config = allreduce_config(accelerator, source, optimizer, saved)
         fingerprint["algorithm"] = "one with local steps" if config is None else repr(config.algorithm)
     resumes_local_steps = saved is not None and saved.has_rounds
     if config is None and not resumes_local_steps and has_one_shard_group(accelerator, source):

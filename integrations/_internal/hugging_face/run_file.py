@@ -6,7 +6,6 @@ The frameworks ignore it, and a checkpoint without it can be resumed.
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, cast
@@ -42,7 +41,6 @@ def write_run_file(
     if dist.is_initialized() and dist.get_world_size() > 1:  # All hosts get the same ID without a collective.
         content["launch"] = session_in(dist.PrefixStore("decent_opt", dist.distributed_c10d._get_default_store()))
     if configs:
-        shutil.rmtree(folder / PARTS, ignore_errors=True)  # Left by an overwritten checkpoint of another method.
         content |= {"allreduce_bits": configs[0].bits, "options": [options_to_save(one.given()) for one in configs]}
     (folder / RUN_FILE).write_text(json.dumps(content), "utf-8")
 

@@ -1,4 +1,4 @@
-"""Make Accelerate shard a model inside each host when its script asks for ZeRO or FSDP2 over all ranks.
+"""Decide whether a model keeps its sharding, and otherwise make Accelerate shard it inside each host.
 
 `preparing_by_host` covers the calls that go through `DecentTrainerMixin` and our `prepare`. `prepare_for_sharding`
 covers what happens outside of them, above all `from_pretrained`, which shards a ZeRO-3 model while it loads it.
@@ -10,43 +10,70 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
-from decent_opt._patching import after_import, patch, replaced
+from decent_opt._patching import after_import, on_revert, patch, replaced
 from decent_opt._private_api import ACCELERATE_DEEPSPEED, ACCELERATE_FSDP
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
+from decent_opt.config.method import EntryPoint, resolve_method
+from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, with_block
-from decent_opt.integrations._internal.hugging_face.layout import (
-    is_sharded,
-    keeps_sharding,
-    load_options,
-)
-from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
+from decent_opt.integrations._internal.deepspeed.init import has_shard_groups
+from decent_opt.integrations._internal.hugging_face.layout import is_sharded, keeps_sharding, load_options, with_plugin
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
 
 _TRANSFORMERS_DEEPSPEED = "transformers.integrations.deepspeed"
 
-_options: Callable[[Source], DecentConfig | None] = merge
+
+@dataclass
+class _Process:
+    """What applies to the models that are sharded outside of a Trainer and our `prepare`.
+
+    Attributes:
+        source: Their options, besides those of the process and of DeepSpeed's config.
+        within_hosts: Whether the script has asked for one replica per host, which then applies to all models.
+    """
+
+    source: Source = None
+    within_hosts: bool = False
+
+
+_process = _Process()
 _is_preparing = ContextVar("is_preparing", default=False)
 
 
-def prepare_for_sharding(options: Callable[[Source], DecentConfig | None]) -> None:
-    """Shard every model that transformers loads or Accelerate prepares within hosts. Idempotent, not collective.
+def options_for_shard_groups(source: Source, model: object = None) -> DecentConfig | None:
+    """Return the options of a new run if it needs one replica per shard group, and None if it keeps its sharding."""
+    config = resolve_method(merge(source), EntryPoint.LAUNCHER).config
+    is_asked = _process.within_hosts and not config.is_sparse
+    return config if is_asked or not config.keeps_sharding or has_shard_groups(model) else None
 
-    Args:
-        options: Returns the options, given the block `decent_opt` of DeepSpeed's config if there is one. If it returns
-            None, the model is sharded as the script asks.
+
+def options_before_agreement(source: Source, plugin: Any, model: object = None) -> DecentConfig | None:
+    """Return `options_for_shard_groups`, or None for invalid options, which a later call reports on all ranks."""
+    try:
+        return options_for_shard_groups(with_plugin(source, plugin), model)
+    except ConfigError:
+        return None
+
+
+def prepare_for_sharding(source: Source = None, within_hosts: bool = False) -> None:
+    """Make the options decide on the layout of every model that transformers loads or Accelerate prepares.
+
+    It is idempotent, and not collective. The arguments are those of `_Process`.
     """
-    global _options
-    _options = options
+    on_revert(partial(vars(_process).update, **vars(_process)))
+    _process.source = source
+    _process.within_hosts |= within_hosts
     after_import(_TRANSFORMERS_DEEPSPEED, _patch_deepspeed_config)
     after_import("accelerate.accelerator", _patch_accelerator)
     if _TRANSFORMERS_DEEPSPEED in sys.modules:
@@ -55,13 +82,14 @@ def prepare_for_sharding(options: Callable[[Source], DecentConfig | None]) -> No
 
 @contextmanager
 def preparing_by_host(accelerator: Accelerator, source: Source, attach: bool = False) -> Iterator[None]:
-    """Make `accelerator.prepare` shard within hosts inside the context. With FSDP2 this is a collective call.
+    """Make `accelerator.prepare` follow `choose_sharding` inside the context. With FSDP2 this is a collective call.
 
     Args:
         attach: If False, the caller attaches its method to a DeepSpeed engine before the first step.
     """
     if keeps_sharding(accelerator):
-        yield
+        with _without_sending_weights(accelerator, source):
+            yield
         return
     if accelerator.is_fsdp2 and is_sharded(accelerator):
         from decent_opt.integrations._internal.hugging_face.fsdp_by_host import fsdp_by_host
@@ -83,11 +111,6 @@ def is_preparing_by_host() -> bool:
     return _is_preparing.get()
 
 
-def launcher_keeps_sharding(plugin: Any) -> bool:
-    """Return whether this process leaves a model's sharding alone, given Accelerate's DeepSpeed plugin or None."""
-    return _options_with({} if plugin is None else plugin.deepspeed_config) is None
-
-
 def engines_by_host(plugin: Any, source: Source, attach: bool = False) -> Any:
     """Return a context in which `deepspeed.initialize` shards within hosts. Without a plugin it does nothing."""
     if plugin is None or keeps_blocks(plugin.deepspeed_config):
@@ -103,6 +126,19 @@ def engines_by_host(plugin: Any, source: Source, attach: bool = False) -> Any:
         return initialize_by_host(load_options(source, plugin), *args, attach=attach, **kwargs)
 
     return replaced(deepspeed, initialize=initialize)
+
+
+def _without_sending_weights(accelerator: Accelerator, source: Source) -> AbstractContextManager[None]:
+    """Return a context in which a model that keeps its sharding starts from each host's own copy of the weights."""
+    if accelerator.is_fsdp2:
+        from decent_opt.integrations._internal.hugging_face.fsdp_loading import loading_on_every_host
+
+        return loading_on_every_host(merge(source), fills_cache=True)
+    if accelerator.state.deepspeed_plugin is not None:
+        from decent_opt.integrations._internal.deepspeed.broadcasts import skip_equal_broadcasts
+
+        skip_equal_broadcasts()
+    return nullcontext()
 
 
 def _patch_deepspeed_config(module: Any) -> None:
@@ -128,7 +164,7 @@ def _follow_deepspeed_config() -> None:
 
 
 def _options_with(settings: dict[str, Any]) -> DecentConfig | None:
-    return _options(with_block(None, settings))
+    return options_for_shard_groups(with_block(_process.source, settings))
 
 
 def _patch_accelerator(module: Any) -> None:
@@ -145,14 +181,9 @@ def _patch_accelerator(module: Any) -> None:
                 return prepare(accelerator, *objects)
             plugin = accelerator.state.deepspeed_plugin
             options = _options_with({} if plugin is None else plugin.deepspeed_config)
-            if options is None and accelerator.is_fsdp2:
-                from decent_opt.integrations._internal.hugging_face.fsdp_loading import loading_on_every_host
-
-                with loading_on_every_host(merge(), fills_cache=True):
-                    return prepare(accelerator, *objects)
             if options is None:
-                return prepare(accelerator, *objects)
-            options = allreduce_config(accelerator, options, default=ALLREDUCE) or options
+                with _without_sending_weights(accelerator, _process.source):
+                    return prepare(accelerator, *objects)
             with preparing_by_host(accelerator, options, attach=True):
                 return prepare(accelerator, *objects)
 

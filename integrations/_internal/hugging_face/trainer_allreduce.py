@@ -16,9 +16,11 @@ from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import resolve_method
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
-from decent_opt.integrations._internal.fsdp1.adapter import compress_other_models
+from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
 from decent_opt.integrations._internal.hugging_face.allreduce import AttachedModel, attach_allreduce, unwrap_optimizer
-from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, keeps_sharding, load_options
+from decent_opt.integrations._internal.hugging_face.layout import keeps_sharding, load_options
+from decent_opt.integrations._internal.hugging_face.other_models import compress_other_models
+from decent_opt.integrations._internal.hugging_face.resume_check import PARTS
 from decent_opt.integrations._internal.hugging_face.run_file import (
     restore_metrics,
     saved_method,
@@ -26,7 +28,6 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
 )
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
-from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.state.buffer_rules import persistent_buffers
 from decent_opt.state.initial_sync import broadcast_differing_
 
@@ -53,7 +54,8 @@ class AllReduceHooks(TrainerHooks):
         return self.options
 
     def attach(self) -> None:
-        engine = attach_deepspeed(self.trainer.accelerator, self.options)
+        engine = self.trainer.accelerator.deepspeed_engine_wrapped.engine
+        attach_engine(engine, self.options)
         self._attached_to = (engine, None)
         self.count_records(engine.decent.monitor)
         self.connected = True
@@ -64,6 +66,8 @@ class AllReduceHooks(TrainerHooks):
             self._attach_to_model()
         elif self._attached_to != (trainer.deepspeed, None):  # transformers 4 creates the scheduler before the engine.
             self.attach()
+        # TRL keeps its reference model in an attribute.
+        compress_other_models(trainer.accelerator, vars(trainer).values(), self.options)
         if self.resumed_from is not None:
             if (saved := saved_method(self.resumed_from, trainer.args.ddp_timeout)) is not None:
                 requested = load_options(self.config, trainer.accelerator.state.deepspeed_plugin)
@@ -81,8 +85,6 @@ class AllReduceHooks(TrainerHooks):
             return
         check_not_elastic("the Trainer")
         self._attached = attach_allreduce(trainer.accelerator, trainer.model_wrapped, [optimizer], self.options)
-        if is_fsdp1(trainer.accelerator):  # TRL keeps its reference model in an attribute.
-            compress_other_models(vars(trainer).values(), self.options)
         self._attached_to = (trainer.model_wrapped, optimizer)
         self.count_records(self._attached.state.monitor)
         self.connected = True
@@ -107,6 +109,7 @@ class AllReduceHooks(TrainerHooks):
         best = trainer.state.best_model_checkpoint
         earlier = self.make_folder(folder)
         if args.should_save:
+            shutil.rmtree(folder / PARTS, ignore_errors=True)  # Left by an overwritten checkpoint of another method.
             try:
                 write_run_file(folder, [self.options], self.metrics)
             except OSError as error:  # The Trainer's own files then fail too, at a point where all ranks notice it.

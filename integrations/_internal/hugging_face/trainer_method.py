@@ -10,12 +10,7 @@ from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_opti
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
 from decent_opt.integrations._internal.hugging_face.layout import choose_sharding, keeps_sharding
-from decent_opt.integrations._internal.hugging_face.method import (
-    ALLREDUCE,
-    agree_on_config,
-    allreduce_config,
-    spell_method,
-)
+from decent_opt.integrations._internal.hugging_face.method import agree_on_config, allreduce_config, spell_method
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.hugging_face.trainer_allreduce import AllReduceHooks
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
@@ -24,9 +19,8 @@ from decent_opt.integrations._internal.hugging_face.trainer_state import LocalSt
 
 def choose_for_new_run(trainer: Any) -> None:
     """Install the method of a run that does not resume, so that invalid settings are reported at construction."""
-    default = trainer.decent_default_algorithm
     choose = agree_on_config if trainer.decent.is_sharded else allreduce_config  # Only the former finds the hosts.
-    _install(trainer, choose(trainer.accelerator, trainer.decent.config, _optimizer_of(trainer), default))
+    _install(trainer, choose(trainer.accelerator, trainer.decent.config, _optimizer_of(trainer)))
 
 
 def choose_for_training(trainer: Any, checkpoint: str | None) -> None:
@@ -39,8 +33,7 @@ def choose_for_training(trainer: Any, checkpoint: str | None) -> None:
     hooks: TrainerHooks = trainer.decent
     timeout = trainer.args.ddp_timeout
     saved = None if checkpoint is None else saved_method(checkpoint, timeout)
-    default = ALLREDUCE if isinstance(hooks, AllReduceHooks) else None
-    config = agree_on_config(trainer.accelerator, hooks.config, _optimizer_of(trainer), default, saved, timeout)
+    config = agree_on_config(trainer.accelerator, hooks.config, _optimizer_of(trainer), saved, timeout)
     if not hooks.connected:
         _install(trainer, config)
     elif (

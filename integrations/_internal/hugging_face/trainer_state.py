@@ -25,6 +25,7 @@ from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import check_plain, decentralize_shards
+from decent_opt.integrations._internal.hugging_face.accelerate_local_steps import attach_local_steps
 from decent_opt.integrations._internal.hugging_face.averaged_view import AveragedView, fingerprints
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer_for_local_steps
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
@@ -40,7 +41,6 @@ from decent_opt.integrations._internal.hugging_face.token_average import (
 )
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
 from decent_opt.integrations._internal.hugging_face.workers import Workers
-from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
@@ -132,7 +132,9 @@ class LocalStepsHooks(TrainerHooks):
         self.metrics.count_host(optimizer)
 
     def attach(self) -> None:
-        self.count_records(attach_deepspeed(self.trainer.accelerator, self.config).decent.monitor)
+        engine = self.trainer.accelerator.deepspeed_engine_wrapped.engine
+        attach_local_steps(self.trainer.accelerator, engine, self.config)
+        self.count_records(engine.decent.monitor)
         self.connected = True
 
     # -- Training lifecycle --------------------------------------------------------------------------------------

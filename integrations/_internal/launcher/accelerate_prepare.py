@@ -1,18 +1,12 @@
-"""Hand the objects of an unmodified Accelerate script to `integrations.accelerate.prepare`.
-
-A script calls `prepare` before `load_state`, so a resumed run first gets the launcher's default method. If the
-checkpoint was saved with local steps, the same models and optimizers are prepared again, inside their old wrappers.
-"""
+"""Hand the objects of an unmodified Accelerate script to `integrations.accelerate.prepare`."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import Any
 
-from accelerate import DistributedType
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -22,8 +16,7 @@ from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import Unsupported
 from decent_opt.integrations import accelerate
-from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
-from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import attached_models
+from decent_opt.integrations._internal.hugging_face.allreduce import takes_local_steps
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
 from decent_opt.integrations._internal.hugging_face.layout import (
     choose_sharding,
@@ -34,9 +27,8 @@ from decent_opt.integrations._internal.hugging_face.layout import (
     load_options,
     with_plugin,
 )
-from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
-from decent_opt.integrations._internal.hugging_face.run_file import saved_method
-from decent_opt.integrations._internal.hugging_face.sharding import launcher_keeps_sharding
+from decent_opt.integrations._internal.hugging_face.method import allreduce_config
+from decent_opt.integrations._internal.hugging_face.sharding import options_for_shard_groups
 from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging
 from decent_opt.integrations._internal.launcher.ddp_scripts import ddp_around
 from decent_opt.integrations._internal.launcher.decision import (
@@ -57,21 +49,6 @@ from decent_opt.integrations._internal.launcher_state import script
 
 Pair = tuple[nn.Module, Optimizer]
 
-_CALLS = "_decent_prepare_calls"  # The attribute of an accelerator that lists its `_Call`s.
-
-
-class SavedWithLocalSteps(Exception):
-    """Interrupts `load_state` before anything is loaded, so that the run can change its method."""
-
-
-@dataclass
-class _Call:
-    """A call of `prepare` that has attached the all-reduce to DDP models, and what it has added to the accelerator."""
-
-    pairs: list[Pair]
-    hook_ids: set[int]
-    checkpoint_index: int  # The number of objects that were registered for checkpointing before it.
-
 
 def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair], placements: list[Any] | None) -> Any:
     """Prepare the objects, and return them in their original order.
@@ -84,9 +61,9 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
     others = [item for item in objects if id(item) not in paired]
     unpaired = [item for item in others if isinstance(item, (nn.Module, Optimizer))]
     rest = [item for item in others if not isinstance(item, (nn.Module, Optimizer))]
-    config = allreduce_config(accelerator, None, default=ALLREDUCE)
+    config = allreduce_config(accelerator, None)
     source = with_plugin(None, accelerator.state.deepspeed_plugin)
-    choose_sharding(accelerator, launcher_keeps_sharding(accelerator.state.deepspeed_plugin))
+    choose_sharding(accelerator, options_for_shard_groups(source) is None)
     with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))) as prepared:
         ready = {id(item): accelerator.prepare(item) for item in unpaired}
         try:
@@ -99,38 +76,10 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
             ready = prepared
         else:
             _announce_pairs(accelerator, pairs, ready, unpaired, config)
+            if config is not None:
+                _follow_saved_method(accelerator, pairs, ready)
     result = tuple(ready[id(item)] for item in objects)
     return result if len(result) > 1 else result[0]
-
-
-@contextmanager
-def switching_to_local_steps(accelerator: Any) -> Iterator[None]:
-    """Replace the all-reduce of all prepared models with local steps, whose state the block then loads. Collective."""
-    calls: list[_Call] = vars(accelerator)[_CALLS]
-    earlier = list(calls)
-    calls.clear()
-    for call in earlier:
-        for hooks in _state_hooks(accelerator):
-            for key in call.hook_ids:
-                hooks.pop(key, None)
-    added = 0
-    switched = []
-    for call in earlier:
-        for model, _ in call.pairs:
-            if (ddp := ddp_around(model)) is not None and is_installed(ddp):
-                remove_hook(ddp)
-        registered = accelerator._custom_objects
-        count = len(registered)
-        with _reusing_wrappers(accelerator, {}):
-            ready = _attach_local_steps(accelerator, call.pairs, [])
-        # Accelerate numbers these objects' files, so ours must be where the saved run had them.
-        for position in range(count, len(registered)):
-            registered.insert(call.checkpoint_index + added, registered.pop(position))
-            added += 1
-        switched.append((call.pairs, ready))
-    yield
-    for pairs, ready in switched:
-        _announce_pairs(accelerator, pairs, ready, [], None, " (as in the checkpoint)")
 
 
 def describe_training(
@@ -167,13 +116,7 @@ def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: Decent
     if config is None:
         return _attach_local_steps(accelerator, pairs, rest)
     objects = [*{id(item): item for pair in pairs for item in pair}.values(), *rest]
-    if accelerator.distributed_type in (DistributedType.DEEPSPEED, DistributedType.FSDP):
-        return _prepare(accelerator, objects, config)
-    calls = _watch_checkpoints(accelerator)
-    before = _hook_ids(accelerator)
-    ready = _prepare(accelerator, objects, config)
-    calls.append(_Call(pairs, _hook_ids(accelerator) - before, len(accelerator._custom_objects)))
-    return ready
+    return _prepare(accelerator, objects)
 
 
 def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) -> dict[int, Any]:
@@ -184,19 +127,47 @@ def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) ->
         if id(optimizer) in ready:
             ready[id(model)] = accelerator.prepare(model)
             continue
-        ready |= _prepare(accelerator, [model, optimizer, *(rest if optimizer is pairs[-1][1] else ())], None)
-        engine = ready[id(model)]
-        if hasattr(engine, "decent"):
-            register_for_averaging(engine)
-        else:
-            decentralized = accelerate.decentralized(ready[id(optimizer)])
-            register_for_averaging(decentralized)
-            average_before(model, decentralized.local_worker, "eval")
-            if accelerator.num_processes > 1:  # Otherwise no wrapper keeps the hook out of the model's pickles.
-                follow_skips(engine, decentralized.skip_step)
-            wrap_clipping(accelerator, with_shared_norm)
-            _require_all_ranks_to_save(accelerator)
+        ready |= _prepare(accelerator, [model, optimizer, *(rest if optimizer is pairs[-1][1] else ())])
+        _follow_local_steps(accelerator, model, ready[id(model)], ready[id(optimizer)])
     return ready
+
+
+def _follow_local_steps(accelerator: Any, model: nn.Module, prepared: Any, optimizer: Optimizer) -> None:
+    """Average the replicas where the script expects them to be equal, given the prepared model and optimizer."""
+    if hasattr(prepared, "decent"):
+        register_for_averaging(prepared)
+        return
+    decentralized = accelerate.decentralized(optimizer)
+    register_for_averaging(decentralized)
+    average_before(model, decentralized.local_worker, "eval")
+    if accelerator.num_processes > 1:  # Otherwise no wrapper keeps the hook out of the model's pickles.
+        follow_skips(prepared, decentralized.skip_step)
+    wrap_clipping(accelerator, with_shared_norm)
+    _require_all_ranks_to_save(accelerator)
+
+
+def _follow_saved_method(accelerator: Any, pairs: list[Pair], ready: dict[int, Any]) -> None:
+    """Call `_follow_local_steps` if `load_state` replaces the all-reduce with the method of its checkpoint."""
+    load_state = accelerator.load_state
+    first, optimizer = (ready[id(item)] for item in pairs[0])
+
+    def has_rounds() -> bool:
+        return bool(first.decent.config.has_rounds if hasattr(first, "decent") else takes_local_steps([optimizer]))
+
+    @functools.wraps(load_state)
+    def load_and_follow(*args: Any, **kwargs: Any) -> Any:
+        had_rounds = has_rounds()
+        result = load_state(*args, **kwargs)
+        if has_rounds() and not had_rounds:
+            enable_local_steps()
+            first_models: dict[int, nn.Module] = {}
+            for model, base in pairs:
+                if first_models.setdefault(id(base), model) is model:
+                    _follow_local_steps(accelerator, model, ready[id(model)], ready[id(base)])
+            _announce_pairs(accelerator, pairs, ready, [], None, " (as in the checkpoint)")
+        return result
+
+    accelerator.load_state = load_and_follow
 
 
 def _require_all_ranks_to_save(accelerator: Any) -> None:
@@ -216,14 +187,8 @@ def _require_all_ranks_to_save(accelerator: Any) -> None:
     accelerator.save_state = save_together
 
 
-def _prepare(accelerator: Any, objects: list[Any], config: DecentConfig | None) -> dict[int, Any]:
-    count = len(attached_models(accelerator))
-    prepared = accelerate.prepare(accelerator, *objects, config=config)
-    if config is not None:  # It includes the launcher's default, which must not override a checkpoint's method.
-        engines = [item.decent for item in prepared if hasattr(item, "decent")]
-        for owner in (*attached_models(accelerator)[count:], *engines):
-            owner.requested = load_options(None, accelerator.state.deepspeed_plugin)
-    return dict(zip(map(id, objects), prepared, strict=True))
+def _prepare(accelerator: Any, objects: list[Any]) -> dict[int, Any]:
+    return dict(zip(map(id, objects), accelerate.prepare(accelerator, *objects), strict=True))
 
 
 def _announce_pairs(
@@ -249,7 +214,7 @@ def _announce_pairs(
 
 @contextmanager
 def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> Iterator[dict[int, Any]]:
-    """Make the accelerator keep the wrappers of objects that it has prepared before.
+    """Make the accelerator keep the wrappers of models that it has prepared before.
 
     Args:
         placements: The script's `device_placement` by object ID, which our `prepare` does not take.
@@ -260,7 +225,6 @@ def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> Iterator[
     prepared: dict[int, Any] = {}
     prepare = accelerator.prepare
     prepare_model = accelerator.prepare_model
-    prepare_optimizer = accelerator.prepare_optimizer
 
     def place(*objects: Any) -> Any:
         result = prepare(*objects, device_placement=[placements.get(id(o)) for o in objects] if placements else None)
@@ -271,37 +235,5 @@ def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> Iterator[
         ddp = ddp_around(model) if model in accelerator._models else None
         return prepare_model(model, *args, **kwargs) if ddp is None else ddp
 
-    def reuse_optimizer(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-        base = getattr(optimizer, "base", optimizer)
-        wrapper = next((wrapper for wrapper in accelerator._optimizers if wrapper.optimizer is base), None)
-        if wrapper is None:
-            return prepare_optimizer(optimizer, *args, **kwargs)
-        wrapper.__init__(optimizer, wrapper.device_placement, wrapper.scaler)
-        return wrapper
-
-    with replaced(accelerator, prepare=place, prepare_model=reuse_model, prepare_optimizer=reuse_optimizer):
+    with replaced(accelerator, prepare=place, prepare_model=reuse_model):
         yield prepared
-
-
-def _watch_checkpoints(accelerator: Any) -> list[_Call]:
-    """Return the accelerator's list of calls, and on first use add the hook that raises `SavedWithLocalSteps`."""
-    if _CALLS not in vars(accelerator):
-        vars(accelerator)[_CALLS] = []
-
-        def check_method(models: list[nn.Module], folder: str) -> None:
-            if vars(accelerator)[_CALLS]:
-                saved = saved_method(folder, None)
-                if allreduce_config(accelerator, None, default=ALLREDUCE, saved=saved) is None:
-                    raise SavedWithLocalSteps
-
-        accelerator.register_load_state_pre_hook(check_method)
-    calls: list[_Call] = vars(accelerator)[_CALLS]
-    return calls
-
-
-def _state_hooks(accelerator: Any) -> tuple[dict[int, Any], dict[int, Any]]:
-    return accelerator._save_model_state_pre_hook, accelerator._load_model_state_pre_hook
-
-
-def _hook_ids(accelerator: Any) -> set[int]:
-    return {key for hooks in _state_hooks(accelerator) for key in hooks}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-from contextlib import suppress
 from typing import Any
 
 import torch
@@ -63,7 +62,6 @@ def _connect_cpu_ranks(module: Any) -> None:
 def _patch_accelerator(module: Any) -> None:
     # `accelerate_prepare` is imported lazily, because it imports Accelerate, which is still initializing now.
     original_prepare = module.Accelerator.prepare
-    original_load_state = module.Accelerator.load_state
 
     @functools.wraps(original_prepare)
     def prepare(self: Any, *objects: Any, device_placement: list[Any] | None = None) -> Any:
@@ -86,19 +84,7 @@ def _patch_accelerator(module: Any) -> None:
         with in_integration():
             return prepare_pairs(self, objects, pairs, device_placement)
 
-    @functools.wraps(original_load_state)
-    def load_state(self: Any, *args: Any, **kwargs: Any) -> Any:
-        from decent_opt.integrations._internal.launcher.accelerate_prepare import (
-            SavedWithLocalSteps,
-            switching_to_local_steps,
-        )
-
-        with suppress(SavedWithLocalSteps):
-            return original_load_state(self, *args, **kwargs)
-        with in_integration(), switching_to_local_steps(self):
-            return self.load_state(*args, **kwargs)
-
-    patch("accelerate.accelerator.Accelerator", prepare=prepare, load_state=load_state)
+    patch("accelerate.accelerator.Accelerator", prepare=prepare)
 
 
 def _checked_pairs(accelerator: Any, objects: tuple[Any, ...]) -> list[tuple[nn.Module, Optimizer]]:

@@ -1,13 +1,11 @@
 """Run an unmodified script that calls `deepspeed.initialize`.
 
 By default a ZeRO engine is built as the script asks, and only its collectives are replaced. Local steps and an explicit
-`shard_group_size` get one replica per shard group. If the launcher's default chose the method of an engine that has
-replicas, and the script loads a checkpoint that a method with local steps has saved, the engine changes to that method.
+`shard_group_size` get one replica per shard group.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import wraps
 from inspect import signature
 from typing import Any
@@ -19,23 +17,21 @@ from decent_opt._private_api import DEEPSPEED, PROCESS_GROUPS
 from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
-from decent_opt.config.method import RESUMED, resolve_method
 from decent_opt.errors import Unsupported
 from decent_opt.integrations import deepspeed as integration
+from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
 from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.broadcasts import skip_equal_broadcasts
 from decent_opt.integrations._internal.deepspeed.by_host import (
     call_keeps_layout,
     init_distributed_for,
     initialize_by_host,
-    is_shard_group,
     settings_in,
     shard_by_host,
 )
-from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in
 from decent_opt.integrations._internal.deepspeed.config_guard import has_block
-from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
 from decent_opt.integrations._internal.fallback import is_left_plain
+from decent_opt.integrations._internal.hugging_face.sharding import options_for_shard_groups
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.callers import calling_integration
 from decent_opt.integrations._internal.launcher.decision import (
@@ -48,7 +44,7 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
-from decent_opt.integrations._internal.launcher.options import launcher_options, options_for_shard_groups
+from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.job_times import timed_save
 
@@ -70,7 +66,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
             return (original if caller else integration.initialize)(*args, **kwargs)
         block = with_block(None, settings)
         config = launcher_options(block)
-        if call_keeps_layout(given, config) and not _has_shard_groups(given):
+        if call_keeps_layout(given, config):
             record_active()
             init_distributed_for(given)
             result = original(*args, **kwargs)
@@ -85,10 +81,8 @@ def patch_deepspeed(deepspeed: Any) -> None:
         if engine.basic_optimizer is None:
             return result
         with plain_if_unsupported(engine, block):
-            if not config.has_rounds and merge(block).has_rounds:
-                _attach_default(engine, config, block)
-            else:
-                _attach(engine, config, block)
+            attach_engine(engine, config, merge(block))
+            _follow(engine, block)
         return result
 
     patch("deepspeed", initialize=initialize)
@@ -110,27 +104,18 @@ def _is_supported(given: dict[str, Any]) -> bool:
     return True
 
 
-def _has_shard_groups(given: dict[str, Any]) -> bool:
-    """Return whether other options, such as those of `shard_within_hosts`, have already decided on shard groups."""
-    if has_global_shard_groups():
-        return True
-    parameters = given["model"].parameters() if given.get("model") is not None else ()
-    return any(is_shard_group(getattr(parameter, "ds_process_group", None)) for parameter in parameters)
-
-
 def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announces: bool) -> None:
     """Replace the collectives of an ordinary engine. The Trainer and Accelerate announce their engines themselves."""
-    integration.attach(engine, config)
-    engine.decent.requested = merge(block)
+    attach_engine(engine, config, merge(block))
     if announces and engine.basic_optimizer is not None and (attachment := attachment_of(engine)) is not None:
         stage = int(engine.zero_optimization_stage())
         how = f", sharded by ZeRO-{stage}" if stage else " with DeepSpeed"
         announce(attachment, type(engine.module).__name__, how, block)
 
 
-def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
-    """Give the engine its method. With local steps, replicas are averaged where the script expects them to be equal."""
-    integration.attach(engine, config)
+def _follow(engine: Any, block: Source) -> None:
+    """Announce an engine's method. With local steps, average replicas where the script expects them to be equal."""
+    config = engine.decent.config
     name = type(engine.module).__name__
     stage = int(engine.zero_optimization_stage())
     replicas = dist.get_world_size() // (engine.dp_world_size if stage else 1)
@@ -140,7 +125,13 @@ def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
         what = f"ZeRO-{stage} in {replicas} shard groups" if stage else "DeepSpeed"
         running = engine.decent.rounds.config if config.has_rounds else None
         tell_replaced(f"{name} with {what}", dist.get_world_size(), [], config, running, block)
+
+    def follow_saved_method() -> None:
+        if engine.decent.config.has_rounds:
+            _follow(engine, block)
+
     if not config.has_rounds:
+        engine.decent.replacements.after(engine, "load_checkpoint", follow_saved_method)
         return
     enable_local_steps()
     register_for_averaging(engine)
@@ -160,25 +151,3 @@ def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
 
     engine.save_checkpoint = save_checkpoint
     engine.load_checkpoint = load_checkpoint
-
-
-def _attach_default(engine: Any, config: DecentConfig, block: Source) -> None:
-    """Give the engine the quantized all-reduce until it loads a checkpoint of another method."""
-    _attach(engine, config, block)
-    requested = merge(block)
-    engine.decent.requested = requested
-
-    def load_checkpoint(load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        call = signature(load).bind(*args, **kwargs)
-        call.apply_defaults()
-        given = call.arguments
-        resumes = given["load_optimizer_states"] and not given["load_module_only"]
-        saved = saved_method_in(given["load_dir"], given["tag"]) if resumes else None
-        if saved is None or not saved.has_rounds:
-            return load(*args, **kwargs)
-        engine.decent.detach()
-        _attach(engine, resolve_method(requested, saved=saved).config, block)
-        engine.decent.monitor.report.reason = RESUMED
-        return engine.load_checkpoint(*args, **kwargs)
-
-    engine.decent.replacements.wrap(engine, "load_checkpoint", load_checkpoint)

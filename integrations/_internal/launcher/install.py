@@ -24,10 +24,7 @@ from decent_opt.integrations._internal.launcher.decision import (
 )
 from decent_opt.integrations._internal.launcher.exports import patch_exports
 from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps, patch_loops
-from decent_opt.integrations._internal.launcher.options import (
-    options_for_shard_groups,
-    uses_allreduce,
-)
+from decent_opt.integrations._internal.launcher.options import uses_allreduce
 from decent_opt.integrations._internal.launcher.process_group import patch_process_group
 from decent_opt.integrations._internal.launcher.ray_workers import adapt_ray_worker
 from decent_opt.integrations._internal.launcher.trainers import patch_trainers
@@ -80,7 +77,7 @@ def _install() -> None:
     install_decisions()
     for module, patch_engine in ENGINES.items():
         after_import(module, patch_engine)
-    prepare_for_sharding(options_for_shard_groups)  # Last, so that `zero.Init` follows an existing config's block.
+    prepare_for_sharding()  # Last, so that `zero.Init` follows an existing config's block.
     _patch_spawn()
 
 

@@ -96,8 +96,6 @@ def _with_mixin(trainer: type) -> type:
                 become_plain(self.trainer, error)
 
     class Unchanged(DecentTrainerMixin):
-        decent_default_algorithm = "allreduce"
-
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             try:
                 super().__init__(*args, **kwargs)

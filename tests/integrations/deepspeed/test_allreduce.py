@@ -150,7 +150,11 @@ def start(rank: int, stage: int, logs: Path) -> dict[str, Any]:
         mock.patch.object(initial_sync, "broadcast_", wraps=initial_sync.broadcast_) as ours,
         mock.patch.object(comm, "broadcast", wraps=comm.broadcast) as theirs,
     ):
-        config = small.settings(Cell(stage), {"bits": 2}, csv_monitor={"enabled": True, "output_path": str(logs)})
+        config = settings(
+            Cell(stage),
+            {"bits": 2} | ({"shard_group_size": "host"} if stage else {}),
+            csv_monitor={"enabled": True, "output_path": str(logs)},
+        )
         engine, _, loader, _ = initialize(
             model=model, optimizer=small.sgd(model), config=config, training_data=range(40)
         )

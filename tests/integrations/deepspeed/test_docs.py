@@ -21,6 +21,8 @@ from tests.integrations.hugging_face.environment import diff_of, side, table
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
+PD = {"algorithm": "pd"}
+BY_HOST = {"algorithm": "allreduce", "shard_group_size": "host"}
 ROWS = [(first, advice[0]) for first, advice in table("python-api.md", "DeepSpeed settings").items()]
 
 
@@ -62,6 +64,7 @@ CONTEXT: dict[str, dict[str, Any]] = {
     "zero_optimization.zenflow": {"zero_optimization": {"stage": 2}},
     "zero_optimization": {"zero_optimization": {"stage": 3}},
     "data_types": {"bf16": {"enabled": True}, "zero_optimization": {"stage": 1}},
+    "decent_opt.on_peer_loss": {"decent_opt": {"algorithm": "pd"}},
     "decent_opt.dense": {"decent_opt": {"algorithm": "cpd", "shard_group_size": 2}, "zero_optimization": {"stage": 1}},
 }
 
@@ -80,7 +83,7 @@ def settings_with(path: str, value: str) -> dict[str, Any]:
 def with_settings(more: dict[str, Any]) -> object:
     zero = more.get("zero_optimization")
     sharded = isinstance(zero, dict) and zero["stage"] > 0
-    config = {**small.settings(Cell()), "decent_opt": {"shard_group_size": 2} if sharded else {}, **more}
+    config = {**small.settings(Cell()), "decent_opt": PD | {"shard_group_size": 2} if sharded else PD, **more}
     return small.engine_of(Cell(), config)
 
 
@@ -90,7 +93,7 @@ def with_arguments(**more: Any) -> object:
     small.ready()
     model = more.pop("model", None) or small.net()
     chosen = {"optimizer": small.sgd(small.net()), **more}
-    return initialize(model=model, config=small.settings(Cell(), {}), **chosen)
+    return initialize(model=model, config=small.settings(Cell(), PD), **chosen)
 
 
 def empty(kind: type[nn.Module]) -> nn.Module:
@@ -111,7 +114,7 @@ def ways() -> dict[str, Callable[[], object]]:
         "a custom `mpu`": lambda: with_arguments(mpu=object()),
         "Muon with ZeRO and the quantized all-reduce": lambda: small.engine_of(
             Cell(2),
-            {**small.settings(Cell(2), {"algorithm": "allreduce"}), "optimizer": {"type": "Muon", "params": {}}},
+            {**small.settings(Cell(2), BY_HOST), "optimizer": {"type": "Muon", "params": {}}},
             client=False,
         ),
     }
@@ -141,8 +144,11 @@ def test_documented_unsupported_settings_raise_with_advice(deepspeed_ranks: Rank
 
 def test_table_lists_every_checked_setting() -> None:
     from decent_opt.integrations._internal.deepspeed import checks as deepspeed_checks
+    from decent_opt.integrations._internal.deepspeed import global_settings
 
     written = " ".join(first for first, _ in ROWS)
     for path, _, _ in deepspeed_checks._SETTINGS:
+        if path.rpartition(".")[2] in global_settings._CROSS_HOST:  # These are ignored with a warning.
+            continue
         assert f"`{path}=" in written
         assert (f"local steps: `{path}=" in written) == (path in deepspeed_checks._ONLY_WITH_ROUNDS)

@@ -21,6 +21,7 @@ from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.small_deepspeed import Cell
 
 deepspeed = pytest.importorskip("deepspeed", reason="deepspeed is not installed")
+PD = {"algorithm": "pd"}
 pytestmark = pytest.mark.timeout(200)
 
 CLIPPED = {"gradient_clipping": 0.3}  # below the norms here, which are about 1
@@ -228,14 +229,9 @@ REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [  # block, settings
         zero(2, offload_optimizer={"device": "nvme"}),
         "zero_optimization.offload_optimizer.device must be unset or 'none' or 'cpu' with decent_opt",
     ),
-    (
-        {"shard_group_size": 2},
-        zero(3, zero_hpz_partition_size=2),
-        "zero_optimization.zero_hpz_partition_size must be unset or 1 with decent_opt",
-    ),
-    ({}, {"tensor_parallel": {"autotp_size": 2}}, "tensor_parallel.autotp_size must be unset or 0 or 1"),
-    ({}, {"sequence_parallel_size": 2, "data_parallel_size": 2}, "sequence_parallel_size must be unset or 1"),
-    ({}, {"fp16": {"enabled": True}}, "fp16 must be disabled with ZeRO stage 0, "),
+    (PD, {"tensor_parallel": {"autotp_size": 2}}, "tensor_parallel.autotp_size must be unset or 0 or 1"),
+    (PD, {"sequence_parallel_size": 2, "data_parallel_size": 2}, "sequence_parallel_size must be unset or 1"),
+    (PD, {"fp16": {"enabled": True}}, "fp16 must be disabled with ZeRO stage 0, "),
     ({"on_peer_loss": "continue"}, {}, 'on_peer_loss must be "raise" with DeepSpeed'),
     (
         {"algorithm": "cpd", "dense": ["*bias"], "shard_group_size": 2},
@@ -247,41 +243,7 @@ REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [  # block, settings
 
 @pytest.mark.parametrize(
     ("block", "more", "beginning"),
-    quick(
-        [
-            ({"period": 0}, {}, "period must be an integer from 1 to 10**15"),
-            (
-                {"shard_group_size": 2, "host_size": 4},
-                {"zero_optimization": {"stage": 2}},
-                "host_size must be unset or equal to shard_group_size",
-            ),
-            (
-                {"shard_group_size": 2},
-                {"zero_optimization": {"stage": 0}},
-                "shard_group_size must be None with ZeRO stage 0, where every rank holds a replica, got 2",
-            ),
-            (
-                {"shard_group_size": 2},
-                {"zero_optimization": {"stage": 2, "offload_optimizer": {"device": "nvme"}}},
-                "zero_optimization.offload_optimizer.device must be unset or 'none' or 'cpu' with decent_opt",
-            ),
-            (
-                {"shard_group_size": 2},
-                {"zero_optimization": {"stage": 3, "zero_hpz_partition_size": 2}},
-                "zero_optimization.zero_hpz_partition_size must be unset or 1 with decent_opt",
-            ),
-            ({}, {"tensor_parallel": {"autotp_size": 2}}, "tensor_parallel.autotp_size must be unset or 0 or 1"),
-            ({}, {"sequence_parallel_size": 2, "data_parallel_size": 2}, "sequence_parallel_size must be unset or 1"),
-            ({}, {"fp16": {"enabled": True}}, "fp16 must be disabled with ZeRO stage 0, "),
-            ({"on_peer_loss": "continue"}, {}, 'on_peer_loss must be "raise" with DeepSpeed'),
-            (
-                {"algorithm": "cpd", "dense": ["*bias"], "shard_group_size": 2},
-                {"zero_optimization": {"stage": 1}},
-                "dense must be unset with ZeRO stage 1",
-            ),
-        ],
-        REFUSED,
-    ),
+    REFUSED,
     ids=[r[2].partition(":")[0] for r in REFUSED],
 )
 def test_unsupported_setup_raises_before_process_group_init(
@@ -311,14 +273,14 @@ def test_unsupported_models_and_optimizers_are_rejected(tmp_path: Path) -> None:
     from decent_opt.integrations.deepspeed import initialize
 
     file = tmp_path / "ds.json"
-    file.write_text(json.dumps(small.settings(Cell(), {})))
+    file.write_text(json.dumps(small.settings(Cell(), PD)))
     model = small.net()
     message = refused(lambda: initialize(model=model, optimizer=PDSGDM(model.parameters()), config=str(file)))
     assert message.startswith("optimizer must be a plain optimizer such as torch.optim.AdamW, got PDSGDM")
     pipeline = PipelineModule.__new__(PipelineModule)
     nn.Module.__init__(pipeline)
-    assert refused(lambda: initialize(model=pipeline, config=str(file))).startswith("model must be unsharded or ")
     bad = {"optimizer": small.sgd(model), "config": str(file)}
+    assert refused(lambda: initialize(model=pipeline, **bad)).startswith("model must be unsharded or ")
     message = refused(lambda: initialize(model=model, mpu=object(), **bad))
     assert message.startswith("mpu must be None or, with ZeRO stages 1 to 3, the result of shard_groups")
     assert refused(lambda: initialize(model=model, mesh_param=(1, 1), **bad)).startswith("mesh_param must be None")

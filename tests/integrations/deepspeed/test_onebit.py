@@ -1,4 +1,4 @@
-"""With Adam, DeepSpeed's workers share a global model and a second moment by default, as they do under DDP."""
+"""With Adam, DeepSpeed's workers share a global model and a second moment in the 1-bit sync, as they do under DDP."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(400)
 STEPS, SAVED = 72, 68  # moments are pulled after 32 steps, and rounds no longer wait after 64
 COMPILE_SECONDS = 1200  # on a busy machine, compiling takes longer than the pool allows for a call
+ONEBIT = {"algorithm": "onebit"}
 UNCOMPRESSED = {**DEFAULT_EXCHANGE_WITH_ADAM, "compressor": "identity"}
 
 
@@ -60,7 +61,7 @@ def trained(engine: Any, cell: Cell, rank: int, steps: range = range(STEPS)) -> 
 
 
 def beside_ddp(rank: int) -> tuple[Tensor, Tensor]:
-    found = trained(engine_of(Cell(), {}), Cell(), rank)
+    found = trained(engine_of(Cell(), ONEBIT), Cell(), rank)
     base, scheduler = adamw(model := small.net())
     optimizer = decentralize(model, base, algorithm="onebit")
     for step in range(STEPS):
@@ -73,14 +74,14 @@ def beside_ddp(rank: int) -> tuple[Tensor, Tensor]:
 
 
 @pytest.mark.long
-def test_stage_0_default_is_bit_identical_to_ddp(deepspeed_ranks: RankPool) -> None:
+def test_stage_0_is_bit_identical_to_ddp(deepspeed_ranks: RankPool) -> None:
     for found, expected in deepspeed_ranks.run(beside_ddp, 4):
         assert torch.equal(found, expected)
 
 
 def beside_flat_ddp(rank: int, cell: Cell, offload: bool) -> None:
     """Values depend on who owns which element. So DDP gets parameters like the masters, and their gradients."""
-    engine = engine_of(cell, {}, offload)
+    engine = engine_of(cell, ONEBIT, offload)
     groups = [list(group.values()) for group in engine.decent.masters.groups]
     simulators = {master: nn.Parameter(master.detach().clone()) for group in groups for master in group}
     base = torch.optim.AdamW([{"params": [simulators[master] for master in group]} for group in groups])
@@ -117,7 +118,7 @@ def resumed(rank: int, cell: Cell, offload: bool, folder: str) -> None:
             engine.step()
         return small.masters(engine)
 
-    engine = engine_of(cell, {}, offload)
+    engine = engine_of(cell, ONEBIT, offload)
     train(engine, range(SAVED))
     engine.save_checkpoint(folder)
     expected = train(engine, range(SAVED, STEPS))
@@ -126,7 +127,7 @@ def resumed(rank: int, cell: Cell, offload: bool, folder: str) -> None:
     estimator = engine.decent.rounds.algorithm.second_moment
     assert sum(estimator._v_of(p) is not None for p in estimator._parameters()) == len(engine.decent.carrier.state)
     engine.decent.close()
-    engine = engine_of(cell, {}, offload)
+    engine = engine_of(cell, ONEBIT, offload)
     engine.load_checkpoint(folder)
     found = train(engine, range(SAVED, STEPS))
     engine.decent.close()
@@ -150,7 +151,7 @@ def test_resume_bit_exact(deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell,
 def saved_with_neighbours(rank: int, folder: str) -> None:
     cell, rule = Cell(), json.dumps({**DEFAULT_EXCHANGE, "averaged_moment": True})
     with mock.patch("decent_opt.algorithms.presets.default_preset", return_value=rule) as default_preset:
-        engine = engine_of(cell, {})
+        engine = engine_of(cell, ONEBIT)
     default_preset.assert_called()
     list(small.train(engine, cell, rank, range(3)))
     engine.save_checkpoint(folder)
@@ -167,7 +168,7 @@ def test_resume_keeps_sign_gossip(deepspeed_ranks: RankPool, tmp_path: Path) -> 
 
 def on_a_slow_link(rank: int) -> None:
     cell = Cell(2)
-    engine = engine_of(cell, {"period": "auto"})
+    engine = engine_of(cell, ONEBIT | {"period": "auto"})
     with mock.patch("decent_opt.worker.auto_period.TO_SLOW", -1 if rank % 2 else torch.inf):
         assert trained(engine, cell, rank, range(120)).isfinite().all()
     rounds = [record for record in engine.decent.monitor.records if record.kind == "gossip"]

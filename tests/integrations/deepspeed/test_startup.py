@@ -91,9 +91,9 @@ def test_untested_version_reports_tested_ones(
 # -- bad blocks ----------------------------------------------------------------------------------------------------
 
 BAD: list[tuple[object, str]] = [
-    (5, 'decent_opt must be a mapping of options such as {"period": 8}, got 5'),
-    (None, "decent_opt must be a mapping"),
-    ([], "decent_opt must be a mapping"),
+    (5, "decent_opt must be a method's name or a mapping of options, got 5"),
+    (None, "decent_opt must be a method's name or a mapping"),
+    ([], "decent_opt must be a method's name or a mapping"),
     ("nowhere.json", "config must be a readable file, got 'nowhere.json'"),
     ({"period": "often"}, "period must be an integer from 1"),
     ({"topology": "rings"}, "topology must be a known name, got 'rings'"),

@@ -45,6 +45,15 @@ def same(first: list[Result], second: list[Result], key: str = "model") -> bool:
     return all(torch.equal(a[key], b[key]) for a, b in zip(first, second, strict=True))
 
 
+def named(config: Any) -> Any:
+    """Return the options of a new run, which takes local steps with the 1-bit sync unless they say otherwise."""
+    if isinstance(config, str):
+        return config
+    options = config or {}
+    is_pd = isinstance(options.get("period"), int) or "overlap_steps" in options
+    return {"algorithm": "pd" if is_pd else "onebit", **options}
+
+
 def loss_of(model: nn.Module, rank: int, step: int, micro: int) -> Tensor:
     """Rank 1 overflows in its step 2."""
     batch = torch.randn(5, 6, generator=torch.Generator().manual_seed(1000 * rank + 2 * step + micro))
@@ -72,7 +81,8 @@ def accelerated(
     network[0].requires_grad_(does != "unfreezes")
     config = config[rank] if isinstance(config, list) else config
     kind = {"LBFGS": torch.optim.LBFGS, "ours": partial(PDSGDM, config=config)}.get(does, torch.optim.AdamW)
-    model, optimizer = prepare(accelerator, network, kind(network.parameters(), lr=0.01), config=config)
+    options = config if load or does == "ours" else named(config)
+    model, optimizer = prepare(accelerator, network, kind(network.parameters(), lr=0.01), config=options)
     inner = decentralized(optimizer)
     copy.deepcopy(model)
     if load and does == "own checkpoint":
@@ -127,7 +137,7 @@ def trainer_on(folder: Path, config: Any = None, **options: Any) -> Any:
 
 
 def trained(rank: int, config: Any = None, save: Path | None = None, load: Path | None = None) -> Result:
-    trainer = trainer_on(save or load, config, save_strategy="steps", save_steps=4)
+    trainer = trainer_on(save or load, config if load else named(config), save_strategy="steps", save_steps=4)
     trainer.add_callback(ChangesLast())
     trainer.train(load and str(load / "checkpoint-4"))
     result = {"model": flat(trainer.model), "sent": trainer.decent.metrics.values()["decent/bytes_sent"]}

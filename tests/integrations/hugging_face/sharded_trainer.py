@@ -27,6 +27,7 @@ from tests.integrations.hugging_face.environment import launched, on_hosts
 
 STEPS = 4
 ALLREDUCE = {"algorithm": "allreduce"}
+BY_HOST = ALLREDUCE | {"shard_group_size": "host"}
 ONE_BIT = {"algorithm": "onebit"}
 TEXTS = torch.tensor([[(7 * row + k) % 41 for k in range(8)] for row in range(64)])
 ROWS = [{"input_ids": text, "labels": text} for text in TEXTS]

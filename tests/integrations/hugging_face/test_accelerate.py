@@ -104,7 +104,7 @@ def clipped(rank: int) -> float:
 
     with launched():
         accelerator, model = Accelerator(), torch.nn.Linear(100, 100)
-        model, optimizer = prepare(accelerator, model, torch.optim.AdamW(model.parameters()))
+        model, optimizer = prepare(accelerator, model, torch.optim.AdamW(model.parameters()), config="onebit")
         torch.manual_seed(rank)
         for _ in range(80):
             for p in model.parameters():
@@ -333,12 +333,12 @@ def refusals() -> dict[str, Refusal]:
 
     from decent_opt.integrations.accelerate import prepare
 
-    def ours(accelerator: Accelerator, pairs: int = 1, config: Any = None) -> Any:
+    def ours(accelerator: Accelerator, pairs: int = 1, config: Any = "onebit") -> Any:
         models = [net() for _ in range(pairs)]
         optimizers = [torch.optim.SGD(model.parameters(), lr=0.1) for model in models]
         return prepare(accelerator, *models, *optimizers, config=config)
 
-    def on(config: Any = None, **found: Any) -> Any:
+    def on(config: Any = "onebit", **found: Any) -> Any:
         """An accelerator of a kind that cannot be had on these ranks."""
         accelerator = Accelerator()
         for name, value in found.items():
@@ -349,7 +349,7 @@ def refusals() -> dict[str, Refusal]:
         accelerator = Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=True))
         model = net()
         loader = DataLoader(Points(8), batch_size=2)
-        return prepare(accelerator, model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
+        return prepare(accelerator, model, torch.optim.SGD(model.parameters(), lr=0.1), loader, config="onebit")
 
     def twice(folder: str) -> object:
         accelerator = Accelerator()

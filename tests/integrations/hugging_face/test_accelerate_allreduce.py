@@ -138,7 +138,10 @@ def mismatches(rank: int, folder: str) -> None:
         return accelerator
 
     # Both runs save into the same folder.
-    for saving, loading, advice in [(None, BITS_4, "Remove algorithm and its options"), (BITS_4, None, '="allreduce"')]:
+    for saving, loading, advice in [
+        ("onebit", "allreduce", "Remove algorithm and its options"),
+        ("allreduce", "onebit", '="allreduce"'),
+    ]:
         with launched():
             prepared(saving).save_state(folder)
             dist.barrier()

@@ -1,7 +1,8 @@
-"""Our `prepare` with a plugin for ZeRO-3 or FSDP2 over all ranks shards inside each host: two hosts of two ranks."""
+"""`shard_within_hosts` makes a plugin for ZeRO-3 or FSDP2 shard inside each host: two hosts of two ranks."""
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from accelerate.utils import DummyOptim
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
+from decent_opt._patching import revert_patches
 from decent_opt.integrations.accelerate import averaged, prepare, shard_within_hosts
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.sharded_accelerators import accelerator_of
@@ -29,7 +31,8 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.skipif(not NEW, reason="load
 
 
 def train_and_resume(rank: int, root: Path, kind: str, options: dict[str, Any]) -> dict[str, Any]:
-    with as_on_gpus(kind):
+    with as_on_gpus(kind), ExitStack() as stack:
+        stack.callback(revert_patches)
         shard_within_hosts()
         accelerator = accelerator_of(kind)
         student, teacher = (AutoModelForCausalLM.from_pretrained(root / "base") for _ in range(2))

@@ -26,6 +26,7 @@ from tests.integrations.hugging_face.host_runs import (
     Result,
     accelerated,
     loss_of,
+    named,
     run,
     same,
     trained,
@@ -39,7 +40,7 @@ MIXED = "abba" if "sort_ranks" in signature(torch.distributed.new_group).paramet
 def by_hand(rank: int, steps: int, config: Any = None) -> Result:
     hosts, scaler = host_groups(), torch.amp.GradScaler("cpu", init_scale=256.0)
     model = DistributedDataParallel(net(), process_group=hosts.intra_node)
-    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=0.01), hosts=hosts, config=config)
+    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=0.01), hosts=hosts, config=named(config))
     for step in range(steps):
         for micro in range(2):
             with nullcontext() if micro else model.no_sync():
@@ -174,7 +175,7 @@ def test_custom_loop_gets_hosts_advice() -> None:
 
 
 def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
-    trainer = trainer_on(folder, AUTO, ddp_find_unused_parameters=finds_unused)
+    trainer = trainer_on(folder, named(AUTO), ddp_find_unused_parameters=finds_unused)
     with mock.patch.object(trainer, "training_step", wraps=trainer.training_step) as steps:
         trainer.train()
     log = {name: value for entry in trainer.state.log_history for name, value in entry.items()}

@@ -11,7 +11,7 @@ from accelerate import Accelerator, DeepSpeedPlugin
 
 from decent_opt.communication import time_limit
 from decent_opt.integrations.accelerate import prepare
-from tests.integrations.hugging_face.sharded_trainer import ALLREDUCE, ONE_BIT, Setup, as_on_gpus, save_base, trainer_of
+from tests.integrations.hugging_face.sharded_trainer import BY_HOST, ONE_BIT, Setup, as_on_gpus, save_base, trainer_of
 from tests.integrations.hugging_face.small_trainer import NEW
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
@@ -42,8 +42,8 @@ def train_until_the_second_host_is_full(rank, root, kind, options):
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
-        ("zero2", ALLREDUCE),
-        pytest.param("fsdp", ALLREDUCE, marks=pytest.mark.long),
+        ("zero2", BY_HOST),
+        pytest.param("fsdp", BY_HOST, marks=pytest.mark.long),
         pytest.param("zero3", ONE_BIT, marks=pytest.mark.long),
     ],
 )

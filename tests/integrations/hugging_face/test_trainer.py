@@ -618,7 +618,7 @@ def refusals(folder: str) -> dict[str, Callable[[], object]]:
         ),
         "local steps: `include_num_input_tokens_seen`": lambda: trainer_of(folder, include_num_input_tokens_seen="all"),
         "local steps: `dispatch_batches=True`, the default for an `IterableDataset`": lambda: DecentTrainer(
-            gpt2(), arguments(folder), train_dataset=Stream()
+            gpt2(), arguments(folder), train_dataset=Stream(), decent_opt="onebit"
         ),
         "local steps: `create_optimizer` returning another optimizer": lambda: trainer_of(folder, kind=Own).train(),
         "both `decent_opt` and a decent-opt optimizer": lambda: trainer_of(

@@ -29,10 +29,6 @@ BITS_4 = {"bits": 4}
 SAVING = {"save_strategy": "steps", "save_steps": 3}
 
 
-class AllReduceByDefault(DecentTrainer):
-    decent_default_algorithm = "allreduce"
-
-
 class Stream(IterableDataset[dict[str, Tensor]]):
     def __iter__(self) -> Iterator[dict[str, Tensor]]:
         texts = Texts(64)
@@ -142,7 +138,7 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all(ranks: RankPool, tmp_path
 
 
 def with_own_optimizers(rank: int, folder: str) -> None:
-    class TwoOptimizers(AllReduceByDefault):
+    class TwoOptimizers(DecentTrainer):
         def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
             if self.optimizer is None:
                 parameters = list(self.model.parameters())
@@ -292,17 +288,17 @@ def test_resumes_bit_exactly_without_repeating_options(ranks: RankPool, tmp_path
 def resumed_onebit(rank: int, folder: str) -> None:
     root = Path(folder)
     checkpoint = root / "first" / "checkpoint-3"
-    first = run(root / "first", None, average_tokens_across_devices=False)  # As in earlier releases.
+    first = run(root / "first", "onebit", average_tokens_across_devices=False)  # As in earlier releases.
     if rank == 0:
         (checkpoint / "decent_opt.json").unlink()  # Earlier releases did not write it.
     dist.barrier()
-    resumed = run(root / "resumed", None, AllReduceByDefault, checkpoint)
+    resumed = run(root / "resumed", None, DecentTrainer, checkpoint)
     assert torch.equal(flat(resumed.model), flat(first.model))
     assert decentralized(resumed.optimizer).rounds.config.topology == "common"
     with pytest.raises(ConfigError, match=r'algorithm must not be "allreduce" to resume from .*checkpoint-3'):
-        run(root / "refused", BITS_4, resume=checkpoint)
+        run(root / "refused", "allreduce", resume=checkpoint)
 
-    run(root / "first", None, AllReduceByDefault)  # A new run overwrites the old one's checkpoints.
+    run(root / "first", None, DecentTrainer)  # A new run overwrites the old one's checkpoints.
     assert not (checkpoint / "decent_opt").exists()
     assert json.loads((checkpoint / "decent_opt.json").read_text())["allreduce_bits"] == 4
 
@@ -313,7 +309,7 @@ def test_a_run_of_the_1_bit_sync_resumes_with_it_whatever_the_default(ranks: Ran
 
 def disagreeing(rank: int, folder: str) -> None:
     with pytest.raises(Disagreement, match=r"algorithm must be the same on all ranks, .* 'allreduce'"):
-        run(Path(folder), BITS_4 if rank else None)
+        run(Path(folder), "allreduce" if rank else "onebit")
 
 
 def test_ranks_that_choose_different_methods_raise(ranks: RankPool, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The Trainer with ZeRO or FSDP2 shards inside each host, and exchanges across hosts: two hosts of two ranks."""
+"""The Trainer with ZeRO or FSDP2 on two hosts of two ranks, mostly with one replica per host."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.hugging_face.environment import launched
 from tests.integrations.hugging_face.sharded_trainer import (
-    ALLREDUCE,
+    BY_HOST,
     ONE_BIT,
     Setup,
     WeightsAtStart,
@@ -41,7 +41,7 @@ from tests.integrations.hugging_face.small_trainer import NEW
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = [pytest.mark.timeout(200), pytest.mark.skipif(not NEW, reason="ZeRO and FSDP2 need transformers 5")]
-METHODS = {"allreduce": ALLREDUCE, "1-bit": ONE_BIT}
+METHODS = {"allreduce": BY_HOST, "1-bit": ONE_BIT}
 KINDS = ("zero2", "zero3", "fsdp")
 BF16 = {"bf16": True, "gradient_accumulation_steps": 2}
 DEEPSPEEDS_ADAM = {"type": "AdamW", "params": {"lr": "auto", "weight_decay": "auto", "torch_adam": True}}
@@ -96,7 +96,7 @@ def check(pool: RankPool, root: Path, setup: Setup, shards: int = 2, is_saved: b
         assert all(torch.equal(start[name], weight.to(start[name].dtype)) for name, weight in base.items())
         assert are_equal(own["end"], found[0]["end"])
         assert are_equal(own["resumed"], own["end"])
-        if shards == setup.hosts.count("a"):
+        if shards in (setup.hosts.count("a"), len(setup.hosts)):
             assert own["broadcast"] < 100  # No weights, also not to resume: the smallest matrix has 128 values.
     log = found[0]["log"]
     losses = logged(log, "eval_loss")
@@ -106,7 +106,9 @@ def check(pool: RankPool, root: Path, setup: Setup, shards: int = 2, is_saved: b
         assert saved_loss(root, root / "a" / "checkpoint-2") == pytest.approx(losses[0], abs=tolerance)
         assert saved_loss(root, root / "a" / "final") == pytest.approx(losses[1], abs=tolerance)
     assert logged(log, "decent/compression_ratio")[-1] > 1.5
-    for name in ("loss", "learning_rate", "decent/bytes_sent", "decent/compression_ratio"):
+    # Across hosts, a resumed run sends more, because it refills the weight cache.
+    traffic = ("decent/bytes_sent", "decent/compression_ratio") if setup.options else ()
+    for name in ("loss", "learning_rate", *traffic):
         assert logged(found[0]["resumed log"], name) == logged(log, name)
     assert not list(root.glob("b/**/*model.safetensors"))  # Resuming has not sent the weights to the second host.
 
@@ -117,6 +119,11 @@ def test_trains_saves_and_resumes_without_shared_folder(
     deepspeed_ranks: RankPool, tmp_path: Path, kind: str, method: str
 ) -> None:
     check(deepspeed_ranks, tmp_path, Setup(kind, METHODS[method]))
+
+
+@pytest.mark.parametrize("kind", quick(["zero3"], KINDS))
+def test_the_default_keeps_the_sharding(deepspeed_ranks: RankPool, tmp_path: Path, kind: str) -> None:
+    check(deepspeed_ranks, tmp_path, Setup(kind, {}), shards=4)
 
 
 VARIANTS: dict[str, dict[str, Any]] = {
@@ -221,7 +228,7 @@ def trained(rank: int, root: Path, setup: Setup, kind: Any = DecentTrainer) -> d
 def test_batch_size_and_learning_rate_keep_their_meaning(deepspeed_ranks: RankPool, tmp_path: Path, kind: str) -> None:
     save_base(tmp_path)
     sgd = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0.0, "gradient_accumulation_steps": 2}
-    setup = Setup(kind, ALLREDUCE, arguments=sgd | {"save_strategy": "no", "eval_strategy": "no"})
+    setup = Setup(kind, BY_HOST, arguments=sgd | {"save_strategy": "no", "eval_strategy": "no"})
     ddp = replace(setup, kind="ddp", arguments=setup.arguments | {"use_cpu": True})
     exact = deepspeed_ranks.run(trained, 4, (tmp_path, ddp, Trainer))[0]
     ours = deepspeed_ranks.run(trained, 4, (tmp_path, setup))[0]
@@ -245,7 +252,7 @@ def test_one_host_matches_plain_training(tmp_path: Path, kind: str) -> None:
 
 
 def trained_plainly(rank: int, root: Path, setup: Setup) -> dict[str, Tensor]:
-    with mock.patch("decent_opt.integrations.transformers.shard_within_hosts"):
+    with mock.patch("decent_opt.integrations.transformers.prepare_for_sharding"):
         return trained(rank, root, setup, Trainer)
 
 
@@ -261,7 +268,7 @@ def state_at_step_2(rank: int, root: Path, kind: Any, resume: bool) -> dict[str,
                     found[f"moment of {name}"] = optimizer.state[parameter]["exp_avg"].full_tensor()
 
     with as_on_gpus("fsdp"):
-        trainer = trainer_of(root, Setup("fsdp", ALLREDUCE, shared_folder=True, arguments={"max_steps": 3}), kind)
+        trainer = trainer_of(root, Setup("fsdp", BY_HOST, shared_folder=True, arguments={"max_steps": 3}), kind)
         trainer.add_callback(Record())
         trainer.train(str(root / "a" / "checkpoint-2") if resume else None)
     return found
@@ -313,7 +320,7 @@ def problems(rank: int, root: Path) -> None:
         def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
             raise torch.OutOfMemoryError("CUDA out of memory.")
 
-    setup = Setup("fsdp", ALLREDUCE)
+    setup = Setup("fsdp", BY_HOST)
     with as_on_gpus("fsdp"), pytest.raises(torch.OutOfMemoryError, match=r"set shard_group_size .* such as 4"):
         trainer_of(root, setup, TooLarge).train()
     with as_on_gpus("fsdp", "aaab"), pytest.raises(ConfigError, match=r"got \[3, 1\]. Set shard_group_size"):
@@ -337,14 +344,13 @@ def resumed_weights(rank: int, root: Path, setup: Setup) -> list[list[float]]:
 @pytest.mark.long
 def test_a_new_host_fetches_its_zero_replica(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
     save_base(tmp_path)
-    setup = Setup("zero2", ALLREDUCE)
+    setup = Setup("zero2", BY_HOST)
     deepspeed_ranks.run(trained, 4, (tmp_path, setup))
     expected = deepspeed_ranks.run(resumed_weights, 4, (tmp_path, setup))
     shutil.rmtree(tmp_path / "b")
     assert deepspeed_ranks.run(resumed_weights, 4, (tmp_path, setup)) == expected
 
 
-@pytest.mark.parametrize(("kind", "method"), [("fsdp", "1-bit"), ("fsdp", "allreduce"), ("zero3", "allreduce")])
 @pytest.mark.long
-def test_host_as_shard_group_size(deepspeed_ranks, tmp_path, kind, method):
-    check(deepspeed_ranks, tmp_path, Setup(kind, METHODS[method] | {"shard_group_size": "host"}))
+def test_host_as_shard_group_size(deepspeed_ranks, tmp_path):
+    check(deepspeed_ranks, tmp_path, Setup("fsdp", ONE_BIT | {"shard_group_size": "host"}))

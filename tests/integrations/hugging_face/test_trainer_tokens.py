@@ -21,6 +21,7 @@ from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2
 def train(folder: Path, resume: Path | None = None, **options: Any) -> dict[str, Any]:
     """Train 4 steps. Return the model, the warnings, and per step this rank's tokens and the divisor of its loss."""
     with launched(), mock.patch.object(token_average.logger, "warning") as warning:
+        options.setdefault("decent_opt", None if resume else "onebit")
         args = arguments(folder, max_steps=4, save_strategy="steps", save_steps=2, **options)
         trainer = DecentTrainer(model=gpt2(), args=args, train_dataset=Texts(64))
         with mock.patch.object(trainer, "training_step", wraps=trainer.training_step) as steps:

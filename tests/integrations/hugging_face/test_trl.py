@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
+from decent_opt.collectives.attachment import attachment_of
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.hugging_face.environment import flat, launched
 from tests.integrations.hugging_face.sharded_trainer import (
-    ALLREDUCE,
+    BY_HOST,
     ONE_BIT,
     Setup,
     arguments_of,
@@ -117,7 +118,9 @@ def trained_in_shards(rank: int, kind: str, root: Path, setup: Setup) -> list[di
             str(root / "base"), args=args, train_dataset=data, eval_dataset=data, processing_class=tokenizer()
         )
         trainer.train()
-        assert shards_of(trainer) == 2
+        assert shards_of(trainer) == (2 if setup.options else 4)
+        if not setup.options:  # Otherwise each of its forward passes would gather the weights across hosts.
+            assert attachment_of(trainer.ref_model).sharded.active
         history: list[dict[str, float]] = trainer.state.log_history
         return history
 
@@ -127,13 +130,15 @@ def trained_in_shards(rank: int, kind: str, root: Path, setup: Setup) -> list[di
     ("kind", "setup"),
     [
         ("SFT", Setup("zero3", ONE_BIT)),
-        ("DPO", Setup("zero3", ALLREDUCE)),
-        ("DPO", Setup("zero2", ALLREDUCE)),
+        ("DPO", Setup("zero3", BY_HOST)),
+        ("DPO", Setup("zero2", BY_HOST)),
         ("DPO", Setup("fsdp", ONE_BIT)),
+        ("DPO", Setup("zero3", {})),
+        ("DPO", Setup("fsdp", {})),
     ],
     ids=lambda value: getattr(value, "kind", value),
 )
-def test_trainers_of_trl_shard_within_hosts(deepspeed_ranks: RankPool, tmp_path: Path, kind: str, setup: Setup) -> None:
+def test_trainers_of_trl_train_in_shards(deepspeed_ranks: RankPool, tmp_path: Path, kind: str, setup: Setup) -> None:
     pytest.importorskip("deepspeed", reason="deepspeed is not installed")
     save_base(tmp_path)
     first, *others = deepspeed_ranks.run(trained_in_shards, 4, (kind, tmp_path, setup))
