@@ -36,6 +36,31 @@ def stored_names(name: str) -> set[str]:
     return {name, _EARLIER_NAMES.get(name, name)}
 
 
+# With DeepSpeed's `decent_opt_blocks`, each rank saved this file, with one vector for all trainable parameters.
+FLAT_BLOCKS_FILE = "decent_blocks_rank_{rank}.pt"
+
+
+def split_flat_blocks(saved: dict[str, Any], kinds: Sequence[str], parameters: Sequence[Any]) -> dict[int, Any] | None:
+    """Return the estimator's state in a `FLAT_BLOCKS_FILE` by parameter index, or None if it does not fit."""
+    trainable = {index: p for index, p in enumerate(parameters) if p.requires_grad}
+    sizes = [p.numel() for p in trainable.values()]
+    if not saved["steps"]:  # It was saved during the warm-up.
+        return {}
+    if saved["numel"] != sum(sizes) or not saved.keys() >= set(kinds):
+        return None
+    memory: dict[int, Any] = {index: {} for index in trainable}
+    for kind in kinds:
+        for (index, p), part in zip(trainable.items(), saved[kind].split(sizes), strict=True):
+            memory_order = sorted(range(p.dim()), key=p.stride, reverse=True)
+            memory[index][kind] = part.view(p.shape).permute(memory_order).flatten().clone()
+    return memory
+
+
+def with_block_length(saved: dict[str, Any], block: int) -> dict[str, Any]:
+    """Return a state of `BlockSparseState` with blocks of this length, if it had one per tensor or a function's."""
+    return {**saved, "block": block} if isinstance(saved.get("block"), str) else saved
+
+
 # -- pickles ----------------------------------------------------------------------------------------------------------
 
 

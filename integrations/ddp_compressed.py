@@ -3,44 +3,34 @@
     state = CompressedState("sign", model=ddp_model)
     ddp_model.register_comm_hook(state, compressed_hook)
 
-For each parameter, worker i has a gradient g_i, an error-feedback residual e_i (initially zero) and a compressor Q:
-
-    p_i = g_i + e_i        q_i = Q(p_i)        e_i <- p_i - q_i        gradient <- (1/n) sum_j q_j
-
-An unbiased Q is first scaled by 1 / (1 + omega) to make it contractive. With `error_feedback=False`, q_i = Q(g_i)
-without scaling. See Seide et al. 2014 (1-bit SGD) and Karimireddy et al. 2019 (EF-SGD). Unlike in those papers, the
-residual holds gradients rather than updates, so the part that is held back is applied with a later learning rate.
-The codec is in `decent_opt/collectives/allreduce/all_gather.py`.
-
-Messages are exchanged by all-gather, so each worker sends n - 1 of them. This is less traffic than DDP's all-reduce
-only while n times the bits per element is below about 64. To reduce traffic at any n, use the quantized all-reduce
-(`quantized_hook`) or the 1-bit sync (`decentralize`).
+The algorithm is in `collectives/allreduce/compressed.py`. Messages are exchanged by all-gather, so each worker sends
+n - 1 of them. To reduce traffic at any n, use the quantized all-reduce (`quantized_hook`).
 """
 
 # Do not add `from __future__ import annotations`: register_comm_hook compares the hook's annotations with classes.
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
+from contextlib import closing
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from decent_opt._private_api import COMPRESSED_GRADIENTS
-from decent_opt.collectives.allreduce.all_gather import ErrorFeedbackCodec, Piece
-from decent_opt.compression import MT19937, PHILOX, Compressor, CompressorSpec, Layout, make_compressor
+from decent_opt.collectives.allreduce.compressed import CompressedGradients
+from decent_opt.communication import DistributedTransport, ring_all_reduce_bytes
+from decent_opt.compression import PHILOX, CompressorSpec
 from decent_opt.compression.base import wide
-from decent_opt.integrations._internal.ddp.block_routes import use_stream
-from decent_opt.integrations._internal.ddp.hook_state import GradientHookState, all_gather, check_bucket, flat
+from decent_opt.integrations._internal.ddp.hook_state import GradientHookState, use_stream
 from decent_opt.monitoring import RoundRecord
 from decent_opt.monitoring.ranges import phase
 
 __all__ = ["CompressedState", "compressed_hook"]
 
 logger = logging.getLogger(__name__)
-_TYPICAL_LAYOUT = Layout(((1 << 16, 1),))  # A representative gradient, to estimate how much a compressor drops.
-_MIN_DELTA = 0.5  # Without error feedback, warn if a compressor may lose more than half of a gradient's squared norm.
+# Prefer the newer name of this collective, because the older one warns in versions that have both.
+_all_gather = dist.all_gather_single if hasattr(dist, "all_gather_single") else dist.all_gather_into_tensor
 
 
 class CompressedState(GradientHookState):
@@ -68,15 +58,12 @@ class CompressedState(GradientHookState):
     Attributes:
         step: The number of backward passes whose gradients were exchanged.
         monitor: The `Monitor` that receives the records.
-        draws: The random number generator of random compressors; see `compression.Key`. Loading a state restores the
-            generator that it was saved with.
 
     Raises:
         ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
     """
 
     hook = "compressed_hook"
-    draws = MT19937  # The default for old pickles, which lack this attribute and always used MT19937.
 
     def __init__(
         self,
@@ -88,129 +75,106 @@ class CompressedState(GradientHookState):
         sinks: Iterable[Callable[[RoundRecord], object]] = (),
         process_group: dist.ProcessGroup | None = None,
     ) -> None:
-        COMPRESSED_GRADIENTS.check()
         super().__init__(model, sinks, process_group)
-        self.error_feedback = error_feedback
-        self.seed = seed
-        self.draws = PHILOX
-        self.memories = ("residuals",) if error_feedback else ()
-        with self._agreed() as fingerprint:
-            self._given = make_compressor(compressor)
-            self.compressor: Compressor = self._given if error_feedback else self._given.unbiased_form()
-            fingerprint.update({field: repr(value) for field, value in self.identity().items()})
-        if error_feedback and model is None and self.size > 1 and self.rank == 0:
+        with closing(DistributedTransport(self.group, cpu_only=True)) as transport:
+            self._gradients = CompressedGradients(
+                transport,
+                self._named if transport.size > 1 else {},  # A single worker compresses nothing.
+                compressor,
+                error_feedback=error_feedback,
+                seed=seed,
+                draws=PHILOX,
+                is_row_major=False,
+            )
+        self._given = self._gradients.given
+        self.compressor = self._gradients.compressor
+        self.step = 0
+        self._sent = 0
+        self._allreduce_bytes = 0
+        self._seconds = 0.0
+        if error_feedback and model is None and transport.size > 1 and transport.rank == 0:
             logger.warning(
                 "CompressedState has no model, so state_dict() cannot name the residuals and will raise an error. To "
                 "save this run, use CompressedState(..., model=ddp_model).",
             )
-        delta = self.compressor.delta(_TYPICAL_LAYOUT)
-        if not error_feedback and delta is not None and delta < _MIN_DELTA and self.rank == 0:
-            logger.warning(
-                "With error_feedback=False, the compression error of %r is discarded, so training may stall before it "
-                "reaches the optimum. Use error_feedback=True or an unbiased compressor.",
-                self.compressor,
-            )
-
-    def describe(self) -> str:
-        """Return a description of the compressor for log messages."""
-        return repr(self.compressor)
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that a saved state must share with this one."""
-        return {"compressor": repr(self._given), "error_feedback": self.error_feedback, "seed": self.seed}
+        return self._gradients.identity()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this worker's residuals, step count and generator name. Save one file per rank."""
-        return {**super().state_dict(), "draws": self.draws}
+        """Return this worker's residuals and step count. They differ between workers, so save one file per rank."""
+        if self._gradients.error_feedback:
+            self._check_names("residuals")
+        return {**self._gradients.state_dict(), "step": self.step}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load this rank's saved state; see `GradientHookState.load_state_dict`."""
-        super().load_state_dict(state_dict)
-        self.draws = state_dict.get("draws", MT19937)
+        """Load a state that `state_dict` returned on the same rank. Every rank must load its own.
 
-    def pieces(self, parameters: Sequence[Tensor]) -> list[Piece]:
-        """Return the slices of a bucket that are each compressed in one call.
-
-        A piece is one parameter, or the whole bucket if that gives the same result. DDP rebuilds its buckets after the
-        first step, so results must not depend on how parameters are grouped.
+        Raises:
+            ConfigError: If the state has a different configuration, rank, world size or model. Nothing is modified in
+                that case.
         """
-        indices = tuple(self.index_of(parameter) for parameter in parameters)
-        if indices not in self._pieces:
-            layouts = [Layout.of(parameter.shape) for parameter in parameters]
-            if self.compressor.by_run:  # Launch a few kernels per bucket instead of a few per parameter.
-                layouts = [Layout(tuple(run for layout in layouts for run in layout.runs))]
-            dtype = wide(parameters[0].dtype)
-            self._pieces[indices] = [
-                Piece(layout, index, self.compressor.nbytes(layout, dtype), self._scale(layout))
-                for index, layout in zip(indices, layouts, strict=False)
-            ]
-        return self._pieces[indices]
+        if self._gradients.error_feedback:
+            self._check_names("residuals")
+        self._gradients.check_state_dict(state_dict)
+        self._gradients.load_state_dict(state_dict)
+        self.step = state_dict["step"]
 
-    def _scale(self, layout: Layout) -> float:
-        return self.compressor.damping(layout) if self.error_feedback else 1.0
+    def __getstate__(self) -> dict[str, Any]:
+        return {**super().__getstate__(), "_given": self._given}
 
-    _UNPICKLED = (*GradientHookState._UNPICKLED, "_pieces")
+    def _saved_arguments(self, saved: dict[str, Any]) -> dict[str, Any]:
+        return {"compressor": self._given, "error_feedback": saved["error_feedback"], "seed": saved["seed"]}
 
-    def _adopt(self, model: nn.Module | None, process_group: dist.ProcessGroup | None) -> None:
-        super()._adopt(model, process_group)
-        self._pieces: dict[tuple[int, ...], list[Piece]] = {}
+    def _count(self, bucket: dist.GradBucket, message: Tensor, seconds: float) -> None:
+        """Count a bucket's traffic, and emit a record after the last bucket of a backward pass."""
+        size = self._gradients.size
+        self._sent += message.nbytes * (size - 1)
+        self._allreduce_bytes += ring_all_reduce_bytes(bucket.buffer().nbytes, size)
+        self._seconds += seconds
+        if not bucket.is_last():
+            return
+        sent = self._sent
+        record = RoundRecord("gradient", self.step, -1, {-1: sent}, {-1: sent}, self._allreduce_bytes, self._seconds)
+        if sent >= self._allreduce_bytes and self._gradients.rank == 0 and self.step == 1:
+            logger.warning(
+                "compressed_hook sends %d bytes per backward pass, while an all-reduce would send %d: %r does not "
+                "reduce traffic with %d workers.",
+                *(sent, self._allreduce_bytes, self.compressor, size),
+            )
+        self._sent = 0
+        self._allreduce_bytes = 0
+        self._seconds = 0.0
+        self.monitor.emit(record)
 
 
 def compressed_hook(state: CompressedState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Average the workers' compressed gradients of one bucket, as a DDP communication hook."""
-    if state.size == 1:
+    state._check_bucket(bucket)
+    buffer = bucket.buffer()
+    size = state._gradients.size
+    if size == 1:
         unchanged: torch.futures.Future[Tensor] = torch.futures.Future()
-        unchanged.set_result(bucket.buffer())
+        unchanged.set_result(buffer)
         return unchanged
-    state.check_bound()
     if bucket.index() == 0:
         state.step += 1
     start_time = time.perf_counter()
-    exchange = _Exchange(state, bucket)
+    exchange = state._gradients.exchange(bucket.parameters(), state.step)
+    gradient = buffer.to(wide(buffer.dtype))  # the bucket itself, unless its dtype is narrower than float32
     with phase("encode"):
-        message = exchange.encode()
-    gathered = message.new_empty(state.size * message.numel())
-    total = message.nbytes * (state.size - 1)
-    state.account(bucket, total, total, time.perf_counter() - start_time)
-    work = all_gather(gathered, message, group=state.group, async_op=True)
+        message = exchange.encode_(gradient)
+    gathered = message.new_empty(size * message.numel())
+    state._count(bucket, message, time.perf_counter() - start_time)
+    work = _all_gather(gathered, message, group=state.group, async_op=True)
 
     def finish(future: torch.futures.Future[Any]) -> Tensor:
         future.wait()  # Already complete; this only raises errors. The value's layout depends on the backend.
+        use_stream(gradient, gathered)
         with phase("decode"), torch.no_grad():
-            return exchange.decode(gathered.view(state.size, -1))
+            exchange.decode_(gathered.view(size, -1), gradient, 1 / size)
+            return buffer if gradient is buffer else buffer.copy_(gradient)
 
     # `finish` must not wait for another collective: gloo runs callbacks on two threads, which would deadlock.
     return work.get_future().then(finish)
-
-
-class _Exchange:
-    """The exchange of one DDP bucket, which applies `ErrorFeedbackCodec` in the bucket's own memory."""
-
-    def __init__(self, state: CompressedState, bucket: dist.GradBucket) -> None:
-        self.buffer = bucket.buffer()
-        check_bucket(state.hook, self.buffer)
-        parameters = bucket.parameters()
-        pieces = state.pieces(parameters)
-        self.codec = ErrorFeedbackCodec(state.compressor, pieces, state.seed, state.step, state.rank, state.draws)
-        # p is the bucket itself, unless the bucket's dtype is narrower than float32.
-        self.p = self.buffer.to(wide(self.buffer.dtype))
-        self.residuals = [flat(e) for parameter in parameters for e in state.memory_of(parameter).values()]
-
-    def encode(self) -> Tensor:
-        """Add the residuals to the gradients and return the compressed message."""
-        if self.residuals:
-            self.codec.add_residual_(self.p, self.residuals)
-        return self.codec.encode_(self.p)
-
-    def decode(self, messages: Tensor) -> Tensor:
-        """Update the residuals and return the bucket, filled with the mean of the decoded messages.
-
-        If any worker's gradient was not finite, the residuals are unchanged and the mean is NaN.
-        """
-        use_stream(self.p, messages)
-        flag = self.codec.check_headers(messages, check_on_device=True)
-        if self.residuals:
-            self.codec.update_residual_(self.residuals, self.p, messages, flag)
-        self.p.copy_(flag)  # The sum starts from 0, or from NaN.
-        self.codec.accumulate_(self.p, messages, 1.0 / len(messages))
-        return self.p if self.p is self.buffer else self.buffer.copy_(self.p)

@@ -26,8 +26,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import island
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine, settings_of_engine, setup_fingerprint
-from decent_opt.integrations._internal.deepspeed.block_options import blocks_options, keeps_blocks, stage_of, with_block
-from decent_opt.integrations._internal.deepspeed.blocks import BlockGradients, check_blocks
+from decent_opt.integrations._internal.deepspeed.block_options import stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.broadcasts import skip_equal_broadcasts
 from decent_opt.integrations._internal.deepspeed.by_host import (
     call_keeps_layout,
@@ -35,11 +34,11 @@ from decent_opt.integrations._internal.deepspeed.by_host import (
     form_shard_groups,
     initialize_by_host,
 )
-from decent_opt.integrations._internal.deepspeed.checks import check, check_plain_optimizer
+from decent_opt.integrations._internal.deepspeed.checks import check_plain_optimizer
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
-from decent_opt.integrations._internal.deepspeed.private_api import check_engine, settings_of
+from decent_opt.integrations._internal.deepspeed.private_api import settings_of
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.islands import VARIABLE
 
@@ -103,10 +102,8 @@ def initialize(
         return island.initialize(given, settings, requested, address)
     with raise_on_all_ranks():
         options = resolve_method(requested, EntryPoint.LAUNCHER).config
-        if keeps_blocks(settings):
-            check_blocks(settings, settings[BLOCKS], stage_of(settings))
         check_plain_optimizer(optimizer)
-        is_kept = call_keeps_layout(given, options) and not keeps_blocks(settings)
+        is_kept = call_keeps_layout(given, options)
         if not is_kept:
             check_call(given, options)
     init_distributed(distributed_port=distributed_port, dist_init_required=dist_init_required)
@@ -119,10 +116,7 @@ def initialize(
         engine, basic, _, scheduler = deepspeed.initialize(**given)
     else:
         engine, basic, _, scheduler = initialize_by_host(options, attach=False, **given)
-    if keeps_blocks(settings):
-        _attach_blocks(engine, settings)
-    else:
-        attach_engine(engine, options, requested)
+    attach_engine(engine, options, requested)
     return engine, basic, engine.training_dataloader, scheduler
 
 
@@ -142,24 +136,12 @@ def attach(engine: Any, config: Source = None) -> Any:
         ConfigError, Disagreement: As in `initialize`.
     """
     settings = settings_of_engine(engine)
-    if config is None and keeps_blocks(settings):
-        return _attach_blocks(engine, settings)
     if config is None and not has_block(settings):
         return engine
     with nullcontext() if hasattr(engine, "decent") else raise_on_all_ranks():
         requested = _options(config, settings)
         options = resolve_method(requested, EntryPoint.LAUNCHER).config
     attach_engine(engine, options, requested)
-    return engine
-
-
-def _attach_blocks(engine: Any, settings: dict[str, Any]) -> Any:
-    if "decent" not in engine.__dict__:
-        with raise_on_all_ranks():
-            check_blocks(settings, settings[BLOCKS], stage_of(settings))
-            check(settings, engine.module, engine.basic_optimizer, DecentConfig())
-            check_engine(engine)
-        BlockGradients(engine, blocks_options(settings))
     return engine
 
 

@@ -19,7 +19,7 @@ from decent_opt.config.merge import merge_layers
 from decent_opt.config.method import EntryPoint, OptimizerTraits, ResolvedMethod, resolve_method
 from decent_opt.config.sources import LARGEST, OFF, as_written, read_mapping, short_repr
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.deepspeed.block_options import blocks_layer, stage_of, with_block
+from decent_opt.integrations._internal.deepspeed.block_options import stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 
 _ACCELERATE_KEYS = ("distributed_type", "compute_environment", "num_processes")
@@ -289,14 +289,9 @@ def _count(value: object) -> int | None:
 def _deepspeed_job(settings: dict[str, Any], sources: Layers) -> Job | PlainJob:
     # These import the algorithms.
     from decent_opt.integrations._internal.deepspeed import checks
-    from decent_opt.integrations._internal.deepspeed.blocks import check_blocks
     from decent_opt.integrations._internal.deepspeed.global_settings import without_cross_host_sharding
 
-    if BLOCKS in settings:
-        check_blocks(settings, settings[BLOCKS], stage_of(settings))
-        sources = Layers((*sources.items, blocks_layer(settings)))
-    else:
-        sources = as_layers(with_block(sources, settings))
+    sources = as_layers(with_block(sources, settings))
     try:
         stage = stage_of(settings)
     except Unsupported as error:

@@ -18,7 +18,7 @@ from decent_opt.monitoring.optimizer_steps import observe_optimizers
 from decent_opt.monitoring.steps import StepCounter
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.allreduce.blocks import BlockAllReduce
+    from decent_opt.collectives.allreduce.blocks import BlockAllReduce, BufferBlocks
     from decent_opt.collectives.sparse.method import Sparse
 
 
@@ -29,6 +29,7 @@ class ExchangeState:
         lossless: Whether gradients are sent without quantization, so that `bits` does not apply.
         blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
         make_blocks: Creates `blocks`. Only a model with an all-reduce has it.
+        buffer_blocks: The options of `blocks` that no config has, if it samples from whole buffers.
         sparse: The state of cyclic blocks and public weights, or None if nothing is delayed.
         prepare_sparse: Connects a new `sparse` to the engine. Weak, because this object may outlive the model.
         on_method_change: Called once, if a checkpoint changes the method.
@@ -43,7 +44,8 @@ class ExchangeState:
         self.bits = bits
         self.lossless = lossless
         self.blocks: BlockAllReduce | None = None
-        self.make_blocks: Callable[[DecentConfig], BlockAllReduce] | None = None
+        self.make_blocks: Callable[[DecentConfig, BufferBlocks | None], BlockAllReduce] | None = None
+        self.buffer_blocks: BufferBlocks | None = None
         self.sparse: Sparse | None = None
         self.prepare_sparse: WeakMethod[Callable[[], None]] | None = None
         self.on_method_change: Callable[[], None] | None = None
@@ -76,7 +78,7 @@ class ExchangeState:
         self.lossless = config.lossless
         self.blocks = None
         if config.has_random_blocks and self.make_blocks is not None:
-            self.blocks = self.make_blocks(config)
+            self.blocks = self.make_blocks(config, self.buffer_blocks)
         if self.sparse is not None:
             self.sparse.close()
             self.sparse = None
@@ -132,7 +134,8 @@ class ExchangeState:
         self.monitor.emit(record)
         report = self.monitor.report
         if self.blocks is not None:
-            self.blocks.end_step(record)
+            self.blocks.warn_of_traffic(record)
+            self.blocks.end_step()
             report.end_exchange(Method("blocks", 32 * self.blocks.tau))
             return
         report.add_wait(costs.control_seconds)

@@ -195,6 +195,12 @@ class Compressor(ABC):
         return acc.view(tuple(shape))
 
 
+def nan_unless_finite(values: Tensor) -> Tensor:
+    """Return a scalar that is NaN if any of the values is infinite or NaN, and 0 otherwise. There must be some."""
+    minimum, maximum = torch.aminmax(values)
+    return minimum * 0 + maximum * 0
+
+
 def wide(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype for computation, which is at least float32."""
     return torch.promote_types(dtype, torch.float32)

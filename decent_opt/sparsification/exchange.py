@@ -9,7 +9,7 @@ indices are sent. Messages are added in rank order, so S is bit-identical on all
     server      Each worker sends its tau d values to rank 0, which returns the d elements of S. This is the
                 master-worker setup of "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437).
 
-The exchange is blocking. To overlap it with the backward pass, use `block_sparse_hook`.
+The exchange is blocking. To overlap it with the backward pass, use a DDP hook.
 """
 
 from __future__ import annotations

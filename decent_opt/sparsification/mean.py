@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.communication import Traffic, Transport, agreement, connect
-from decent_opt.compression.base import wide
+from decent_opt.compression.base import nan_unless_finite, wide
 from decent_opt.errors import ConfigError
 from decent_opt.sparsification.estimators import EstimatorName, Piece, make_estimator
 from decent_opt.sparsification.exchange import Aggregation, BlockExchange
@@ -101,8 +101,7 @@ class BlockMean:
         piece = Piece(v, self._memory)
         self._estimator.prepare([piece])
         # Spread any non-finite value to all elements, so that every worker sees it even if its block is not sent.
-        least, most = torch.aminmax(v)
-        v.add_(least * 0 + most * 0)
+        v.add_(nan_unless_finite(v))
         if self._memory:
             piece.q = torch.empty_like(v)
         total = piece.total = self._exchange.sum(self.sampler, v, self.steps, piece.q)

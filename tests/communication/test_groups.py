@@ -16,7 +16,6 @@ import torch.distributed as dist
 from decent_opt import Disagreement, PeerLost
 from decent_opt.communication import DistributedTransport, agreement, groups, network_interface
 from decent_opt.errors import DecentError
-from decent_opt.integrations._internal.ddp.block_routes import ThroughServer
 from tests.communication.late_rank import late, mean_of
 from tests.gpu.backends import RunWith
 from tests.gpu.backends import own_ranks as own_ranks
@@ -33,8 +32,6 @@ def in_parts(rank: int) -> list[float]:
         if rank != 1 or group is everybody:
             time.sleep(0.3 * rank)  # the addresses of a closed group would still be there
             found.append(mean_of(DistributedTransport(group, timeout=2), rank))
-    if rank != 1:
-        ThroughServer(part)
     return found
 
 

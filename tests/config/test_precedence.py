@@ -20,7 +20,7 @@ from decent_opt.config.layers import INHERITED, Layer, Priority, export_layers
 from decent_opt.config.merge import merge
 from decent_opt.config.method import EntryPoint, SavedMethod, resolve_method
 from decent_opt.config.sources import VARIABLE
-from decent_opt.integrations._internal.deepspeed.block_options import blocks_options, keeps_blocks, with_block
+from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.launcher import environment, running_process
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring.estimate import Usage
@@ -169,16 +169,16 @@ def test_the_command_hides_no_invalid_keyword(keywords: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "tau"), [("lossless", None), ("onebit", None), ("blocks", 0.25), ('{"tau": 0.5}', 0.5)]
+    ("command", "tau"),
+    [("lossless", None), ("onebit", None), ("blocks", 0.25), ('{"algorithm": "blocks", "tau": 0.5}', 0.5)],
 )
 def test_the_command_overrides_decent_opt_blocks(command: str, tau: float | None) -> None:
     settings = {"decent_opt_blocks": {"tau": 0.25, "block": 8}}
     environment.export_options(command)
-    assert keeps_blocks(settings) == (tau is not None)
     if tau is None:
         assert merge(with_block(None, settings)) == DecentConfig.load(command)
     else:
-        assert blocks_options(settings) == {"tau": tau, "block": 8}
+        assert merge(with_block(None, settings)) == DecentConfig(algorithm="blocks", estimator="unbiased", tau=tau)
 
 
 def test_another_host_inherits_all_sources_by_value(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -16,7 +16,7 @@ from decent_opt.buckets.host_copy import HostCopy, to_device, wait_for_copies
 from decent_opt.communication import connect
 from decent_opt.communication.background import Background
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
-from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
+from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
 from tests.gpu.frameworks import batches, ddp, fsdp2, launched, network, train, zero
 from tests.helpers.long_link import link
 
@@ -32,8 +32,8 @@ def onebit_sync():
     optimizer.close()
 
 
-def ddp_blocks_in_bf16():
-    ddp(lambda model: BlockSparseState(0.25, "error_feedback", model=model), block_sparse_hook, dtype=torch.bfloat16)
+def compressed_hook_in_bf16():
+    ddp(lambda model: CompressedState("sign", model=model), compressed_hook, dtype=torch.bfloat16)
 
 
 def sharded_zero3():
@@ -123,7 +123,7 @@ SCENARIOS = {
     "decent_opt/buckets/host_copy.py": [onebit_sync, copies_of_dropped_tensors],
     "decent_opt/communication/background.py": [ddp_allreduce, exchanges_without_futures],
     "decent_opt/communication/side_stream.py": [sharded_zero3],
-    "integrations/_internal/ddp/block_routes.py": [ddp_blocks_in_bf16],
+    "integrations/_internal/ddp/hook_state.py": [compressed_hook_in_bf16],
     "integrations/_internal/deepspeed/gradient_shards.py": [replicated_zero3_in_fp16],
     "integrations/_internal/deepspeed/sharded/stage3_gradients.py": [zero3_on_a_long_link],
     "integrations/_internal/deferred_gradients.py": [fsdp2_on_a_long_link],

@@ -1,4 +1,4 @@
-"""The gradient hooks that decode in a future's callback, with DDP over NCCL."""
+"""The hooks of compressed gradients and of m/n blocks, with DDP over NCCL."""
 
 from functools import partial
 from unittest import mock

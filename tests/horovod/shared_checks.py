@@ -62,7 +62,7 @@ def masks(spec: str, shape: torch.Size, step: int, index: int) -> tuple[np.ndarr
     return mask, layout.numel / mask.sum()
 
 
-def reference(spec: str, n: int, error_feedback: bool, passes: int, half: bool, total: bool) -> np.ndarray:
+def reference(spec: str, n: int, error_feedback: bool, passes: int, total: bool) -> np.ndarray:
     """The equations of the module in numpy, all workers in one process, momentum SGD included."""
     model = net().double()
     parameters = list(model.parameters())
@@ -81,8 +81,6 @@ def reference(spec: str, n: int, error_feedback: bool, passes: int, half: bool, 
             for rank in range(n):
                 p = gradients[rank][index] + residuals[rank][index]
                 q = p * mask
-                if half:
-                    q = q.astype(np.float16).astype(np.float64)
                 if error_feedback:
                     residuals[rank][index] = p - q
                 mean += q * (1 if error_feedback else scale) / (1 if total else n)
@@ -96,7 +94,7 @@ def check_matches_numpy(worlds: Worlds, n: int, spec: str, error_feedback: bool,
     options = {"error_feedback": error_feedback}
     results = worlds[n].run(trained, spec, options, horovods, torch.float64)
     passes, total = horovods.get("backward_passes_per_step", 1), horovods.get("op") == hvd.Sum
-    expected = reference(spec, n, error_feedback, passes, half=False, total=total)
+    expected = reference(spec, n, error_feedback, passes, total=total)
     for parameters in results:
         assert torch.equal(parameters, results[0])
         assert (

@@ -143,6 +143,9 @@ def resumed(rank: int) -> tuple[bool, str]:
     train(model, optimizer, rank, range(3))
     saved = copy.deepcopy([model.state_dict(), optimizer.state_dict(), state.state_dict()])
     train(model, optimizer, rank, range(3, 6))
+    # Released states have flat residuals, and do not name their generator.
+    saved[2]["residuals"] = {name: residual.flatten() for name, residual in saved[2]["residuals"].items()}
+    del saved[2]["draws"]
     again = net()
     optimizer, other = gathered(again, "sign", True)
     for part, value in zip((again, optimizer, other), saved, strict=True):
@@ -154,7 +157,8 @@ def resumed(rank: int) -> tuple[bool, str]:
 
 
 def test_resume(worlds: Worlds) -> None:
-    assert worlds[2].run(resumed) == [(True, f"rank must be {rank} in the saved state, got 5.") for rank in range(2)]
+    for rank, (is_equal, message) in enumerate(worlds[2].run(resumed)):
+        assert is_equal and message.startswith(f"rank must be {rank} in the saved state, got 5.")
 
 
 def alone(rank: int) -> tuple[bool, int]:

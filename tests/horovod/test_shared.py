@@ -33,7 +33,6 @@ from tests.horovod.shared_checks import (
     reference,
     shared,
     train,
-    trained,
 )
 from tests.integrations.ddp.small_ddp import batch, flat, net
 
@@ -51,17 +50,6 @@ pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
 )
 def test_equals_numpy(worlds: Worlds, n: int, spec: str, error_feedback: bool, horovods: dict[str, Any]) -> None:
     check_matches_numpy(worlds, n, spec, error_feedback, horovods)
-
-
-@pytest.mark.parametrize("error_feedback", [False, True])
-def test_values_in_sixteen_bits(worlds: Worlds, error_feedback: bool) -> None:
-    options = {"error_feedback": error_feedback, "value_dtype": torch.float16}
-    found = worlds[2].run(trained, BLOCKS, options, {}, torch.float64)[0].numpy()
-    exact = reference(BLOCKS, 2, error_feedback, 1, half=False, total=False)
-    expected = reference(BLOCKS, 2, error_feedback, 1, half=True, total=False)
-    # Horovod rounds the sum to 16 bits once more, which the reference does not do: 2^-11 of gradients below 1.
-    assert np.abs(found - exact).max() > 1e-8
-    assert np.abs(found - expected).max() < 2e-3
 
 
 def whole_and_plain(rank: int, spec: str | None, error_feedback: bool, horovods: dict[str, Any]) -> bool:
@@ -274,7 +262,7 @@ def in_a_process_set(rank: int) -> Tensor:
 def test_in_a_process_set(worlds: Worlds) -> None:
     results = worlds[4].run(in_a_process_set)
     assert torch.equal(results[1], results[2])
-    assert np.abs(results[1].numpy() - reference(BLOCKS, 2, False, 1, half=False, total=False)).max() < 1e-12
+    assert np.abs(results[1].numpy() - reference(BLOCKS, 2, False, 1, total=False)).max() < 1e-12
 
 
 def overflow(rank: int) -> tuple[list[bool], bool, bool]:
@@ -331,7 +319,6 @@ def refusals(rank: int) -> list[str]:
     calls: list[Any] = [
         lambda: SharedCompression(named, "sign"),
         lambda: SharedCompression(named, "random-blocks:share=2"),
-        lambda: SharedCompression(named, value_dtype=torch.bfloat16),
         lambda: SharedCompression(named, seed=rank),
         lambda: hvd.allreduce(torch.ones(3), name="other", compression=SharedCompression(named)),
     ]
@@ -350,7 +337,6 @@ def test_errors_reach_all_ranks(worlds: Worlds) -> None:
     begins = [
         "compressor must be random-blocks or randk",
         "share",
-        "value_dtype must be ",
         "seed must be the same on all ranks",
         "compression must be applied only",
         "op must be hvd.Average or hvd.Sum, got Adasum",

@@ -133,10 +133,10 @@ def test_blocks_of_gradients_in_place_of_the_gossip(deepspeed_ranks: RankPool, t
     ds = json.loads(Path(wanted.config).read_text("utf-8"))
     del ds["decent_opt"]
     Path(wanted.config).write_text(json.dumps(ds | {"decent_opt_blocks": {"tau": 0.25, "warmup_steps": 2}}), "utf-8")
-    found, whole = deepspeed_ranks.run(run, 2, (wanted, tmp_path / "cache"))[0]
+    found, _ = deepspeed_ranks.run(run, 2, (wanted, tmp_path / "cache"))[0]
     assert found.loss < found.curve[0][1]
     assert (found.workers, found.rounds, found.distance, found.warmup_steps) == (2, 0, 0.0, 2)
-    assert found.bytes_sent - found.bytes_after_warmup == ring_all_reduce_bytes(whole, 2) > 0
+    assert found.bytes_sent - found.bytes_after_warmup == 2 * ring_all_reduce_bytes(4 * found.parameters, 2)
     assert 3.5 < found.all_reduce_ratio <= 4
 
 

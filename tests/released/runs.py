@@ -480,7 +480,7 @@ def deepspeed(stage: int) -> Callable[[Stored], Any]:
 
 
 def fsdp(stored: Stored) -> list[float]:
-    """Two replicas of two shards, whose gradients' blocks are no part of this: see `ShardedBlocks`."""
+    """Two replicas of two shards."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
@@ -604,6 +604,48 @@ def api_initialize(kind: str, block: dict[str, Any], with_groups: bool = False) 
     return on_hosts(kind, script)
 
 
+def fsdp_blocks(stored: Stored) -> list[float]:
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    from decent_opt.integrations.fsdp_blocks import ShardedBlocks
+
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    model = net()
+    fully_shard(model, mesh=mesh["shard"])
+    hook = ShardedBlocks(model, mesh, estimator="error_feedback", warmup_steps=2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
+    if stored.writes:
+        train(model, optimizer, stored.rank, STEPS)
+        checkpoint.save(stored.folder, model=model, hook=hook)
+    else:
+        checkpoint.load(stored.folder, model=model, hook=hook)
+    train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
+    found = torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()]).tolist()  # type: ignore
+    hook.close()
+    return found
+
+
+def deepspeed_blocks(stored: Stored) -> list[float]:
+    from decent_opt.integrations.deepspeed import initialize
+    from tests.integrations.deepspeed.small_deepspeed import ready
+
+    ready()
+    model = net()
+    options = {"estimator": "error_feedback", "warmup_steps": 2}
+    config = {"train_micro_batch_size_per_gpu": 4, "gradient_clipping": 0.0, "decent_opt_blocks": options}
+    engine, *_ = initialize(model=model, optimizer=sgd(model), config=config)
+    if not stored.writes:
+        engine.load_checkpoint(stored.folder)
+    for step in range(engine.global_steps, STEPS + MORE):
+        if stored.writes and step == STEPS:
+            engine.save_checkpoint(stored.folder)
+        engine.backward(loss(engine, stored.rank, step))
+        engine.step()
+    engine.decent.close()
+    return values(model)
+
+
 # -- unmodified scripts that are sharded across two hosts of two ranks -------------------------------------------------
 
 
@@ -710,6 +752,8 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "lost_host": lost_host(algorithm="allreduce"),
     "lost_host_cpd": lost_host(algorithm="cpd", period=4),
     "lost_host_zero2": lost_host(zero_stage=2, algorithm="allreduce", host_size=1),
+    "fsdp_blocks": fsdp_blocks,
+    "deepspeed_blocks": deepspeed_blocks,
     "cpd_preset": cpd_preset,
     "cpd_preset_by_host": on_two_hosts(cpd_preset),
     "api_trainer_fsdp": api_trainer("fsdp"),
@@ -733,7 +777,7 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
 # `sparse` saves neither its carry nor its residual, and FSDP2's own files hold only the average of the replicas.
 INEXACT = {"sparse", "pickled_sparse_hook", "launcher_zero3_sparse", "launcher_fsdp_cpd"}
 INEXACT |= {"lost_host_cpd", "lost_host_zero2"}  # The optimizer's state is lost with the host.
-RANKS = {"zero": 4, "fsdp": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
+RANKS = {"zero": 4, "fsdp": 4, "fsdp_blocks": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""
 RANKS |= {name: 4 for name in RUNS if name.startswith(("launcher_", "api_")) or name == "cpd_preset_by_host"}
 

@@ -32,7 +32,7 @@ def test_released_checkpoint_resumes_with_same_result(
         if module in ("accelerate", "deepspeed"):
             pytest.importorskip(module)
     # DeepSpeed and meshes leave process groups behind, which would slow down the tests of the session's own pool.
-    leaves_groups = name in ("deepspeed", "zero", "fsdp") or name.startswith(("launcher_", "lost_host", "api_"))
+    leaves_groups = name.startswith(("deepspeed", "zero", "fsdp", "launcher_", "lost_host", "api_"))
     pool: RankPool = request.getfixturevalue("deepspeed_ranks" if leaves_groups else "ranks")
     found = pool.run(run, RANKS.get(name, 2), (name, str(folder), False, str(tmp_path)))
     assert found == [pytest.approx(end, rel=0, abs=TOLERANCE) for end in ENDS[folder][name]]

@@ -8,12 +8,16 @@
 
 Blocks are sampled and residuals are kept per parameter. The result therefore does not depend on the buckets, which DDP
 changes after the first step, and a resumed run is bit-exact. The exchange and the estimators are in `sparsification/`.
+
+`block_sparse_hook`, `ShardedBlocks` and DeepSpeed's `decent_opt_blocks` run the same steps with `BufferBlocks`.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, cast
 
@@ -23,17 +27,50 @@ from torch import Tensor
 from decent_opt.collectives.allreduce.intra_node import all_gather_, reduce_scatter_
 from decent_opt.collectives.scratch import Scratch
 from decent_opt.communication import Traffic, Transport, global_rank
-from decent_opt.compression.base import wide
+from decent_opt.compression.base import nan_unless_finite, wide
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import options_to_save
+from decent_opt.errors import ConfigError
 from decent_opt.monitoring import RoundRecord
 from decent_opt.sparsification.concatenated import ConcatenatedSampler
-from decent_opt.sparsification.estimators import Memory, Piece, make_estimator
-from decent_opt.sparsification.exchange import BlockExchange
-from decent_opt.sparsification.sampler import BlockSampler
+from decent_opt.sparsification.estimators import EstimatorName, Memory, Piece, make_estimator
+from decent_opt.sparsification.exchange import Aggregation, BlockExchange, check_aggregation
+from decent_opt.sparsification.sampler import BlockSampler, Masks, check_masks
 from decent_opt.state.consistency import ask_everyone
 
 logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class BufferBlocks:
+    """Options for sampling blocks from a whole buffer of gradients, which takes fewer launches than per parameter.
+
+    Attributes:
+        masks, block: As in `BlockSampler.over`.
+        aggregation: "gather" or "server"; see `sparsification.exchange`.
+        step_offset: Added to the step from which blocks are sampled. Each interface has its own, on which its saved
+            runs depend.
+
+    Raises:
+        ConfigError: If an option is invalid.
+    """
+
+    masks: Masks = "independent"
+    block: int = 1024
+    aggregation: Aggregation = "gather"
+    step_offset: int = 0
+
+    def __post_init__(self) -> None:
+        check_masks(self.masks)
+        check_aggregation(self.aggregation)
+        if isinstance(self.block, bool) or not isinstance(self.block, int) or self.block < 1:
+            raise ConfigError(f"block must be a positive integer, got {self.block!r}")
+
+
+def blocks_config(estimator: EstimatorName, **options: Any) -> DecentConfig:
+    """Return the config of random blocks with these options, or raise `ConfigError`."""
+    make_estimator(estimator)  # A config would also accept "cyclic".
+    return DecentConfig(algorithm="blocks", estimator=estimator, **options)
 
 
 class BlockAllReduce:
@@ -42,36 +79,49 @@ class BlockAllReduce:
     Attributes:
         tau: The fraction of each gradient that a worker sends.
         steps: The number of completed steps, from which the blocks are sampled.
+        memory: This rank's estimator state, by the index of the parameter.
     """
 
     def __init__(
-        self, config: DecentConfig, transport: Transport, intra_node: Transport | None, scratch: Scratch
+        self,
+        config: DecentConfig,
+        transport: Transport,
+        intra_node: Transport | None,
+        scratch: Scratch,
+        buffers: BufferBlocks | None = None,
     ) -> None:
         self.config = config
         self.tau = config.tau or 1 / transport.size
         self._transport = transport
         self._intra_node = intra_node
         self._scratch = scratch
-        self._logs = global_rank(transport, transport.rank) == 0
-        self._exchange = BlockExchange(transport)
+        self._buffers = buffers
+        self._exchange = BlockExchange(transport, "gather" if buffers is None else buffers.aggregation)
+        # A server's traffic is not representative of the workers' uplinks.
+        self._logs = global_rank(transport, transport.rank) == int(self._exchange.aggregation == "server")
         assert config.estimator != "cyclic"
         self._estimator = make_estimator(config.estimator or "error_feedback")
         self.steps = 0
-        self._memory: dict[int, Memory] = {}  # by the index of the parameter
+        self.memory: dict[int, Memory] = {}
         self._memory_steps = 0  # the step that the memory belongs to; differs if this rank has not loaded its own
         self._is_verified = False
 
     @torch.no_grad()
-    def average_(self, gradients: Mapping[int, Tensor]) -> Traffic:
-        """Replace flat gradients, given by the indices of their parameters, with their estimated means. Collective."""
+    def average_(self, gradients: Mapping[int, Tensor], buffer: Tensor | None = None) -> Traffic:
+        """Replace flat gradients, given by the indices of their parameters, with their estimated means. Collective.
+
+        Args:
+            buffer: A tensor that consists of just these gradients, in order. It saves copying them.
+        """
         self._verify_state()
         host = self._intra_node
         local_rank, host_size = (0, 1) if host is None else (host.rank, host.size)
-        by_rank = list(zip(*(gradient.tensor_split(host_size) for gradient in gradients.values()), strict=True))
+        parts = (gradient.tensor_split(host_size) if host_size > 1 else [gradient] for gradient in gradients.values())
+        by_rank = list(zip(*parts, strict=True))
         slices = [part for of_rank in by_rank for part in of_rank]
-        flat = torch.cat(slices).to(wide(slices[0].dtype))
-        spans = _spans([sum(map(len, of_rank)) for of_rank in by_rank])
-        sizes = {index: len(part) for index, part in zip(gradients, by_rank[local_rank], strict=True) if len(part)}
+        flat = (torch.cat(slices) if buffer is None or host is not None else buffer).to(wide(slices[0].dtype))
+        spans = _spans([sum(part.numel() for part in of_rank) for of_rank in by_rank])
+        sizes = {index: n for index, part in zip(gradients, by_rank[local_rank], strict=True) if (n := part.numel())}
         own = flat[spans[local_rank]]
 
         # 1.
@@ -83,32 +133,45 @@ class BlockAllReduce:
         elif self.steps < self.config.warmup_steps:
             traffic = self._average_exactly_(own)
         else:
-            traffic = self._estimate_(own, sizes)
+            traffic = self._estimate_(own, sizes, next(iter(gradients)))
         # 5.
         if host is not None:
             all_gather_(host, flat, spans)
-        torch._foreach_copy_(slices, flat.split([len(part) for part in slices]))
+        if flat is not buffer:
+            torch._foreach_copy_(slices, flat.split([len(part) for part in slices]))
         return traffic
 
-    def _estimate_(self, v: Tensor, sizes: dict[int, int]) -> Traffic:
+    def _estimate_(self, v: Tensor, sizes: dict[int, int], first: int) -> Traffic:
         """Replace the concatenated gradients in `v`, whose sizes are given by parameter, with their estimated means."""
         lengths = list(sizes.values())
-        samplers = [BlockSampler.over(n, self.tau, seed=self.config.seed, tensor=index) for index, n in sizes.items()]
         sent = torch.empty_like(v)
         parts = zip(sizes, v.split(lengths), sent.split(lengths), strict=True)
         pieces = [Piece(part, self._memory_of(index, part), q) for index, part, q in parts]
+        # Blocks are sampled from each group of pieces, which has this many elements.
+        over = partial(BlockSampler.over, tau=self.tau, seed=self.config.seed)
+        if self._buffers is None:
+            groups = [[piece] for piece in pieces]
+            spans = lengths
+            samplers = [over(numel, tensor=index) for index, numel in sizes.items()]
+            step = self.steps
+        else:
+            groups = [pieces]
+            spans = [len(v)]
+            samplers = [over(len(v), tensor=first, block=self._buffers.block, masks=self._buffers.masks)]
+            step = self.steps + self._buffers.step_offset
         # 2.
         self._estimator.prepare(pieces)
-        for piece in pieces:
-            # Spread a non-finite value over its gradient, so that all workers see it even if its block is not sent.
-            least, most = torch.aminmax(piece.v)
-            piece.v.add_(least * 0 + most * 0)
+        for part in v.split(spans):
+            # Spread a non-finite value over its group, so that all workers see it even if its block is not sent.
+            part.add_(nan_unless_finite(part))
         # 3.
-        total = self._exchange.sum(ConcatenatedSampler.of(samplers, lengths), v, self.steps, sent)
+        total = self._exchange.sum(ConcatenatedSampler.of(samplers, spans), v, step, sent if self.memories else None)
         # 4.
-        for piece, sampler, part in zip(pieces, samplers, total.split(lengths), strict=True):
+        for piece, part in zip(pieces, total.split(lengths), strict=True):
             piece.total = part
-            self._estimator.finish([piece], sampler.scale, self._transport.size, ~part.isfinite().all())
+        for group, sampler, part in zip(groups, samplers, total.split(spans), strict=True):
+            bad = nan_unless_finite(part).isnan() if self.memories else torch.tensor(False, device="cpu")
+            self._estimator.finish(group, sampler.scale, self._transport.size, bad)
         v.copy_(total)
         return self._exchange.traffic
 
@@ -119,8 +182,8 @@ class BlockAllReduce:
         traffic.include(all_gather_(self._transport, v, spans))
         return traffic
 
-    def end_step(self, record: RoundRecord) -> None:
-        """Count a step, after the exchanges of all its gradients."""
+    def warn_of_traffic(self, record: RoundRecord) -> None:
+        """Warn if the first step after the warm-up has sent as much as an all-reduce. Call it before `end_step`."""
         sent = sum(record.bytes_sent.values())
         if self.steps == self.config.warmup_steps and sent >= record.allreduce_bytes > 0 and self._logs:
             logger.warning(
@@ -128,11 +191,14 @@ class BlockAllReduce:
                 "%d. Lower tau, or use plain DDP.",
                 *(self.tau, self._transport.size, sent, record.allreduce_bytes),
             )
+
+    def end_step(self) -> None:
+        """Count a step, after the exchanges of all its gradients."""
         self.steps += 1
         self._memory_steps += 1
 
     def _memory_of(self, index: int, like: Tensor) -> Memory:
-        memory = self._memory.setdefault(index, {})
+        memory = self.memory.setdefault(index, {})
         for name in self._estimator.memories:
             fits = name in memory and memory[name].shape == like.shape
             memory[name] = memory[name].to(like) if fits else torch.zeros_like(like)
@@ -141,9 +207,9 @@ class BlockAllReduce:
     # -- saving and loading --------------------------------------------------------------------------------------
 
     @property
-    def has_memory(self) -> bool:
-        """Whether the estimator keeps tensors between steps, such as error-feedback residuals."""
-        return bool(self._estimator.memories)
+    def memories(self) -> tuple[str, ...]:
+        """The names of the tensors that the estimator keeps between steps, such as "residuals"."""
+        return self._estimator.memories
 
     def state_dict(self) -> dict[str, Any]:
         """Return the options, the step count and this rank's estimator state."""
@@ -151,7 +217,7 @@ class BlockAllReduce:
             "options": options_to_save(self.config.given()),
             "steps": self.steps,
             "owner": self._owner() if self._memory_steps == self.steps else None,
-            "memory": {index: dict(memory) for index, memory in sorted(self._memory.items())},
+            "memory": {index: dict(memory) for index, memory in sorted(self.memory.items())},
         }
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
@@ -164,8 +230,14 @@ class BlockAllReduce:
         self.steps = state["steps"]
         if state["owner"] == self._owner():
             saved = state["memory"].items()
-            self._memory = {index: {name: t.clone() for name, t in memory.items()} for index, memory in saved}
-            self._memory_steps = self.steps
+            self.restore(self.steps, {index: {name: t.clone() for name, t in kept.items()} for index, kept in saved})
+
+    def restore(self, steps: int, memory: dict[int, Memory]) -> None:
+        """Continue after this many steps, with this rank's own estimator state. Not collective."""
+        self.steps = steps
+        self.memory = memory
+        self._memory_steps = steps
+        self._is_verified = False
 
     def _owner(self) -> str:
         """Describe whose state this is: the estimator, this rank, and the ranks that it averages with."""
@@ -184,8 +256,8 @@ class BlockAllReduce:
         self._memory_steps = self.steps
         if all(memory_steps == self.steps for _, memory_steps in counts):
             return
-        self._memory.clear()
-        if self.has_memory and self._logs:
+        self.memory.clear()
+        if self.memories and self._logs:
             logger.warning(
                 "The %s of m/n blocks restart from zero, because not every rank has loaded its own. A bit-exact resume "
                 "needs each rank's state, the same estimator and the same number of ranks.",

@@ -59,7 +59,7 @@ from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.estimate import baseline
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.allreduce.blocks import BlockAllReduce
+    from decent_opt.collectives.allreduce.blocks import BlockAllReduce, BufferBlocks
     from decent_opt.collectives.sparse.method import Sparse
 
 
@@ -154,12 +154,14 @@ class QuantizedAllReduce:
         ranks: dist.ProcessGroup | tuple[Transport, Transport | None] | None = None,
         monitor: Monitor | None = None,
         host_size: int | str | None = None,
+        buffers: BufferBlocks | None = None,
     ) -> QuantizedAllReduce:
         """Create the all-reduce that the options describe.
 
         Args:
             ranks: A process group, whose hosts are then detected, or the transports across hosts and inside this one.
             host_size: Replaces that option, for a group that has only some ranks of each host.
+            buffers: Makes m/n blocks sample from whole buffers.
         """
         if not isinstance(ranks, tuple):
             options = partial(method_fingerprint, config)
@@ -167,6 +169,7 @@ class QuantizedAllReduce:
         allreduce = cls(
             ranks[0], config.bits, intra_node=ranks[1], monitor=monitor, bucket_bytes=bytes_of_buckets(config)
         )
+        allreduce.state.buffer_blocks = buffers
         allreduce.monitor.report.configure(config)
         allreduce.state.configure(config)
         return allreduce
@@ -313,8 +316,11 @@ class QuantizedAllReduce:
         self, blocks: BlockAllReduce, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable]
     ) -> None:
         gradients = [buffer.narrow(0, matrix.offset, matrix.numel) for matrix in matrices]
+        by_index = dict(zip(self.index(parameters), gradients, strict=True))
+        ends = [0, *(matrix.offset + matrix.numel for matrix in matrices)]
+        has_gaps = ends != [*(matrix.offset for matrix in matrices), len(buffer)]
         with self.timer.span("transfer"):
-            self.meter.costs.traffic.include(blocks.average_(dict(zip(self.index(parameters), gradients, strict=True))))
+            self.meter.costs.traffic.include(blocks.average_(by_index, None if has_gaps else buffer))
         self.meter.costs.gradient_bytes += (
             sum(gradient.nbytes for gradient in gradients) * self.transport.size // self.size
         )
@@ -563,11 +569,15 @@ def _new_bytes(like: Tensor, nbytes: int) -> Tensor:
 
 
 def _make_blocks(
-    transport: Transport, intra_node: Transport | None, scratch: Scratch, config: DecentConfig
+    transport: Transport,
+    intra_node: Transport | None,
+    scratch: Scratch,
+    config: DecentConfig,
+    buffers: BufferBlocks | None,
 ) -> BlockAllReduce:
     from decent_opt.collectives.allreduce.blocks import BlockAllReduce  # The default method never loads it.
 
-    return BlockAllReduce(config, transport, intra_node, scratch)
+    return BlockAllReduce(config, transport, intra_node, scratch, buffers)
 
 
 def _checked_options(bits: object, bucket_bytes: int) -> dict[str, str]:

@@ -26,11 +26,14 @@ from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.integrations._internal.deepspeed.block_options import buffer_blocks
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCKS
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters, local_part
 from decent_opt.integrations._internal.deepspeed.extension import DeepSpeedAdapter, IdenticalReplicas, engine_info
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
+from decent_opt.integrations._internal.deepspeed.private_api import settings_of
 from decent_opt.integrations._internal.distributed import all_gather_object, connected
 from decent_opt.integrations._internal.divergence import DivergenceCheck
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
@@ -66,6 +69,12 @@ class AllReduceEngine(IdenticalReplicas):
         share_engine_edits(engine, identical=self._shared_parameters().values())
         if masters.shares:
             self.allreduce = QuantizedAllReduce.from_config(config, engine.mpu.inter_node, self.monitor, host_size=1)
+        elif config.has_random_blocks and BLOCKS in (settings := settings_of(engine.config) or {}):
+            buffers = buffer_blocks(settings, config.warmup_steps)
+            host_size = config.host_size or 1  # Here, every rank is a worker by default.
+            self.allreduce = QuantizedAllReduce.from_config(config, None, self.monitor, host_size, buffers)
+            self.allreduce.check_same({name: repr(value) for name, value in vars(buffers).items()})
+            self.allreduce.index(engine.module.parameters())
         else:
             self.allreduce = QuantizedAllReduce.from_config(config, monitor=self.monitor)
             self.allreduce.index(engine.module.parameters())
@@ -86,6 +95,11 @@ class AllReduceEngine(IdenticalReplicas):
                 engine.world_size,
             )
         self._install()
+
+    @property
+    def warmup_steps(self) -> int:
+        """The number of initial steps that all-reduce full gradients."""
+        return self.config.warmup_steps
 
     def close(self) -> None:
         """Release the process groups after the last step. Optional and collective."""

@@ -3,58 +3,63 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decent_opt.config import DecentConfig, Source
-from decent_opt.config.layers import Layer, Layers, Priority, as_layers, process_layers
-from decent_opt.config.merge import merge
+from decent_opt.config.layers import Layer, Layers, Priority, as_layers
+from decent_opt.config.sources import unknown
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
 
-_SHARED_WITH_BLOCKS = frozenset({"estimator", "seed", "tau", "warmup_steps"})  # They are in `DecentConfig` too.
+if TYPE_CHECKING:
+    from decent_opt.collectives.allreduce.blocks import BufferBlocks
+
+# The options of `decent_opt_blocks` that belong to `DecentConfig`, and to `BufferBlocks`.
+_CONFIG_OPTIONS = ("tau", "estimator", "seed", "warmup_steps")
+_BUFFER_OPTIONS = ("masks", "block", "aggregation")
 
 
 def with_block(source: Source, settings: Mapping[str, Any]) -> Source:
-    """Return a call's source together with what DeepSpeed's settings add: their block, and whether they shard."""
+    """Return a call's source together with what DeepSpeed's settings add: their block, and whether they shard.
+
+    Raises:
+        ConfigError: If `decent_opt_blocks` is invalid.
+    """
     zero = settings.get("zero_optimization")
     has_shards = isinstance(zero, Mapping) and bool(zero.get("stage"))
     if isinstance(source, DecentConfig) and source.is_merged:
         return source.for_shards() if has_shards else source
     layers = as_layers(source).items
+    if BLOCKS in settings:
+        return Layers((*layers, _layer(BLOCKS, _blocks_options(settings))), has_shards)
     if settings.get(BLOCK) is not None:
         return Layers((*layers, _layer(BLOCK, settings[BLOCK])), has_shards)
-    if BLOCKS in settings and not keeps_blocks(settings):
-        return Layers((*layers, blocks_layer(settings)), has_shards)
     return Layers(layers, has_shards) if has_shards else source
 
 
-def keeps_blocks(settings: Mapping[str, Any]) -> bool:
-    """Return whether the settings have a `decent_opt_blocks` block, and the launcher selects no other method."""
-    if BLOCKS not in settings:
-        return False
-    merged = _blocks_under_launcher(settings)
-    return merged is None or merged.has_random_blocks
+def buffer_blocks(settings: Mapping[str, Any], warmup_steps: int = 0) -> BufferBlocks:
+    """Return the options in `decent_opt_blocks` that `DecentConfig` lacks."""
+    from decent_opt.collectives.allreduce.blocks import BufferBlocks  # Reading other configs needs no torch.
+
+    options = {name: value for name, value in settings[BLOCKS].items() if name in _BUFFER_OPTIONS}
+    return BufferBlocks(**options, step_offset=-warmup_steps)
 
 
-def blocks_options(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of a `decent_opt_blocks` block that is kept, with those that the launcher overrides."""
-    merged = _blocks_under_launcher(settings)
-    given = {} if merged is None else merged.given()
-    return {**settings[BLOCKS], **{name: given[name] for name in given.keys() & _SHARED_WITH_BLOCKS}}
-
-
-def _blocks_under_launcher(settings: Mapping[str, Any]) -> DecentConfig | None:
-    """Merge `decent_opt_blocks` with the options of the launcher and of `enable`. Return None if there are none."""
-    is_valid = BLOCK not in settings and isinstance(settings[BLOCKS], dict)  # Otherwise `check_blocks` raises.
-    if not is_valid or not any(layer.priority < Priority.BLOCK for layer in process_layers()):
-        return None
-    return merge(Layers((blocks_layer(settings),)))
-
-
-def blocks_layer(settings: Mapping[str, Any]) -> Layer:
-    """Return a valid `decent_opt_blocks` block as a source of options."""
-    shared = {name: value for name, value in settings[BLOCKS].items() if name in _SHARED_WITH_BLOCKS}
-    return _layer(BLOCKS, {"algorithm": "blocks", **shared})
+def _blocks_options(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate `decent_opt_blocks`, and return the `decent_opt` block that it stands for."""
+    options = settings[BLOCKS]
+    if not isinstance(options, dict):
+        raise ConfigError(f"{BLOCKS} must be a mapping of options, got {options!r}.")
+    if BLOCK in settings:
+        raise ConfigError(f"The DeepSpeed config must have either {BLOCKS} or {BLOCK}, got both. Remove one of them.")
+    for name, value in options.items():
+        if name not in (allowed := _CONFIG_OPTIONS + _BUFFER_OPTIONS):
+            raise ConfigError(unknown(name, value, allowed))
+    buffer_blocks(settings)
+    if options.get("estimator") == "cyclic":
+        raise ConfigError(f'estimator must not be "cyclic" in {BLOCKS}. Use "{BLOCK}": "sparse" instead.')
+    given = {name: value for name, value in options.items() if name in _CONFIG_OPTIONS}
+    return {"algorithm": "blocks", "estimator": "unbiased", **given}
 
 
 def _layer(key: str, options: object) -> Layer:

@@ -17,6 +17,7 @@ from decent_opt.compression import make_compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.block_options import stage_of
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCKS
 from decent_opt.integrations._internal.distributed import group_size
 from decent_opt.optim import Decentralized
 from decent_opt.topology import make_topology
@@ -181,7 +182,9 @@ def _allreduce_problems(settings: dict[str, Any], optimizer: Any, config: Decent
     """Yield an error message for each setting that only the methods that average gradients do not support."""
     if not stage_of(settings):
         return
-    if config.has_random_blocks:
+    if config.has_random_blocks and BLOCKS in settings:
+        yield f"The ZeRO stage must be 0 with {BLOCKS}, got stage {stage_of(settings)}, which reduces gradients itself."
+    elif config.has_random_blocks:
         yield f'estimator must be "cyclic" or unset with ZeRO stage {stage_of(settings)}, got {config.estimator!r}.'
     name = str(_lookup(settings, "optimizer.type")) if optimizer is None else type(optimizer).__name__
     if "muon" in name.lower():

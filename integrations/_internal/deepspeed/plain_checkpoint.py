@@ -13,8 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
+from decent_opt._upgrades import FLAT_BLOCKS_FILE, split_flat_blocks
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.disks import begin_shards, fetch_matching
 from decent_opt.communication import control
@@ -120,6 +122,20 @@ class PlainCheckpoints:
             self.decent.config = method.config
             self.decent.allreduce.resume_with(method)
         load_blocks(self.decent.allreduce.state, Path(folder, tag))
+        if self.decent.allreduce.blocks is not None:
+            with raise_on_all_ranks():
+                self._load_flat_blocks(Path(folder, tag))
+
+    def _load_flat_blocks(self, folder: Path) -> None:
+        """Load the state of m/n blocks that this rank has saved as one flat vector, if it fits this run."""
+        engine = self.decent.engine
+        allreduce = self.decent.allreduce
+        file = folder / FLAT_BLOCKS_FILE.format(rank=engine.global_rank)
+        if allreduce.blocks is not None and file.exists():
+            saved = torch.load(file, map_location="cpu", weights_only=True)
+            memory = split_flat_blocks(saved, allreduce.blocks.memories, list(engine.module.parameters()))
+            if memory is not None and saved["workers"] == allreduce.transport.size == allreduce.size:
+                allreduce.blocks.restore(engine.global_steps, memory)
 
     def _check_identical(self, load_dir: Any) -> None:
         """Raise on every rank if hosts have loaded different weights, which no later step would reconcile."""
@@ -181,6 +197,7 @@ def save_on_all_or_none(
 def _save_method(engine: Any, folder: Path, writes_options: bool) -> bool:
     """Write our own files into a checkpoint, and return False if the disk is full."""
     try:
+        (folder / FLAT_BLOCKS_FILE.format(rank=engine.global_rank)).unlink(missing_ok=True)  # of an overwritten one
         save_blocks(engine.decent.allreduce.state, folder)
         if writes_options:
             save_options(folder, engine.decent.config)

@@ -17,7 +17,6 @@ from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
-from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import attached_models
 from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import prepare_sharded
 from decent_opt.integrations._internal.hugging_face.checks import check_accelerator_for_local_steps
@@ -29,7 +28,6 @@ from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMe
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
-from decent_opt.integrations.deepspeed import attach
 from decent_opt.optim import Decentralized
 
 
@@ -65,12 +63,8 @@ def prepare_local_steps(accelerator: Accelerator, objects: tuple[Any, ...], conf
 
 
 def attach_local_steps(accelerator: Accelerator, engine: Any, source: Source) -> None:
-    """Attach local steps, or the blocks of `decent_opt_blocks`, to an engine that Accelerate has built. Collective."""
-    plugin = accelerator.state.deepspeed_plugin
-    if source is None and keeps_blocks(plugin.deepspeed_config):
-        attach(engine)
-    else:
-        attach_engine(engine, load_options(source, plugin))
+    """Attach local steps to an engine that Accelerate has built. Collective."""
+    attach_engine(engine, load_options(source, accelerator.state.deepspeed_plugin))
 
 
 def only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimizer]:

@@ -15,7 +15,6 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.config.method import EntryPoint, SavedMethod, options_to_save, resolve_method
 from decent_opt.config.method_rules import GENERAL_OPTIONS
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks
 from decent_opt.integrations._internal.fsdp1.options import check_options
 from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_fsdp1, load_options
 from decent_opt.monitoring.process import is_decentralized
@@ -71,8 +70,6 @@ def _chosen_config(
     elif is_decentralized(optimizer):
         return None
     plugin = accelerator.state.deepspeed_plugin
-    if source is None and plugin is not None and keeps_blocks(plugin.deepspeed_config):
-        return None
     config = resolve_method(load_options(source, plugin), EntryPoint.LAUNCHER, saved=saved).config
     return None if config.has_rounds else config
 

@@ -24,7 +24,7 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import EntryPoint, resolve_method
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, with_block
+from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.deepspeed.init import has_shard_groups
 from decent_opt.integrations._internal.hugging_face.layout import is_sharded, keeps_sharding, load_options, with_plugin
 
@@ -113,7 +113,7 @@ def is_preparing_by_host() -> bool:
 
 def engines_by_host(plugin: Any, source: Source, attach: bool = False) -> Any:
     """Return a context in which `deepspeed.initialize` shards within hosts. Without a plugin it does nothing."""
-    if plugin is None or keeps_blocks(plugin.deepspeed_config):
+    if plugin is None:
         return nullcontext()
     import deepspeed
 

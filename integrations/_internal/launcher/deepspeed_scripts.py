@@ -18,9 +18,8 @@ from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
-from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
-from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, stage_of, with_block
+from decent_opt.integrations._internal.deepspeed.block_options import stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.broadcasts import skip_equal_broadcasts
 from decent_opt.integrations._internal.deepspeed.by_host import (
     call_keeps_layout,
@@ -62,8 +61,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
         if caller == "decent_opt" or is_left_plain(given.get("model")) or not _is_supported(given):
             return original(*args, **kwargs)
         settings = settings_in(given)
-        if has_block(settings) and keeps_blocks(settings):  # `has_block` reports misspelled blocks.
-            return (original if caller else integration.initialize)(*args, **kwargs)
+        has_block(settings)  # It reports misspelled blocks.
         block = with_block(None, settings)
         config = launcher_options(block)
         if call_keeps_layout(given, config):

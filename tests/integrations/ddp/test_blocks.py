@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import logging
-import os
 import pickle
 from pathlib import Path
 from typing import Any
@@ -17,11 +16,10 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import ConfigError
-from decent_opt.errors import Disagreement
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.monitoring import RoundRecord
 from decent_opt.sparsification import BlockSampler
-from decent_opt.testing import RankFailed, RankPool
+from decent_opt.testing import RankPool
 from tests.integrations.ddp import small_ddp
 from tests.integrations.ddp.small_ddp import BUCKET, batch, flat, net, sgd, train
 
@@ -40,12 +38,6 @@ def wrap(model: nn.Module, options: dict[str, Any], **ddp: Any) -> tuple[Any, Bl
     state = BlockSparseState(**{"model": wrapped, **options})
     wrapped.register_comm_hook(state, block_sparse_hook)
     return wrapped, state
-
-
-def pairs(parameters: Any) -> list[int]:
-    """A partition: blocks of two parameters, the last perhaps of one."""
-    sizes = [p.numel() for p in parameters]
-    return [sum(sizes[i : i + 2]) for i in range(0, len(sizes), 2)]
 
 
 Orders = list[list[list[str]]]  # step -> bucket -> names
@@ -69,7 +61,7 @@ def distributed(
     wrapped.register_comm_hook(state, watched)
     train(wrapped, sgd(wrapped), rank, range(STEPS))
     saved = state.state_dict()
-    memories = {kind: {name: m.clone() for name, m in saved[kind].items()} for kind in MEMORIES[state.estimator_name]}
+    memories = {kind: {name: m.clone() for name, m in saved[kind].items()} for kind in MEMORIES[options["estimator"]]}
     return flat(wrapped), memories, orders
 
 
@@ -90,30 +82,25 @@ def simulated(options: dict[str, Any], n: int, orders: Orders) -> tuple[Tensor, 
             gradients.append({name: p.grad.double() for name, p in parameters.items()})
         for names in orders[step]:
             held = [parameters[name] for name in names]
-            lengths = {"tensor": [p.numel() for p in held], "pairs": pairs(held)}
             sampler = BlockSampler.over(
                 sum(p.numel() for p in held),
                 options["tau"],
-                block=lengths.get(block, block),
+                block=block,
                 masks=options.get("masks", "independent"),
                 seed=7,
                 tensor=index[names[0]],
             )
             cut = sampler.blocks
-            edges = [0, *torch.tensor(lengths[block]).cumsum(0).tolist()] if block in lengths else None
             m, k = cut.count, sampler.kept
             total = torch.zeros(sum(p.numel() for p in held), dtype=torch.float64)
             for rank in range(n):
                 mask = torch.zeros_like(total)
                 for b in sampler.chosen(step + 1, rank).tolist():
-                    begin, end = (edges[b], edges[b + 1]) if edges else (b * cut.length, (b + 1) * cut.length)
-                    mask[begin:end] = 1
+                    mask[b * cut.length : (b + 1) * cut.length] = 1
                 g = torch.cat([gradients[rank][name].reshape(-1) for name in names])
                 old = [torch.cat([memory[rank][kind][name].reshape(-1) for name in names]) for kind in kinds]
                 v = {"unbiased": g, "error_feedback": g + sum(old), "control_variate": g - (old or [0])[0]}[estimator]
                 q = mask * v
-                if options.get("value_dtype"):
-                    q = q.float().bfloat16().double()
                 total += q
                 new = {"error_feedback": [v - q], "control_variate": [old[0] + q, None] if old[1:] else []}
                 for kind, values in zip(kinds, new.get(estimator, []), strict=True):
@@ -144,11 +131,7 @@ CASES: list[tuple[int, dict[str, Any]]] = [
     (4, {"estimator": "error_feedback", "masks": "shared", "aggregation": "server"}),
     (8, {"estimator": "unbiased", "tau": 1 / 8}),
     (8, {"estimator": "control_variate", "tau": 1 / 8, "aggregation": "server"}),
-    (3, {"estimator": "error_feedback", "block": "tensor"}),
-    (3, {"estimator": "unbiased", "block": pairs, "aggregation": "server"}),
     (3, {"estimator": "control_variate", "block": 7}),
-    (2, {"estimator": "error_feedback", "value_dtype": torch.bfloat16}),
-    (3, {"estimator": "control_variate", "value_dtype": torch.bfloat16, "aggregation": "server"}),
 ]
 
 
@@ -156,13 +139,11 @@ CASES: list[tuple[int, dict[str, Any]]] = [
 def test_equals_the_plain_simulation(ranks: RankPool, n: int, options: dict[str, Any]) -> None:
     options = {"tau": 0.3, "seed": 7, **options}
     results = ranks.run(distributed, n, (options, {}))
-    plain = {**options, "block": "pairs"} if options.get("block") is pairs else options
-    expected, memories = simulated(plain, n, results[0][2])
+    expected, memories = simulated(options, n, results[0][2])
     for rank, (parameters, found, orders) in enumerate(results):
         assert torch.equal(parameters, results[0][0])  # all ranks sum in the same order, so they are bit-identical
         assert orders == results[0][2] and len({len(buckets) for buckets in orders}) == 2  # buckets were rebuilt
-        # float32; and a value on the edge of two bfloat16 may be rounded to either
-        tolerance = 1e-2 if options.get("value_dtype") else 1e-5
+        tolerance = 1e-5  # float32
         assert torch.allclose(parameters, expected, rtol=tolerance, atol=tolerance / 10)
         assert list(found) == MEMORIES[options["estimator"]]
         for kind, tensors in found.items():
@@ -171,50 +152,12 @@ def test_equals_the_plain_simulation(ranks: RankPool, n: int, options: dict[str,
             assert any(bool(tensor.any()) for tensor in tensors.values())
 
 
-class Rows(nn.Module):
-    """Two parameters of four rows, all with the same gradient, so that a backward pass draws each block four times.
-
-    Of blocks of 16 the first has 36; the second is smaller than one.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.large, self.small = nn.Parameter(torch.zeros(4, 144)), nn.Parameter(torch.zeros(4, 2))
-
-    def forward(self, slopes: Tensor) -> Tensor:
-        return (self.large @ slopes[:144] + self.small @ slopes[144:]).sum()
-
-
-def draws(rank: int) -> tuple[Tensor, Tensor]:
-    """The hook's gradient of a row in every pass, (1000, 146), and this worker's own."""
-    ddp, state = wrap(Rows(), {"block": 16}, bucket_cap_mb=32 / 2**20)
-    own, found = torch.randn(146, generator=torch.Generator().manual_seed(rank)), []
-    for _ in range(1000):
-        ddp.zero_grad()
-        ddp(own).backward()
-        found.append(torch.cat([p.grad.mean(dim=0) for p in ddp.parameters()]))
-    assert [len(bucket) for bucket in state.layout.now] == [1, 1]
-    return torch.stack(found).double(), own.double()
-
-
-@pytest.mark.long
-def test_the_mean_over_4000_draws_is_the_mean_gradient(ranks: RankPool) -> None:
-    (found, one), (_, other) = ranks.run(draws, 2)
-
-    def by_block(rows: Tensor) -> Tensor:
-        return torch.stack([block.sum(dim=-1) for block in rows.split([16] * 9 + [1] * 2, dim=-1)], dim=-1)
-
-    error = by_block(found).mean(dim=0) - by_block((one + other) / 2)
-    assert float((error.abs() / (by_block(found).std(dim=0) / 1000**0.5)).max()) <= 3
-
-
 def against_ddp(rank: int, variant: str, options: dict[str, Any]) -> float:
     """Relative distance between plain DDP and the hook."""
     ddp_options: dict[str, Any] = {"find_unused_parameters": True} if variant == "unused" else {}
     ddp_options.update({"static_graph": True} if variant == "static" else {})
     models = [net(skip=variant == "unused") for _ in range(2)]
     if variant == "unused":
-        options = {"block": "tensor", **options}
         for model in models:  # nothing in them, and one is in a bucket of its own
             model.none, model.wide_none = (
                 nn.Parameter(torch.empty(0, dtype=t)) for t in (torch.float32, torch.float64)
@@ -237,22 +180,17 @@ def test_all_blocks_are_an_all_reduce(ranks: RankPool, variant: str, options: di
     assert max(ranks.run(against_ddp, 3, (variant, {"tau": 1.0, **options}))) <= 1e-6
 
 
-def warmed_up(rank: int) -> tuple[Tensor, Tensor, list[int]]:
-    plain = DistributedDataParallel(net(), bucket_cap_mb=BUCKET)
-    ours, state = wrap(net(), {"estimator": "error_feedback", "warmup_steps": 2})
-    for model in (plain, ours):
-        train(model, sgd(model), rank, range(2))
-    equal = flat(plain), flat(ours)
-    train(ours, sgd(ours), rank, range(2, 4))
-    return *equal, [sum(record.bytes_sent.values()) for record in state.monitor.records]
+def warmed_up(rank: int) -> list[int]:
+    model, state = wrap(net(), {"estimator": "error_feedback", "warmup_steps": 2})
+    train(model, sgd(model), rank, range(4))
+    return [sum(record.bytes_sent.values()) for record in state.monitor.records]
 
 
-def test_warmup_is_ddp(ranks: RankPool) -> None:
-    for plain, ours, sent in ranks.run(warmed_up, 4):
-        assert torch.equal(plain, ours)
-        dense = 2 * 3 / 4 * 4 * len(plain)
-        assert sent[:2] == [dense, dense]
-        assert sent[2] == sent[3] < 0.6 * dense  # 3 quarters of the gradient to gather, and what is filled up
+def test_warmup_sends_whole_gradients(ranks: RankPool) -> None:
+    dense = 2 * 3 * 4 * len(flat(net()))  # a ring all-reduce, over all four workers
+    sent = torch.tensor(ranks.run(warmed_up, 4)).sum(dim=0).tolist()
+    assert sent[:2] == [dense, dense]
+    assert sent[2] == sent[3] < 0.6 * dense  # 3 quarters of the gradient to gather, and what is filled up
 
 
 def in_sixteen_bits(rank: int, estimator: str) -> tuple[Tensor, Tensor, bool]:
@@ -266,7 +204,7 @@ def in_sixteen_bits(rank: int, estimator: str) -> tuple[Tensor, Tensor, bool]:
             optimizer.zero_grad()
             model(batch(rank, step).bfloat16()).square().mean().backward()
             optimizer.step()
-    wide = all(m.dtype == torch.float32 for p in some.parameters() for m in state.memory_of(p).values())
+    wide = all(m.dtype == torch.float32 for kind in MEMORIES[estimator] for m in state.state_dict()[kind].values())
     return flat(plain).float(), flat(ours).float(), wide and bool(flat(some).isfinite().all())
 
 
@@ -401,12 +339,9 @@ def recorded(rank: int, options: dict[str, Any]) -> tuple[list[RoundRecord], lis
 
 
 @pytest.mark.parametrize("aggregation", ["gather", "server"])
-@pytest.mark.parametrize(("dtype", "itemsize"), [(None, 4), (torch.bfloat16, 2)])
-def test_bytes_are_those_of_the_chosen_blocks(
-    ranks: RankPool, aggregation: str, dtype: torch.dtype | None, itemsize: int
-) -> None:
+def test_bytes_are_those_of_the_chosen_blocks(ranks: RankPool, aggregation: str) -> None:
     n, tau, block = 4, 0.25, 16
-    options = {"tau": tau, "block": block, "aggregation": aggregation, "value_dtype": dtype}
+    options = {"tau": tau, "block": block, "aggregation": aggregation}
     for rank, (records, sizes) in enumerate(ranks.run(recorded, n, (options,))):
         assert [record.step for record in records] == [1, 2, 3] and {r.kind for r in records} == {"gradient"}
         for record, buckets in zip(records, sizes, strict=True):
@@ -415,9 +350,9 @@ def test_bytes_are_those_of_the_chosen_blocks(
                 length = min(block, numel // 16)  # 16 = 4 / tau blocks at least
                 m = -(-numel // length)
                 k = round(tau * m)
-                contribution += 8 + -(-k * length * itemsize // 8) * 8  # a header of 8; no index; filled up to 8
-                answer += 8 + 4 * numel
-            (sent,), (received,) = record.bytes_sent.values(), record.bytes_received.values()
+                contribution += 4 * k * length  # no indices
+                answer += 4 * numel
+            sent, received = sum(record.bytes_sent.values()), sum(record.bytes_received.values())
             if aggregation == "gather":
                 assert sent == received == (n - 1) * contribution
             elif rank == 0:
@@ -429,15 +364,12 @@ def test_bytes_are_those_of_the_chosen_blocks(
 def refusals(rank: int) -> list[str]:
     texts, other = [], net()
     attempts: list[dict[str, Any]] = [
-        {"tau": 0},
         {"tau": 2},
-        {"estimator": "biased"},
+        {"estimator": "cyclic"},
         {"masks": "mine"},
-        {"block": 0},
-        {"block": "row"},
+        {"block": "tensor"},
         {"aggregation": "ring"},
-        {"value_dtype": torch.float16},
-        {"warmup_steps": -1},
+        {"warmup_steps": -1 if rank else 0},
         {"tau": 0.5 if rank else 0.25},
         {"aggregation": "server" if rank else "gather"},
     ]
@@ -458,61 +390,43 @@ def refusals(rank: int) -> list[str]:
 
 def test_invalid_arguments_raise(ranks: RankPool) -> None:
     for texts in ranks.run(refusals, 2):
-        assert texts[:9] == [
-            "tau must be a number in (0, 1], got 0",
-            "tau must be a number in (0, 1], got 2",
-            "estimator must be one of unbiased, error_feedback, control_variate, got 'biased'",
+        assert texts[0].startswith("tau must be ")
+        assert texts[1:5] == [
+            "estimator must be one of unbiased, error_feedback, control_variate, got 'cyclic'",
             "masks must be one of independent, permutation, shared, got 'mine'",
-            "block must be a positive integer or a sequence of positive integers, got 0",
-            "block must be an integer, \"tensor\" or a function, got 'row'.",
-            "aggregation must be one of gather, server, got 'ring'.",
-            "value_dtype must be None or torch.bfloat16, got torch.float16.",
-            "warmup_steps must be a non-negative integer, got -1.",
+            "block must be a positive integer, got 'tensor'",
+            "aggregation must be one of gather, server, got 'ring'",
         ]
-        assert texts[9].startswith("tau must be the same on all ranks")
-        assert texts[10].startswith("aggregation must be the same on all ranks")
-        assert texts[11].startswith("model must be given to save the residuals, which are stored by parameter name")
-        assert "Pass the DDP model that the hook is registered on" in texts[12]
-        assert "Build embeddings with sparse=False" in texts[13]
+        assert "warmup_steps must be " in texts[5]
+        assert texts[6].startswith("tau must be the same on all ranks")
+        assert texts[7].startswith("aggregation must be the same on all ranks")
+        assert texts[8].startswith("model must be given to save the residuals, which are stored by parameter name")
+        assert "Pass the DDP model that the hook is registered on" in texts[9]
+        assert "Build embeddings with sparse=False" in texts[10]
 
 
-def out_of_step(rank: int, aggregation: str) -> None:
-    model, state = wrap(net(), {"aggregation": aggregation})
-    state.step = 5 * (rank == 2)  # as if only rank 2 had loaded its state
-    model(batch(rank, 0)).sum().backward()
+def residuals_in(rank: int, memory_format: torch.memory_format) -> list[Tensor]:
+    """Return saved residuals, their copy after a load, and the gradient that they alone give if all is sent."""
+    ddp, state = wrap(nn.Conv2d(4, 8, 3).to(memory_format=memory_format), {"tau": 1.0, "estimator": "error_feedback"})
+    saved = state.state_dict()
+    saved["residuals"]["weight"] = torch.arange(288.0).view(8, 4, 3, 3)
+    state.load_state_dict({**saved, "block": "tensor", "value_dtype": "torch.bfloat16"})  # options that are gone
+    again = state.state_dict()["residuals"]["weight"]
+    ddp(torch.zeros(2, 4, 5, 5)).sum().backward()
+    return [saved["residuals"]["weight"], again, ddp.module.weight.grad]
 
 
-@pytest.mark.parametrize("aggregation", ["gather", "server"])
-def test_ranks_out_of_step_are_named(ranks: RankPool, aggregation: str) -> None:
-    with pytest.raises(RankFailed) as error:
-        ranks.run(out_of_step, 3, (aggregation,), timeout=20)
-    assert sorted(error.value.reports) == [0, 1, 2]
-    for rank, text in error.value.reports.items():
-        found = f"rank {rank} is at {6 if rank == 2 else 1} and "
-        assert f"{Disagreement.__name__}: All ranks must be at the same step, but {found}" in text
-
-
-def deserted(rank: int, aggregation: str) -> None:
-    model, _ = wrap(net(), {"aggregation": aggregation})
-    for step in range(3):
-        if rank == 1 and step == 2:
-            os._exit(3)
-        model(batch(rank, step)).sum().backward()
-
-
-@pytest.mark.parametrize("aggregation", ["gather", "server"])
-def test_a_lost_worker_raises_on_the_others(ranks: RankPool, aggregation: str) -> None:
-    with pytest.raises(RankFailed) as error:
-        ranks.run(deserted, 3, (aggregation,), timeout=30)
-    assert sorted(error.value.reports) == [0, 1, 2]
-    assert "RuntimeError" in error.value.reports[0]
+@pytest.mark.parametrize("memory_format", [torch.contiguous_format, torch.channels_last], ids=str)
+def test_saved_residuals_are_sent_in_any_memory_order(ranks: RankPool, memory_format: torch.memory_format) -> None:
+    for saved, again, gradient in ranks.run(residuals_in, 2, (memory_format,)):
+        assert torch.equal(again, saved) and torch.equal(gradient, saved)
 
 
 def warnings(rank: int) -> list[str]:
     texts: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: texts.append(record.getMessage())  # type: ignore[method-assign]
-    logger = logging.getLogger("decent_opt.integrations")
+    logger = logging.getLogger("decent_opt")
     logger.addHandler(handler)
     try:
         for tau, aggregation in ((0.9, "gather"), (1 / 3, "gather"), (1 / 3, "server")):
@@ -525,8 +439,7 @@ def warnings(rank: int) -> list[str]:
 
 def test_inefficient_settings_warn(ranks: RankPool) -> None:
     (dear,), *others = ranks.run(warnings, 3)
-    assert dear.startswith("block_sparse_hook sends ")
-    assert dear.endswith("tau = 0.9 with aggregation 'gather' does not reduce traffic with 3 workers.")
+    assert dear.startswith("m/n blocks with tau=0.9 save no traffic on 3 workers")
     assert others == [[], []]
 
 

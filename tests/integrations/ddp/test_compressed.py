@@ -152,7 +152,7 @@ def way_to_draw(rank: int) -> list[str]:
     saved = state.state_dict()
     for loaded in ({name: value for name, value in saved.items() if name != "draws"}, saved):
         state.load_state_dict(loaded)
-        found.append(state.draws)
+        found.append(state.state_dict()["draws"])
     return found
 
 
@@ -340,7 +340,9 @@ def channels_last(rank: int, memory_format: torch.memory_format) -> list[Tensor]
         model = nn.Conv2d(16, 32, 3).to(memory_format=memory_format)
     ddp, state = wrap(model, "identity")
     ddp(torch.randn(2, 16, 5, 5, generator=torch.Generator().manual_seed(rank))).square().mean().backward()
-    state.state_dict()["residuals"]["weight"].copy_(model.weight.grad)  # as if this much had been held back
+    saved = state.state_dict()
+    saved["residuals"]["weight"].copy_(model.weight.grad)  # as if this much had been held back
+    state.load_state_dict(saved)
     ddp.zero_grad()
     ddp(torch.zeros(2, 16, 5, 5)).sum().backward()
     return [model.weight.grad.contiguous()]
@@ -398,7 +400,7 @@ def warnings(rank: int) -> list[str]:
     texts: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: texts.append(record.getMessage())  # type: ignore[method-assign]
-    logger = logging.getLogger("decent_opt.integrations")
+    logger = logging.getLogger("decent_opt")
     logger.addHandler(handler)
     try:
         for spec, error_feedback in (("sign", True), ("sign", False), ("int8", False), ("identity", False)):

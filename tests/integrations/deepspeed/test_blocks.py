@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from decent_opt import ConfigError
 from decent_opt.sparsification import BlockMean
 from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.combinations import quick
+from tests.helpers.own_layout import launcher
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.small_deepspeed import Cell
 
@@ -88,9 +90,36 @@ def test_steps_are_those_of_the_estimator(
         assert float((f["weights"] - expected[0]).abs().max()) < 1e-6  # float32: sums in another order
     assert all(torch.equal(f["weights"], found[0]["weights"]) for f in found)
     warmup = options.get("warmup_steps", 0)
-    assert found[1]["sent"][:warmup] == [1.0] * warmup
+    assert [sum(f["sent"][step] for f in found) for step in range(warmup)] == pytest.approx([4] * warmup)
     if options.get("aggregation") == "server":
         assert 0 < found[1]["sent"][-1] < 0.5  # a quarter of the gradient where the all-reduce sends 1.5 of it
+
+
+def through(rank: int, entry_point: str) -> Tensor:
+    import deepspeed
+    from accelerate import Accelerator
+    from accelerate.utils import DeepSpeedPlugin
+
+    from decent_opt.integrations.accelerate import prepare
+
+    config = {**small.settings(Cell()), "decent_opt_blocks": OPTIONS}
+    model = small.net()
+    with small.launched_for_deepspeed(), launcher() if entry_point == "launcher" else nullcontext():
+        if entry_point == "launcher":
+            engine = deepspeed.initialize(model=model, optimizer=small.sgd(model), config=config)[0]
+        else:
+            accelerator = Accelerator(deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=config))
+            engine, _ = prepare(accelerator, model, small.sgd(model))
+        list(small.train(engine, Cell(), rank, range(4)))
+        engine.decent.close()
+    return small.weights(engine)
+
+
+@pytest.mark.parametrize("entry_point", ["launcher", pytest.param("accelerate", marks=pytest.mark.long)])
+def test_other_entry_points_read_the_block(pool: RankPool, entry_point: str) -> None:
+    expected = run_ranks(by_hand, 2, "loopback", (Cell(), OPTIONS, 4), timeout=60)[0]
+    for weights in pool.run(through, 2, (entry_point,)):
+        assert float((weights - expected).abs().max()) < 1e-6  # float32: sums in another order
 
 
 @pytest.mark.stage_0_in_bf16
@@ -104,8 +133,10 @@ def test_bfloat16_workers_stay_equal(pool: RankPool) -> None:
 @pytest.mark.parametrize(
     ("stage", "options", "beginning"),
     [
-        (0, {"tua": 0.25}, "unknown option tua (did you mean tau?); it must be one of warmup_steps, tau, "),
-        (0, {"warmup_steps": -1}, "warmup_steps must be a non-negative integer, got -1"),
+        (0, {"tua": 0.25}, "unknown option tua (did you mean tau?); it must be one of tau, estimator, "),
+        (0, {"warmup_steps": -1}, "warmup_steps must be "),
+        (0, {"aggregation": "ring"}, "aggregation must be one of gather, server"),
+        (0, {"estimator": "cyclic"}, 'estimator must not be "cyclic"'),
         (0, 0.25, "decent_opt_blocks must be a mapping of options, got 0.25"),
         (1, {}, "The ZeRO stage must be 0 with decent_opt_blocks, got stage 1"),
     ],

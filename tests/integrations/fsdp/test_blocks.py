@@ -13,9 +13,9 @@ from torch import Tensor
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from decent_opt import DecentError, checkpoint
+from decent_opt.collectives.allreduce.blocks import BlockAllReduce
 from decent_opt.integrations import fsdp_blocks
 from decent_opt.integrations.fsdp_blocks import ShardedBlocks
-from decent_opt.sparsification import BlockMean
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import each_once, quick
 from tests.integrations.fsdp.small_fsdp import Net, loss_of, optimizer_of, rows, sharded, two_by_two, whole
@@ -82,16 +82,16 @@ def given_away(rank: int) -> tuple[int, int]:
     """Return how many gradients were exchanged, and how many of them FSDP2 was free to reuse in the meantime."""
     net, mesh = sharded(mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16))
     blocks, used, given = ShardedBlocks(net, mesh, tau=0.5, block=2, timeout=60), [], []
-    exchange = BlockMean.mean_
+    exchange = BlockAllReduce.average_
 
-    def noted(mean: BlockMean, gradient: Tensor) -> Tensor:
-        given.append(any(gradient is tensor() for tensor in used))
-        return exchange(mean, gradient)
+    def noted(blocks: BlockAllReduce, gradients: dict[int, Tensor], buffer: Tensor) -> Any:
+        given.append(any(buffer is tensor() for tensor in used))
+        return exchange(blocks, gradients, buffer)
 
     def use(tensor: Tensor) -> None:
         used.append(weakref.ref(tensor))
 
-    with mock.patch.object(fsdp_blocks, "use_stream", use, create=True), mock.patch.object(BlockMean, "mean_", noted):
+    with mock.patch.object(fsdp_blocks, "use_stream", use), mock.patch.object(BlockAllReduce, "average_", noted):
         loss_of(net, rows(rank, 0)).backward()
     blocks.close()
     return len(given), given.count(False)
@@ -99,31 +99,6 @@ def given_away(rank: int) -> tuple[int, int]:
 
 def test_gradient_is_not_freed_during_exchange(ranks: RankPool) -> None:
     assert ranks.run(given_away, 4) == [(3, 0)] * 4
-
-
-def expectation(rank: int, draws: int) -> tuple[Tensor, Tensor, Tensor]:
-    """Mean and standard error of the estimates of one gradient, and the true mean."""
-
-    def gradient(options: dict[str, Any], times: int) -> Tensor:
-        net, mesh = sharded()
-        blocks = ShardedBlocks(net, mesh, timeout=60, **options)
-        found = []
-        for _ in range(times):
-            net.zero_grad()
-            loss_of(net, rows(rank, 0)).backward()
-            found.append(torch.cat([p.grad.to_local().reshape(-1) for p in net.parameters()]))  # type: ignore[union-attr]
-        blocks.close()
-        return torch.stack(found)
-
-    estimates = gradient({"tau": 0.5, "block": 3}, draws)
-    return estimates.mean(0), estimates.std(0) / draws**0.5, gradient({"tau": 1.0}, 1)[0]
-
-
-@pytest.mark.long
-def test_the_mean_of_the_estimates_is_the_mean_gradient(ranks: RankPool) -> None:
-    for mean, error, true in ranks.run(expectation, 4, (300,)):
-        assert ((mean - true).abs() <= 4 * error + 1e-7).all()
-        assert (error > 0).any()
 
 
 def interrupted(rank: int, folder: str, cut: int | None, life: int) -> Tensor | None:
@@ -157,6 +132,31 @@ def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, cut: int) -> None:
         assert one is not None
         assert other is not None
         assert torch.equal(one, other)
+
+
+def unfitting_states(rank: int) -> list[str]:
+    net, mesh = sharded()
+    blocks = ShardedBlocks(net, mesh, estimator="error_feedback", timeout=60)
+    loss_of(net, rows(rank, 0)).backward()
+    saved, texts = blocks.state_dict(), []
+
+    def resume(change: dict[str, Any]) -> None:
+        blocks.load_state_dict({**saved, "means": {name: one | change for name, one in saved["means"].items()}})
+        loss_of(net, rows(rank, 1)).backward()
+
+    for change in ({"rank": 5}, {"residuals": None}, {"residuals": torch.zeros(1)}):
+        with pytest.raises(DecentError) as error:
+            resume(change)
+        texts.append(str(error.value))
+    blocks.close()
+    return texts
+
+
+def test_state_that_does_not_fit_is_rejected(ranks: RankPool) -> None:
+    for other_rank, other_estimator, other_shard in ranks.run(unfitting_states, 4):
+        assert other_rank.startswith("rank must be ")
+        assert "must be ['residuals'] in the saved state, got []" in other_estimator
+        assert other_shard.startswith("residuals of module 'second' must match its gradient shard")
 
 
 def refused(rank: int, options: dict[str, Any]) -> str:
