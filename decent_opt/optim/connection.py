@@ -81,7 +81,6 @@ class ConnectedOptimizer(OptimizerWrapper):
     def move_to(self, integration: Integration) -> None:
         """Let a framework's integration take over an optimizer that was constructed for a plain module. Collective."""
         if (worker := self.allreduce_worker) is None:
-            self.rounds  # noqa: B018 - A copy connects here.
             integration.hand_over_to_rounds(self.wrappers)
             return
         integration.process_group = self._integration.process_group

@@ -75,6 +75,10 @@ class AllReduceWorker(ReplicaSync):
         self._is_in_join = False
         if self.is_plain_module:
             self.exchange = GradientExchange(attachment, self.replicas)
+            if model is not None:  # If it ended with a dropped optimizer, it would do so at different times per rank.
+                kept = vars(model).setdefault("_decent_attachments", [])
+                kept.append(attachment)
+                attachment.step_hooks.on_undo(partial(kept.remove, attachment))
         elif ddp is not None and not self.alone:
             reduced = {p for p in ddp.module.parameters() if p.requires_grad}
             self.exchange = GradientExchange(attachment, self.replicas, reduced, partial(_is_in_no_sync, ref(ddp)))
@@ -219,7 +223,7 @@ class AllReduceWorker(ReplicaSync):
         Raises:
             ConfigError: the model or an optimizer does not support uneven inputs.
         """
-        if self.exchange is None and self.alone:
+        if self.alone:
             yield
             return
         bases = [wrapper.base for wrapper in wrappers]

@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Container, Iterable, Sequence
+from functools import partial
 from typing import NamedTuple
+from weakref import ref
 
 import torch
 from torch import Tensor
@@ -86,7 +88,7 @@ class GradientExchange:
             if not (p in self._reduced or is_ddp_ignored(p) or hook_of(p)):
                 if not self._hooks:
                     END_OF_BACKWARD.check()
-                self._hooks[p] = add_hook(p, self.note_gradient)
+                self._hooks[p] = add_hook(p, partial(_note_gradient, ref(self)))
 
     @property
     def is_needed(self) -> bool:
@@ -199,6 +201,12 @@ class GradientExchange:
             self._attachment.end_step()
             self._attachment.end_exchange()
         return status
+
+
+def _note_gradient(reference: ref[GradientExchange], parameter: Tensor) -> None:
+    """The reference is weak, because the garbage collector cannot free a cycle through a tensor's hook."""
+    if (exchange := reference()) is not None:
+        exchange.note_gradient(parameter)
 
 
 def _is_dense(gradient: Tensor | None) -> bool:

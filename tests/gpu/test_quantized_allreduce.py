@@ -10,15 +10,16 @@ import torch
 import torch.distributed as dist
 from emulated_gpu.checks import counted
 from emulated_gpu.kernels import triton
+from torch.utils.checkpoint import checkpoint
 
-from decent_opt import QuantizedState, quantized_hook
+from decent_opt import QuantizedState, decentralize, quantized_hook
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication.background import Background
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.native import gpu, hadamard_gpu
-from tests.gpu.frameworks import HostRunsAhead, ddp, fsdp2, launched, on_hosts, relative_error
+from tests.gpu.frameworks import HostRunsAhead, ddp, fsdp2, launched, network, on_hosts, relative_error
 from tests.helpers.combinations import each_once, quick
 
 pytest.importorskip("triton")
@@ -46,6 +47,28 @@ def test_the_ddp_hook_gives_all_ranks_the_mean(ranks, hosts, backend):
     )
     assert all(torch.equal(result, found[0]) for result in found)
     assert relative_error(found[0], on_hosts(ranks, ddp, hosts)[0]) < 0.2  # Each quantization's error is about 0.1.
+
+
+def plain_module():
+    """Return the gradients after a backward pass whose last layer is recomputed in a pass of its own."""
+    model = network().cuda()
+    optimizer = decentralize(model, torch.optim.SGD(model.parameters()), algorithm="allreduce")
+    inputs = torch.full((8, model[0].in_features), 1.0 + dist.get_rank(), device="cuda")
+    for _ in range(2):
+        optimizer.zero_grad()
+        with counted(all_threads=True) as counts:
+            checkpoint(model[1], model[0](inputs), use_reentrant=True).square().mean().backward()
+            gradients = torch.cat([p.grad.flatten() for p in model.parameters()])
+            optimizer.step()
+    assert not counts.syncs
+    assert len(optimizer.monitor.records) == 2
+    optimizer.close()
+    return gradients.cpu()
+
+
+@pytest.mark.gpu
+def test_a_plain_module_gets_the_mean_in_its_backward_pass_and_the_host_does_not_wait(ranks):
+    assert torch.equal(*on_hosts(ranks, plain_module))
 
 
 @pytest.mark.gpu

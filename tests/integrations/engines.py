@@ -186,7 +186,7 @@ class Ddp(Driver):
         )
 
     def attach(self, config):
-        install_hook(self.model, QuantizedState.around(QuantizedAllReduce.from_config(config, None), config), config)
+        install_hook(self.model, QuantizedState.around(QuantizedAllReduce.from_config(config, None), config))
 
     def weights(self):
         return flat(self.model.parameters())

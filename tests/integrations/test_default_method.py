@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import gc
 import logging
 import math
 import pickle
+import weakref
 from contextlib import nullcontext
 from functools import partial
 from unittest import mock
@@ -215,6 +217,20 @@ def test_a_closed_optimizer_leaves_the_model_alone():
             optimizer.step()
 
     run_ranks(work, 2, "loopback")
+
+
+def test_averaging_lasts_exactly_as_long_as_a_plain_module():
+    def work(rank):
+        model, optimizer = start(plain)
+        del optimizer
+        gc.collect()
+        model(batch(rank, 0)).sum().backward()
+        return weakref.ref(model.last.weight), model.last.weight.grad
+
+    weights, gradients = zip(*run_ranks(work, 2, "loopback"), strict=True)
+    assert_identical(gradients)
+    gc.collect()
+    assert [weight() for weight in weights] == [None, None]
 
 
 def test_consensus_of_a_plain_module_whose_replicas_the_script_has_separated():

@@ -169,20 +169,13 @@ def hook_of(ddp: DistributedDataParallel) -> Hook | None:
     return Hook(name) if name.startswith("BuiltinCommHookType.") else Hook(*ddp._comm_hooks[-1])
 
 
-def install_hook(ddp: DistributedDataParallel, state: QuantizedState, config: DecentConfig | None) -> bool:
-    """Register `quantized_hook` unless the script's own hook must stay, and return whether it was registered.
-
-    Args:
-        config: The options of the model's attachment. None if DDP's own all-reduce cannot take the hook's place,
-            because it reaches only some of the ranks. The model then gets no attachment.
-    """
+def install_hook(ddp: DistributedDataParallel, state: QuantizedState) -> bool:
+    """Attach a connected state that has options, unless the script's own hook must stay. Return whether it was."""
+    assert state.config is not None
     if (hook := _hook_that_stays(ddp)) is not None:
         _warn_of_plain(ddp, hook, state.monitor)
         return False
-    if config is None:
-        _register_slot(ddp, state).state = state
-    else:
-        attach(DDPAdapter(ddp, state), config, allreduce=state.allreduce)
+    attach(DDPAdapter(ddp, state), state.config, allreduce=state.allreduce)
     return True
 
 
@@ -206,12 +199,12 @@ def _register_slot(ddp: DistributedDataParallel, state: QuantizedState) -> _Slot
 
 
 def is_installed(ddp: DistributedDataParallel) -> bool:
-    """Return whether the model runs the hook of `install_hook`."""
+    """Return whether the model runs our hook, or did so until its attachment was closed."""
     return ddp in _slots
 
 
 def accept_later_hook(ddp: DistributedDataParallel, hook: Hook) -> None:
-    """Handle a hook that the script registers after `install_hook`, which DDP itself would reject."""
+    """Handle a hook that the script registers after ours, which DDP itself would reject."""
     _, state = ddp._comm_hooks[-1]
     assert isinstance(state, QuantizedState)
     if hook.is_mean_of(ddp):

@@ -194,7 +194,7 @@ def _register_hook(model: DistributedDataParallel) -> None:
         return
     check_not_elastic("an unmodified loop")
     with may_stay_plain():
-        has_our_hook = install_hook(model, state, state.config)
+        has_our_hook = install_hook(model, state)
     if hook is not None and not has_our_hook:
         current_job().fall_back(f"Its communication hook {hook.name} runs unchanged.")
     if not has_our_hook or (attachment := attachment_of(model)) is None:

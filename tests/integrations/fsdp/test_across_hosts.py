@@ -286,7 +286,7 @@ def decentralized(rank):
 
 def test_decentralize_accepts_a_model_sharded_over_unequal_hosts_and_reports(own_ranks):
     printed, *others = own_ranks.run(decentralized, 4)
-    assert "because the model is sharded over all ranks" in printed
+    assert "because it is the default" in printed
     assert "of host memory on this rank" in printed
     assert printed.count("micro_batches=2 sends them once") == 1
     assert re.search("6 steps in total: sent .* where plain FSDP2 sends", printed)
