@@ -90,7 +90,7 @@ def train(settings: Settings, corpus: Corpus) -> Run:
     can_average = hasattr(engine, "consensus_")  # with block-sparse gradients, replicas stay identical
     averaged = engine.averaged if can_average else nullcontext
     rank, ranks = dist.get_rank(), dist.get_world_size()
-    together = engine.dp_world_size if can_average and engine.zero_optimization() else 1  # ranks per replica
+    together = engine.dp_world_size if can_average and engine.mpu else 1  # ranks per shard group
     name = Path(settings.config).stem if decent else "all-reduce"
     if can_average:
         name = describe(getattr(decent, "rounds", decent).config)  # The all-reduce has no rounds.

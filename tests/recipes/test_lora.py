@@ -171,13 +171,13 @@ def test_repeating_a_finished_run_keeps_its_adapters_and_its_report(
     assert saved(tmp_path)["steps"] == 3
 
 
-@pytest.mark.parametrize(("first", "name"), [([], "4-bit all-reduce"), (["--decent_opt={}"], "1-bit sync")])
+@pytest.mark.parametrize(("first", "name"), [([], "4-bit all-reduce"), (["--decent_opt=onebit"], "1-bit sync")])
 def test_the_default_is_the_all_reduce_unless_a_resumed_run_has_another_method(
     first: list[str], name: str, ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:
     given = sizes(toy, output_dir=tmp_path, save_steps=2, resume_from_checkpoint="auto")
     (tmp_path / "checkpoint-1").mkdir()  # an interrupted first save
-    ranks.run(start, 2, ("lora", [*given, "--max_steps=2", *first]))  # Without options, earlier recipes used `onebit`.
+    ranks.run(start, 2, ("lora", [*given, "--max_steps=2", *first]))
     assert saved(tmp_path)["name"] == name
     assert "Resuming after step 2 of 4" in ranks.run(start, 2, ("lora", [*given, "--max_steps=4"]))[0]
     assert saved(tmp_path)["name"] == name

@@ -147,27 +147,39 @@ def _follow_local_steps(accelerator: Any, model: nn.Module, prepared: Any, optim
 
 
 def _follow_saved_method(accelerator: Any, pairs: list[Pair], ready: dict[int, Any]) -> None:
-    """Call `_follow_local_steps` if `load_state` replaces the all-reduce with the method of its checkpoint."""
+    """Call `_follow_local_steps` after a load that replaces the all-reduce with the method of its checkpoint."""
     load_state = accelerator.load_state
     first, optimizer = (ready[id(item)] for item in pairs[0])
+    had_rounds: list[bool] = []  # Loads are nested, and only the one that changes the method counts.
 
     def has_rounds() -> bool:
         return bool(first.decent.config.has_rounds if hasattr(first, "decent") else takes_local_steps([optimizer]))
 
+    def before_load(*_: object) -> None:
+        had_rounds.append(has_rounds())
+
+    def after_load(*_: object) -> None:
+        if had_rounds.pop() or not has_rounds():
+            return
+        enable_local_steps()
+        first_models: dict[int, nn.Module] = {}
+        for model, base in pairs:
+            if first_models.setdefault(id(base), model) is model:
+                _follow_local_steps(accelerator, model, ready[id(model)], ready[id(base)])
+        _announce_pairs(accelerator, pairs, ready, [], None, " (as in the checkpoint)")
+
     @functools.wraps(load_state)
     def load_and_follow(*args: Any, **kwargs: Any) -> Any:
-        had_rounds = has_rounds()
+        before_load()
         result = load_state(*args, **kwargs)
-        if has_rounds() and not had_rounds:
-            enable_local_steps()
-            first_models: dict[int, nn.Module] = {}
-            for model, base in pairs:
-                if first_models.setdefault(id(base), model) is model:
-                    _follow_local_steps(accelerator, model, ready[id(model)], ready[id(base)])
-            _announce_pairs(accelerator, pairs, ready, [], None, " (as in the checkpoint)")
+        after_load()
         return result
 
     accelerator.load_state = load_and_follow
+    if not hasattr(first, "decent"):
+        for base in {id(base): base for _, base in pairs}.values():
+            base.register_load_state_dict_pre_hook(before_load)
+            base.register_load_state_dict_post_hook(after_load)
 
 
 def _require_all_ranks_to_save(accelerator: Any) -> None:
