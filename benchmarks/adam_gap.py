@@ -97,7 +97,7 @@ def make(case: Case, model: nn.Module) -> Decentralized:
     parameters: Any = model.parameters()
     if case.rule in ("ddp", "plain"):
         base = torch.optim.AdamW(parameters, lr=RUN.lr)
-        return Decentralized(base, period=PERIOD, warmup_steps=STEPS if case.rule == "ddp" else 0)
+        return Decentralized(base, algorithm="pd", period=PERIOD, warmup_steps=STEPS if case.rule == "ddp" else 0)
     return LocalAdamW(
         parameters, lr=RUN.lr, warmup_steps=round(case.warmup * STEPS), second_moment=case.rule,  # type: ignore[arg-type]
         outer_momentum=case.outer, period=PERIOD,

@@ -26,9 +26,9 @@ from decent_opt.testing import run_ranks, seeded
 RESULTS = jsonl.RESULTS / "cpd_preset.jsonl"
 CONTEXT = 32
 SEQUENCES = 8
-FRAGMENTS = {"algorithm": "cpd", "period": 8, "parts": 8, "topology": "auto"}
+FRAGMENTS = {"algorithm": "cpd-paper", "period": 8, "parts": 8, "topology": "auto"}
 METHODS: dict[str, dict[str, Any]] = {
-    "paper": {"algorithm": "cpd", "order": "paper"},
+    "paper": {"algorithm": "cpd-paper", "order": "paper"},
     **{f"gamma {gamma}": FRAGMENTS | {"gamma": gamma} for gamma in (0.6, 0.8, 1.0)},
     "onebit": {"algorithm": "onebit"},
 }

@@ -42,7 +42,7 @@ from benchmarks import jsonl
 from benchmarks.cluster import Cluster, wait_for, why_not
 from benchmarks.speed import LINKS, ROOT, cluster_of
 from benchmarks.step_time import Sleeper, bytes_sent, largest
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.integrations.ddp import Hosts, decentralize, host_groups
 from decent_opt.theory.evidence import estimate
 from decent_opt.theory.methods import DDP, Method, methods
@@ -51,7 +51,7 @@ from decent_opt.theory.time import CPU_COPIES, Job, Link, Processor, seconds_per
 RESULTS = jsonl.RESULTS / "hosts.jsonl"
 PERIOD = 8
 QUIET = 0.2  # the largest fraction of CPU time that other processes may use
-COMMON = {**DEFAULT_EXCHANGE_WITH_ADAM, "averaged_moment": False, "momentum_pull": 0.0}
+COMMON = {**ONEBIT_ADAM, "averaged_moment": False, "momentum_pull": 0.0}
 
 # Each measured method, with its name in the planner and whether its workers are ranks or hosts.
 PLANNED = {
@@ -99,7 +99,11 @@ def trained(method: str, model: nn.Module, hosts: Hosts) -> tuple[nn.Module, Any
         return DistributedDataParallel(model), optimizer, 1
     if method == "parameters":
         inside = DistributedDataParallel(model, process_group=hosts.intra_node)
-        return inside, decentralize(inside, optimizer, hosts=hosts, period=PERIOD, topology="ring"), PERIOD
+        return (
+            inside,
+            decentralize(inside, optimizer, hosts=hosts, algorithm="pd", period=PERIOD, topology="ring"),
+            PERIOD,
+        )
     if method == "common, hosts":
         inside = DistributedDataParallel(model, process_group=hosts.intra_node)
         return inside, decentralize(inside, optimizer, hosts=hosts, **COMMON), 1

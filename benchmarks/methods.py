@@ -103,7 +103,7 @@ METHODS: dict[str, tuple[Make, dict[str, Any]]] = {
     "allreduce": (quantized, {"bits": 4}),
     "onebit": (local_steps, {"algorithm": "onebit"}),
     "pd": (local_steps, {"algorithm": "pd", "period": 8, "topology": "ring"}),
-    "cpd": (local_steps, {"algorithm": "cpd", "gamma": 0.8, "period": 1, "topology": "auto"}),
+    "cpd": (local_steps, {"algorithm": "cpd-paper", "gamma": 0.8, "period": 1, "topology": "auto"}),
 }
 
 

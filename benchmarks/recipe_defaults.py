@@ -27,7 +27,7 @@ import torch
 from torch import nn
 
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, DEFAULT_EXCHANGE_WITH_SGD
+from decent_opt.config.presets import ONEBIT_ADAM, ONEBIT_GOSSIP, ONEBIT_SGD
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.optim import Decentralized, LocalAdamW
 from decent_opt.recipes.support.labelled import FASHION
@@ -41,7 +41,7 @@ CONFIGS = ROOT / "recipes" / "configs"
 
 Change = dict[str, Any]
 SIGNS: Change = {
-    "algorithm": "cpd",
+    "algorithm": "cpd-paper",
     "compressor": "sign",
     "order": "fresh",
 }  # the baseline to which the changes for CPD-SGDM are applied
@@ -58,9 +58,9 @@ class Task(NamedTuple):
 PD: list[Change] = [{"period": 4}, {"period": 16}, {"topology": "one-peer-exponential"}, {"topology": "complete"}]
 CPD: list[Change] = [{"compressor": "int8"}, {"compressor": "topk:share=0.05"}, {"gamma": 0.2}, {"gamma": 0.8}]
 # The library's default presets: the general one, the one for Adam, and the one for SGD.
-UNASKED: Change = {"order": "paper", **{name: DEFAULT_EXCHANGE[name] for name in ("gamma", "period", "topology")}}
-UNASKED_ADAM: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_ADAM.items() if k != "algorithm"}}
-UNASKED_SGD: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_SGD.items() if k != "algorithm"}}
+UNASKED: Change = {"order": "paper", **{name: ONEBIT_GOSSIP[name] for name in ("gamma", "period", "topology")}}
+UNASKED_ADAM: Change = {"order": "paper", **{k: v for k, v in ONEBIT_ADAM.items() if k != "algorithm"}}
+UNASKED_SGD: Change = {"order": "paper", **{k: v for k, v in ONEBIT_SGD.items() if k != "algorithm"}}
 NO_WARMUP: Change = {**UNASKED_ADAM, "warmup_steps": 0}  # for recipes that have a warm-up by default
 EVERY_STEP: list[Change] = [
     UNASKED,

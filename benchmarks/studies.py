@@ -35,7 +35,7 @@ from benchmarks.second_host.protocol import seconds_alone, valid_rows
 from benchmarks.time_to_quality.protocol import EVALUATIONS, JOBS, PLAIN, RESULTS
 from benchmarks.tiny_gpt import SIZES as TINY_SIZES
 from benchmarks.workers import ALLREDUCE, RATES, Case
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
+from decent_opt.config.presets import ONEBIT_GOSSIP
 from decent_opt.theory.evidence import Study, studies
 from decent_opt.theory.methods import CPD, CYCLIC, quantized_key
 from decent_opt.theory.time import steps_to_equal_loss
@@ -83,7 +83,7 @@ def method_of(options: dict[str, Any]) -> tuple[str, int] | None:
     """Return the planner's method and period for options of `decentralize`, or None if it has no such method."""
     period, parts = options.get("period", 8), options.get("parts", 1)
     if options.get("algorithm") == "cpd":
-        usual = options.get("gamma", DEFAULT_EXCHANGE["gamma"]) == DEFAULT_EXCHANGE["gamma"] and parts == period
+        usual = options.get("gamma", ONEBIT_GOSSIP["gamma"]) == ONEBIT_GOSSIP["gamma"] and parts == period
         if options.get("topology") == "common":
             kind = "sparse" if options.get("compressor") == "argmax" else "common"
             kind = "momentum" if options.get("owner_momentum") else kind
@@ -121,7 +121,7 @@ def defaults() -> Iterator[Run]:
     for row in jsonl.read(jsonl.RESULTS / "recipe_defaults.jsonl"):
         options = {"topology": "ring", **row["change"]}
         if row["method"] == "cpd":
-            options = {"algorithm": "cpd", "parts": options.get("period", 8), "order": "fresh", **options}
+            options = {"algorithm": "cpd-paper", "parts": options.get("period", 8), "order": "fresh", **options}
             if options["order"] != "paper":
                 continue
         known = (DDP, 1) if row["method"] == "ddp" else method_of(options)
@@ -151,7 +151,7 @@ def virtual_workers() -> Iterator[Run]:
         options = row["options"]
         if options.startswith(ALLREDUCE) or row["optimizer"] == "muon":
             continue
-        asked = {} if options == DDP else json.loads(options) or dict(DEFAULT_EXCHANGE)
+        asked = {} if options == DDP else json.loads(options) or dict(ONEBIT_GOSSIP)
         asked.pop("averaged_moment", None)
         known = (DDP, 1) if options == DDP else method_of(asked)
         if known:

@@ -37,7 +37,7 @@ from benchmarks.tiny_gpt import TinyTask
 from decent_opt import Decentralized
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.monitoring import Monitor
 from decent_opt.recipes.support.text import batch, load_corpus
 from decent_opt.testing import run_ranks, seeded
@@ -46,7 +46,7 @@ WIDTH, LAYERS, HEADS, CONTEXT, WINDOWS, TOKENS = 64, 3, 4, 64, 6, 32768
 RATES = {"adamw": 0.003, "muon": 0.003, "sgd": 0.5}
 DDP = "ddp"
 ALLREDUCE = "allreduce:bits="
-COMMON = json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
+COMMON = json.dumps(dict(ONEBIT_ADAM))
 
 
 class Case(NamedTuple):

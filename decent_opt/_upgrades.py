@@ -7,8 +7,9 @@ of those, add it to `_PICKLED`.
 
 from __future__ import annotations
 
+import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -59,6 +60,65 @@ def split_flat_blocks(saved: dict[str, Any], kinds: Sequence[str], parameters: S
 def with_block_length(saved: dict[str, Any], block: int) -> dict[str, Any]:
     """Return a state of `BlockSparseState` with blocks of this length, if it had one per tensor or a function's."""
     return {**saved, "block": block} if isinstance(saved.get("block"), str) else saved
+
+
+# -- methods ----------------------------------------------------------------------------------------------------------
+# Up to 0.6.0, options could select the method. `sparse` was stored as `blocks`, and `onebit` as `cpd` with a preset.
+
+OPTIONS_KEY = "decent_options"  # The given options of a parameter group, as the JSON key of an empty dict.
+_DEFAULTS = {"compressor": "sign", "gamma": None, "order": "paper", "parts": 1, "period": 8, "topology": "ring"}
+_PD_ONLY = {"global_every", "message_dtype", "momentum_sync", "outer_momentum", "overlap_steps", "parts", "topology"}
+
+
+def upgrade_options(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the stored options of a method that averages gradients, under that method's own name."""
+    is_cyclic = (options.get("algorithm"), options.get("estimator")) == ("blocks", "cyclic")
+    is_sparse = is_cyclic and {"tau", "bits", "weight_share"} <= options.keys()
+    return {**options, "algorithm": "sparse"} if is_sparse else options
+
+
+def add_missing_options(groups: Sequence[dict[str, Any]], in_force: Mapping[str, Any]) -> None:
+    """Complete the groups of the first releases from their checkpoint's metadata, which may include the preset."""
+    preset = json.loads(groups[0].get("decent_rule") or "{}")
+    is_graph = "<" in json.dumps(in_force.get("topology"))  # The metadata has only its `repr`.
+    if "decent_step" in groups[0] and not (OPTIONS_KEY in groups[0] or "name" in preset or is_graph):
+        options = {name: value for name, value in in_force.items() if (name, value) not in preset.items()}
+        for group in groups:
+            group[OPTIONS_KEY] = {json.dumps(options): {}}
+
+
+def method_in_group(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the method with local steps that a parameter group was saved with, in the form of `method_to_save`."""
+    preset: dict[str, Any] = json.loads(group.get("decent_rule") or "{}")
+    if "name" in preset:
+        return preset
+    options = json.loads(next(iter(group.get(OPTIONS_KEY, ())), "{}"))
+    defaults = _DEFAULTS if options or preset else {}  # Otherwise the program has to repeat its options.
+    has_copies = options.pop("algorithm", None) == "cpd" or (group.get("decent_matrix") and group.get("decent_gamma"))
+    if not preset:
+        return {"name": "cpd-paper" if has_copies else "pd", "preset": defaults, "options": options}
+    if "parts" in preset:
+        return {"name": "cpd", "preset": defaults | {"topology": "auto", "parts": None}, "options": options}
+    del preset["algorithm"]
+    return {"name": "onebit", "preset": defaults | preset, "options": options}
+
+
+def upgrade_method(entry: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a method in the form of `method_to_save`. Recovery manifests used to have only the given options."""
+    if "name" in entry:
+        return entry
+    options = dict(entry)
+    has_period = not isinstance(options.get("period", "auto"), str)
+    name = options.pop("algorithm", "pd" if has_period or options.keys() & _PD_ONLY else "onebit")
+    return {"name": "cpd-paper" if name == "cpd" and options else name, "preset": {}, "options": options}
+
+
+def names_in_programs(name: str, options: Mapping[str, Any]) -> set[str]:
+    """Return the names with which a program may have saved a run of this method, and so continues it."""
+    if name != "cpd-paper":
+        return {name}
+    has_outer_step = options.get("owner_momentum") or options.get("outer_rate", 1) != 1
+    return {name, "cpd", "onebit"} if has_outer_step else {name, "cpd"}
 
 
 # -- pickles ----------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
 from decent_opt._patching import in_integration
-from decent_opt.config import DecentConfig, Source
+from decent_opt.config import Source
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
@@ -33,7 +33,7 @@ from decent_opt.integrations._internal.hugging_face.accelerate_local_steps impor
 from decent_opt.integrations._internal.hugging_face.accelerate_resume import prepare_resumably
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer, wrapper_of
 from decent_opt.integrations._internal.hugging_face.checks import check_accelerator
-from decent_opt.integrations._internal.hugging_face.layout import choose_sharding, load_options
+from decent_opt.integrations._internal.hugging_face.layout import choose_sharding
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.resume_check import fetch_before_loading
 from decent_opt.integrations._internal.hugging_face.sharding import (
@@ -81,9 +81,9 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
         options = agree_on_config(accelerator, config, own)
         if options is None:
             return prepare_local_steps(accelerator, objects, config)
-        requested = options if own else _requested(accelerator, config, options)
-        attach = partial(prepare_allreduce, accelerator, objects, options, requested)
-        return attach() if requested is options else prepare_resumably(accelerator, config, attach)
+        attach = partial(prepare_allreduce, accelerator, objects, options)
+        is_fixed = own is not None or "algorithm" in options.model_fields_set
+        return attach() if is_fixed else prepare_resumably(accelerator, config, attach)
 
 
 def shard_within_hosts(config: Source = None) -> None:
@@ -107,15 +107,9 @@ def _prepare_engine(accelerator: Accelerator, objects: tuple[Any, ...], config: 
     if options is None:
         attach_local_steps(accelerator, engine, config)
     else:
-        attach_engine(engine, options, _requested(accelerator, config, options))
+        attach_engine(engine, options)
     fetch_before_loading(accelerator)
     return prepared
-
-
-def _requested(accelerator: Accelerator, config: Source, options: DecentConfig) -> DecentConfig:
-    """Return the options that override a checkpoint's: those in force if the user has named a method."""
-    given = load_options(config, accelerator.state.deepspeed_plugin)
-    return options if "algorithm" in given.model_fields_set else given
 
 
 def decentralized(optimizer: torch.optim.Optimizer) -> Decentralized:

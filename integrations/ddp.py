@@ -196,7 +196,7 @@ class GossipState:
         self.monitor.report.info = engine_info.DDP
         module = None if ddp is None else ddp.module
         buffers = [] if module is None else list(module.buffers())
-        resolved = resolve(config, options)
+        resolved = resolve(config, options, "cpd")
         if getattr(resolved, "shard_state", False):  # An unmodified script would save only one rank's shard.
             resolved = ConfigError("shard_state must be False in a training loop without decentralize(), got True.")
         timeout, intra_node = getattr(resolved, "timeout", None), None

@@ -23,7 +23,7 @@ from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.config import DecentConfig, drop_none
 from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.config.method import SavedMethod, options_to_save
-from decent_opt.config.method_rules import gradient_method
+from decent_opt.config.method_rules import is_active
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.engine_info import DDP
@@ -116,7 +116,7 @@ class QuantizedState:
         if self.allreduce.blocks is not None:
             return self.allreduce.blocks.state_dict()
         config = self.config or DecentConfig(bits=self.bits)
-        return {"options": options_to_save(config.given()), "steps": self.allreduce.step}
+        return {"options": options_to_save(config), "steps": self.allreduce.step}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state that `state_dict` returned on the same rank. Every rank must load its own.
@@ -127,7 +127,7 @@ class QuantizedState:
         config = self.config or DecentConfig(bits=self.bits)
         if "options" not in state_dict or not SavedMethod(state_dict["options"]).matches(config):
             raise ConfigError(
-                f"options must be {options_to_save(config.given())} in the saved state, got "
+                f"options must be {options_to_save(config)} in the saved state, got "
                 f"{state_dict.get('options')}. Pass the same options, or load no state."
             )
         self.allreduce.step = state_dict["steps"]
@@ -189,15 +189,14 @@ def average_bucket(state: QuantizedState, bucket: dist.GradBucket, may_defer: bo
 def _checked_config(options: dict[str, Any], process_group: dist.ProcessGroup | None) -> DecentConfig:
     """Validate the options, and raise on all ranks if those of one are invalid."""
     with closing(connect(process_group, cpu_only=True)) as transport, agreement(transport):
-        config = DecentConfig(**{"algorithm": "allreduce", **gradient_method(options), **options})
+        config = DecentConfig(**options)
         if config.has_rounds:
             raise ConfigError(
                 f'algorithm must be "allreduce", "sparse" or "blocks" with QuantizedState, got {config.algorithm!r}. '
                 "Use GossipState and gossip_hook for the methods with local steps."
             )
-        for name in sorted(
-            options.keys() & {"buffers", "exact_checkpoints", "recovery", "shard_group_size", "sync_init"}
-        ):
+        names = ("buffers", "exact_checkpoints", "recovery", "shard_group_size", "sync_init")
+        for name in (name for name in names if is_active(name, getattr(config, name))):
             raise ConfigError(
                 f"{name} must be unset with QuantizedState, which sees only gradients, got {options[name]!r}."
             )

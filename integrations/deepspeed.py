@@ -21,7 +21,6 @@ from typing import Any, Literal
 from decent_opt._private_api import DEEPSPEED
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
-from decent_opt.config.method import EntryPoint, resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import island
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
@@ -95,13 +94,12 @@ def initialize(
     if settings is None or not (address or has_block(settings)):
         return deepspeed.initialize(**given)
     with raise_on_all_ranks():
-        requested = _options(None, settings)
+        options = _options(None, settings, "cpd" if address else "allreduce")
         if address and BLOCKS in settings:
             raise ConfigError(f"{BLOCKS} must be unset with meet, got {settings[BLOCKS]!r}.")
     if address:
-        return island.initialize(given, settings, requested, address)
+        return island.initialize(given, settings, options, address)
     with raise_on_all_ranks():
-        options = resolve_method(requested, EntryPoint.LAUNCHER).config
         check_plain_optimizer(optimizer)
         is_kept = call_keeps_layout(given, options)
         if not is_kept:
@@ -116,7 +114,7 @@ def initialize(
         engine, basic, _, scheduler = deepspeed.initialize(**given)
     else:
         engine, basic, _, scheduler = initialize_by_host(options, attach=False, **given)
-    attach_engine(engine, options, requested)
+    attach_engine(engine, options)
     return engine, basic, engine.training_dataloader, scheduler
 
 
@@ -139,9 +137,8 @@ def attach(engine: Any, config: Source = None) -> Any:
     if config is None and not has_block(settings):
         return engine
     with nullcontext() if hasattr(engine, "decent") else raise_on_all_ranks():
-        requested = _options(config, settings)
-        options = resolve_method(requested, EntryPoint.LAUNCHER).config
-    attach_engine(engine, options, requested)
+        options = _options(config, settings)
+    attach_engine(engine, options)
     return engine
 
 
@@ -163,8 +160,8 @@ def shard_groups(size: int | Literal["host"] | None = None) -> ShardGroups:
     return form_shard_groups(size)
 
 
-def _options(config: Source, settings: dict[str, Any]) -> DecentConfig:
+def _options(config: Source, settings: dict[str, Any], default: str = "allreduce") -> DecentConfig:
     """Merge the block with the other sources."""
     if not isinstance(block := settings.get(BLOCK, {}), (dict, str)) and config is None:
         raise ConfigError(f"{BLOCK} must be a method's name or a mapping of options, got {block!r}.")
-    return merge(with_block(config, settings))
+    return merge(with_block(config, settings), default=default)

@@ -32,7 +32,6 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from decent_opt.communication import agreement, control
 from decent_opt.config import DecentConfig, Source, resolve
-from decent_opt.config.method import running_name
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp.allreduce import check_for_allreduce, quantize_all_reduce
 from decent_opt.integrations._internal.fsdp.export import export_weights
@@ -111,16 +110,15 @@ def decentralize(
         decentral.register_step_pre_hook(refuse_scaling)
         return decentral
     free_gathered(model)
-    default = options.pop("default_algorithm", "allreduce")
     with agreement(control()) as fingerprint:
-        initial = _initial_config(optimizer, config, options, default)
-        fingerprint["algorithm"] = "pd or cpd" if initial is None else running_name(initial)
+        initial = _initial_config(optimizer, config, options)
+        fingerprint["algorithm"] = "one with local steps" if initial is None else initial.algorithm
         if initial is not None:
             check_for_allreduce(model, optimizer, fingerprint["algorithm"])
     integration = FSDPIntegration(model, mesh)
     if initial is None:
         integration.shard(optimizer)
-    options |= {"config": config, "integration": integration, "default_algorithm": default if initial else "cpd"}
+    options |= {"config": config, "integration": integration, "default_algorithm": "allreduce"}
     if isinstance(optimizer, Sequence):
         return together(optimizer, **options)
     if isinstance(optimizer, torch.optim.Optimizer):
@@ -132,12 +130,13 @@ def decentralize(
     return made
 
 
-def _initial_config(optimizer: Any, config: Source, options: dict[str, Any], default: str) -> DecentConfig | None:
+def _initial_config(optimizer: Any, config: Source, options: dict[str, Any]) -> DecentConfig | None:
     """Return the options if their method averages gradients, and None if the optimizer steps shards."""
     settings = resolve(config, {name: value for name, value in options.items() if name != "sinks"})
     optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
-    if not callable(optimizer):  # A factory's class has defaults of its own, with which the options may be valid.
+    if not callable(optimizer):  # A factory's class has a method of its own.
         plain = [one for one in optimizers if isinstance(one, torch.optim.Optimizer)]
-        if isinstance(settings := initial_config(settings, CombinedOptimizer(plain), default), ConfigError):
+        if isinstance(settings := initial_config(settings, CombinedOptimizer(plain)), ConfigError):
             raise settings
-    return None if isinstance(settings, ConfigError) or settings.has_rounds else settings
+        return None if settings.has_rounds else settings
+    return None

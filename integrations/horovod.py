@@ -30,6 +30,7 @@ import torch
 from torch import nn
 
 from decent_opt._private_api import HOROVOD
+from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import Source, resolve
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
@@ -93,7 +94,7 @@ def decentralize(
             "optimizer must be a plain torch optimizer, got an hvd.DistributedOptimizer, which averages gradients at "
             "every step. Pass the optimizer that it was created from."
         )
-    timeout = getattr(resolve(config, options), "timeout", 300.0)
+    timeout = getattr(resolve(config, options), "timeout", None) or DEFAULT_TIMEOUT
     transport = HorovodTransport(process_set, timeout)
     wrapper = Decentralized(
         optimizer, model=model, config=config, transport=transport, default_algorithm="allreduce", **options

@@ -64,7 +64,7 @@ class Settings:
     eval_every: int = flag(20, "steps between evaluations on a small sample")
     eval_tokens: int = flag(65536, "tokens in the final evaluation; earlier ones use 1/16 of them")
     output: str = flag("", "output folder for the model, tokenizer, plot and metrics")
-    algorithm: str | None = flag(None, "overrides the algorithm of the decent_opt block", type=str, choices=ALGORITHMS)
+    algorithm: str | None = flag(None, "overrides the decent_opt block's method", type=str.lower, choices=ALGORITHMS)
 
 
 def train(settings: Settings, corpus: Corpus) -> Run:

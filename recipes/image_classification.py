@@ -62,7 +62,7 @@ class Settings:
     order: str | None = order_flag()
     warmup: float | None = flag(
         None,
-        "fraction of steps with an exact all-reduce (default: 0.3 for pd, and cpd with --period; else 0)",
+        "fraction of steps with an exact all-reduce (default: 0.3 for pd and cpd-paper; else 0)",
         type=float,
     )
     lr: float = flag(1e-3, "peak learning rate")
@@ -152,12 +152,12 @@ def train(settings: Settings, progress: bool = True) -> Run:
 
 
 def make_optimizer(settings: Settings, model: nn.Module, gossips: bool) -> torch.optim.Optimizer:
-    """Create AdamW, or `LocalAdamW` for pd and cpd, which need a corrected second moment: docs/papers.md."""
+    """Create AdamW, or `LocalAdamW` for pd and cpd-paper, which need a corrected second moment: docs/papers.md."""
     adamw: dict[str, Any] = {"lr": settings.lr, "weight_decay": settings.weight_decay}
     if not gossips or not is_periodic(settings):
         return torch.optim.AdamW(model.parameters(), **adamw)
     options = {"warmup_steps": 0, **make_options(settings)}
-    if settings.method == "cpd":  # with the correction, a few coordinates move too far for sign compression
+    if settings.method == "cpd-paper":  # with the correction, a few coordinates move too far for sign compression
         options["second_moment"] = "local"
     if settings.model:  # fine-tuning needs no correction, and outer momentum hurts it
         options |= {"second_moment": "local", "outer_momentum": 0.0}

@@ -23,7 +23,6 @@ from decent_opt.recipes.api import (
     Start,
     classifier,
     default_model,
-    default_to_allreduce,
     leave_together,
     load_texts,
     one_first,
@@ -85,7 +84,6 @@ def train(settings: Settings, arguments: Arguments) -> Run:
         tokens = tokenizer(part.inputs, truncation=True, max_length=settings.length)
         return [{**{k: tokens[k][i] for k in tokens}, "label": int(part.labels[i])} for i in range(len(part))]
 
-    default_to_allreduce(arguments)
     kind: Any = Trainer if settings.all_reduce else DecentTrainer  # (*)
     trainer = kind(
         model,

@@ -36,7 +36,7 @@ class Settings:
     meet: str = flag("127.0.0.1:29700", "host:port of any machine in the run; the first machine gives its own")
     steps: int = flag(1000, "optimizer steps of the run")
     data: str = flag("", "folder with {train,test}/CLASS/IMAGE, or a Hub name; default: Fashion-MNIST, else digits")
-    method: str = flag("auto", "auto: the default", choices=["auto", "onebit", "pd", "cpd"], alias="--algorithm")
+    method: str = flag("auto", "auto: cpd", choices=["auto", "onebit", "pd", "cpd"], alias="--algorithm")
 
 
 def main(settings: Settings) -> None:

@@ -14,7 +14,7 @@ from decent_opt import decentralize
 from decent_opt.errors import ConfigError
 
 from decent_opt.recipes.api import (  # isort: skip
-    ALGORITHMS, Labelled, Run, count_of, default_method, device_of, evaluate, flag, image_classifier,
+    ALGORITHMS, Labelled, Run, count_of, device_of, evaluate, flag, image_classifier,
     labelled_batch as batch, load_images, name_of, parse, process_group, report, side_of, world,
 )  # fmt: skip
 
@@ -23,12 +23,12 @@ from decent_opt.recipes.api import (  # isort: skip
 class Settings:
     """The settings of a run, with one field per command line flag."""
 
-    method: str = flag("auto", "auto or pd: use --algorithm; ddp: exact all-reduce", choices=["auto", "pd", "ddp"])
+    method: str = flag("auto", "auto: use --algorithm; ddp: exact all-reduce", choices=["auto", "ddp"])
     steps: int = flag(400, "optimizer steps")
     model: str = flag("", "pretrained model: a local folder or a Hub name; default: a small new ViT")
     data: str = flag("", "folder with {train,test}/CLASS/IMAGE, or a Hub name; default: Fashion-MNIST, else digits")
     output: str = flag("", "output folder for the model, plot and metrics")
-    algorithm: str | None = flag(None, "decent-opt's method (default: allreduce)", type=str, choices=ALGORITHMS)
+    algorithm: str | None = flag(None, "decent-opt's method (default: allreduce)", type=str.lower, choices=ALGORITHMS)
 
 
 def main(settings: Settings) -> None:
@@ -40,8 +40,7 @@ def main(settings: Settings) -> None:
     model = image_classifier(settings.model, train_set.inputs.shape[1:], train_set.names, layers=2, width=64, heads=4)
     replica: nn.Module = DistributedDataParallel(model.to(device)) if workers > 1 else model.to(device)
     adamw = torch.optim.AdamW(replica.parameters(), lr=1e-3)
-    baseline = {"warmup_steps": settings.steps}  # a warm-up is an exact all-reduce
-    config = baseline if settings.method == "ddp" else settings.algorithm or default_method()
+    config = "lossless" if settings.method == "ddp" else settings.algorithm
     optimizer = decentralize(replica, adamw, config=config)  # (*)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, settings.steps)
     run = Run("ViT", name_of(settings, optimizer), workers, settings.steps, count_of(model))

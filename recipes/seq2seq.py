@@ -28,7 +28,6 @@ from decent_opt.integrations.transformers import DecentArguments, DecentTrainerM
 from decent_opt.recipes.api import (
     Run,
     Start,
-    default_to_allreduce,
     leave_together,
     one_first,
     parse_flags,
@@ -102,7 +101,6 @@ def train(settings: Settings, arguments: Arguments) -> Run:
 
     with one_first():
         trained, tested = load_pairs(settings.data, settings.test)
-    default_to_allreduce(arguments)
     kind: Any = Seq2SeqTrainer if settings.all_reduce else DecentSeq2SeqTrainer  # (*)
     trainer = kind(
         model,

@@ -62,7 +62,7 @@ class Settings:
     order: str | None = order_flag()
     warmup: float | None = flag(
         None,
-        "fraction of steps with an exact all-reduce (default: 0.2 for pd, and cpd with --period; else 0)",
+        "fraction of steps with an exact all-reduce (default: 0.2 for pd and cpd-paper; else 0)",
         type=float,
     )
     lr: float = flag(2e-4, "peak learning rate")

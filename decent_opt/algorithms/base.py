@@ -65,14 +65,12 @@ class AlgorithmSetup:
     Attributes:
         algorithm: the class that runs the rounds.
         config: the options in force, including those of the preset.
-        preset: the preset as JSON, or None if the user's options choose the method (see `presets.py`).
         compressor: None if parameters are sent uncompressed.
         gamma: the consensus step size; None if workers move all the way to their neighbors' mean.
     """
 
     algorithm: type[Algorithm]
     config: DecentConfig
-    preset: str | None
     transports: Transports
     topology: Topology
     compressor: Compressor | None
@@ -374,7 +372,7 @@ class Algorithm(ABC):
     @property
     def parts(self) -> int:
         """The number of rounds that exchange the whole model once. With `period="auto"`, every step has a round."""
-        return self.group[PERIOD] if isinstance(self.config.period, str) else self.config.parts
+        return self.group[PERIOD] if isinstance(self.config.period, str) else self.config.parts or 1
 
     @property
     def codec(self) -> str | None:

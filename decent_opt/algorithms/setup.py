@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import json
-
 from decent_opt._private_api import LOCAL_STEPS
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
 from decent_opt.algorithms.cpd_sgdm.algorithm import CPDSGDMAlgorithm
 from decent_opt.algorithms.onebit.algorithm import OneBitSync
 from decent_opt.algorithms.pd_sgdm.algorithm import PDSGDMAlgorithm
-from decent_opt.algorithms.presets import preset_of
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import has_exchange_options, with_preset
 from decent_opt.errors import ConfigError
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
@@ -19,36 +15,31 @@ from decent_opt.topology import Topology, make_topology
 from decent_opt.topology.factory import COMMON
 
 
-def make_setup(replica: Replica, requested: DecentConfig, transports: Transports) -> AlgorithmSetup:
-    """Choose and validate the algorithm that the options, or a loaded state, ask for. Does not communicate.
+def make_setup(replica: Replica, config: DecentConfig, transports: Transports) -> AlgorithmSetup:
+    """Choose and validate the algorithm of a resolved method. Does not communicate.
 
     Raises:
         ConfigError: an option is not supported in this setting.
     """
-    if not requested.has_rounds:
+    if not config.has_rounds:
         raise ConfigError(
             'algorithm must be "onebit", "pd" or "cpd" for a hook that runs rounds, such as gossip_hook, got '
-            f'"{requested.algorithm}". Register quantized_hook or block_sparse_hook, or call decentralize().'
+            f'"{config.algorithm}". Register quantized_hook or block_sparse_hook, or call decentralize().'
         )
     LOCAL_STEPS.check()
-    preset = preset_of(requested, replica)
-    if preset is None and not has_exchange_options(requested):
-        # This run cannot use the default method, so options that only adjust the default must raise.
-        with_preset(requested, {"algorithm": "pd"})
-    config = with_preset(requested, {} if preset is None else json.loads(preset))
     _check_weight_like_state(replica, config)
     topology = make_topology(config.topology, transports.inter_node.size)
     algorithm = _algorithm_class(config, topology)
     compressor, gamma = algorithm.configure(config, topology, replica, transports)
-    return AlgorithmSetup(algorithm, config, preset, transports, topology, compressor, gamma)
+    return AlgorithmSetup(algorithm, config, transports, topology, compressor, gamma)
 
 
-def make_setup_after_regrouping(replica: Replica, requested: DecentConfig, transports: Transports) -> AlgorithmSetup:
+def make_setup_after_regrouping(replica: Replica, config: DecentConfig, transports: Transports) -> AlgorithmSetup:
     """Like `make_setup`, but fall back to a ring if the topology does not exist for the new number of workers."""
     try:
-        return make_setup(replica, requested, transports)
+        return make_setup(replica, config, transports)
     except ConfigError:  # for example, a hypercube of seven workers
-        return make_setup(replica, DecentConfig.load(requested, topology="ring"), transports)
+        return make_setup(replica, DecentConfig.load(config, topology="ring"), transports)
 
 
 def _algorithm_class(config: DecentConfig, topology: Topology) -> type[Algorithm]:

@@ -67,7 +67,7 @@ class SaveRequest(NamedTuple):
     def about(self, here: RankLayout, tensors: dict[str, Tensor]) -> PartMetadata:
         """Return the metadata of this rank's part."""
         rounds = self.optimizer.rounds if isinstance(self.optimizer, Decentralized) else None
-        options = {} if rounds is None else rounds.config.to_dict()
+        options = {} if rounds is None else rounds.config.to_dict(with_preset=True)
         options.pop("report", None)  # it does not affect training
         return PartMetadata(
             replica=here.replica,

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from decent_opt._upgrades import stored_names
+from decent_opt._upgrades import add_missing_options, stored_names
 from decent_opt.checkpoint.collect import HasState, base_of, check_optimizer, to_all
 from decent_opt.checkpoint.files import Part, part_of, parts_in
 from decent_opt.checkpoint.layout import RankLayout, bare
@@ -33,34 +33,15 @@ from decent_opt.checkpoint.resized import resized
 from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.communication.connect import disconnecting_on_error
-from decent_opt.config import DecentConfig
-from decent_opt.config.method import SavedMethod, options_to_save, running_name
+from decent_opt.config.method import SavedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.param_groups import SHARD, STEP
-from decent_opt.state.saved_options import add_missing_options, saved_method
+from decent_opt.state.saved_method import saved_method
 from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
-
-# The options that determine what is sent, besides the hyperparameters in the parameter groups.
-METHOD_OPTIONS = (
-    "algorithm",
-    "bits",
-    "compressor",
-    "estimator",
-    "lossless",
-    "message_dtype",
-    "order",
-    "outer_rate",
-    "overlap_steps",
-    "owner_momentum",
-    "parts",
-    "tau",
-    "topology",
-    "weight_share",
-)
 
 
 def load(
@@ -107,7 +88,7 @@ def load(
                 _check_kind(optimizer, state)
                 add_missing_options(state["optimizer"]["param_groups"], saved_options)
         if isinstance(optimizer, Decentralized) and found.about.identical:
-            optimizer.resume_method(SavedMethod(options_to_save(saved_options)))
+            optimizer.resume_method(SavedMethod(saved_options))
         elif isinstance(optimizer, Decentralized) and (saved := saved_method(state["optimizer"]["param_groups"][0])):
             optimizer.resume_method(saved)  # Early releases saved no options.
         with agreement(transport), own_is_wanted():
@@ -121,27 +102,9 @@ def load(
                 hook.load_state_dict(state["hook"])
     if isinstance(optimizer, Decentralized):
         config = optimizer.rounds.config  # On every rank, because the first access connects.
-        if transport.rank == 0:
-            _warn_of_changed_options(folder, saved_options, config)
+        if transport.rank == 0 and found.about.identical:  # With local steps, the worker has compared them.
+            SavedMethod(saved_options).warn_of_changes(config)
     return state["extra"]
-
-
-def _warn_of_changed_options(folder: str | os.PathLike[str], saved: dict[str, Any], config: DecentConfig) -> None:
-    """Warn if the new options make the resumed run communicate differently from the saved one."""
-    current = {name: field.default for name, field in DecentConfig.model_fields.items()}
-    current |= json.loads(json.dumps(config.to_dict(), default=repr))
-    if saved:  # The options in force do not tell the 1-bit sync from CPD-SGDM by name, and may omit PD-SGDM's.
-        saved = saved | {"algorithm": running_name(DecentConfig.model_construct(**saved))}
-        current["algorithm"] = running_name(config)
-    changed = [name for name in METHOD_OPTIONS if name in saved and saved[name] != current[name]]
-    if changed:
-        logger.warning(
-            "The checkpoint %r was saved with %s, but this run continues with %s. To resume it unchanged, pass the "
-            "options that it was started with.",
-            os.fspath(folder),
-            ", ".join(f"{name}={saved[name]!r}" for name in changed),
-            ", ".join(f"{name}={current[name]!r}" for name in changed),
-        )
 
 
 def _read(
@@ -212,11 +175,11 @@ def _has_its_host(found: Found, here: RankLayout, optimizer: torch.optim.Optimiz
     if saved.options == "{}" and len(saved.replica) == 1:  # plain DDP, or an earlier release without metadata
         return optimizer.rounds.config.host_size in (None, 1)
     options = json.loads(saved.options)
-    if options.get("host_size") in (None, 1) and isinstance(worker := optimizer.rounds, Worker):
-        # The loaded state decides between hosts and ranks. Only a run with the preset, which has parts, may get hosts.
-        may_have_preset = options.get("algorithm") == "cpd" and options.get("parts", 1) > 1
-        if worker.hosts.is_possible and (len(saved.replica) == 1 or may_have_preset):
-            return True
+    # The loaded state decides between hosts and ranks. Only `cpd` may get hosts.
+    may_choose = isinstance(optimizer.rounds, Worker) and optimizer.rounds.hosts.is_possible
+    is_cpd = options.get("algorithm") == "cpd"
+    if may_choose and options.get("host_size") in (None, 1) and (len(saved.replica) == 1 or is_cpd):
+        return True
     return here.replica in saved.hosts if saved.hosts else len(saved.replica) == len(here.replica)
 
 

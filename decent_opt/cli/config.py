@@ -12,8 +12,7 @@ import typer
 
 from decent_opt.cli.config_files import Job, PlainJob, read_job
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import CPD_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, with_preset
-from decent_opt.config.method import TITLES, ResolvedMethod, names_only_cpd, takes_preset
+from decent_opt.config.method import TITLES
 from decent_opt.errors import ConfigError
 from decent_opt.topology import make_topology
 from decent_opt.topology.factory import check_names
@@ -21,10 +20,12 @@ from decent_opt.topology.factory import check_names
 # The options that define each method. Others are printed only if they are set.
 _MAIN_OPTIONS = {
     "allreduce": {"bits"},
-    "sparse": {"bits", "weight_share"},
+    "sparse": {"bits", "tau", "weight_share"},
     "blocks": {"tau"},
     "pd": {"period", "topology"},
     "cpd": {"period", "topology", "compressor"},
+    "cpd-paper": {"period", "topology", "compressor"},
+    "onebit": {"period"},
 }
 
 app = typer.Typer(help="Validate a configuration, or print its JSON schema.", no_args_is_help=True)
@@ -69,20 +70,18 @@ def check(
         config = job.method.config
         # Files often leave the number of machines to the command line, so a single worker proves nothing.
         workers = size or (job.workers if job.workers != 1 else None) or _rows(config.topology)
-        _check_exchange(with_preset(config, DEFAULT_EXCHANGE_WITH_ADAM) if takes_preset(config) else config, workers)
+        _check_exchange(config, workers)
     except ConfigError as error:
         where = f" (in {file})" if os.path.isfile(file) and file not in str(error) else ""
         typer.echo(f"decent-opt: {error}{where}", err=True)
         raise typer.Exit(2) from None
     typer.echo(f"Method: {TITLES[job.method.name]}, because {job.method.reason}", err=True)
     typer.echo(f"Layout: {_describe_layout(job)}", err=True)
-    typer.echo(json.dumps(_main_options(job.method), indent=2))
+    typer.echo(json.dumps(_main_options(config), indent=2))
     for warning in job.warnings:
         typer.echo(f"Warning: {warning}", err=True)
-    if takes_preset(config):
-        typer.echo("This assumes Adam or SGD with momentum. Other optimizers get CPD-SGDM.", err=True)
-    if names_only_cpd(config):
-        typer.echo(f"A new run uses the preset {json.dumps(CPD_EXCHANGE)}.", err=True)
+    if config.algorithm == "onebit":
+        typer.echo("The rest of its preset depends on the optimizer.", err=True)
     if job.is_sharded and not config.keeps_sharding and (size or job.workers) == 1:
         typer.echo("All ranks form one replica, so nothing is compressed. Add hosts or set shard_group_size.", err=True)
     if workers is None and config.has_rounds and "topology" in config.model_fields_set:
@@ -91,21 +90,10 @@ def check(
         typer.echo("Name patterns are matched against the model when training starts.", err=True)
 
 
-def _main_options(method: ResolvedMethod) -> dict[str, Any]:
+def _main_options(config: DecentConfig) -> dict[str, Any]:
     """Return the options that are set and those that define the method. They are a configuration of the same run."""
-    config = method.config
-    if takes_preset(config):
-        return {"algorithm": "onebit", **config.to_dict()}
-    if names_only_cpd(config):  # Spelling out its preset would make the options explicit.
-        return config.to_dict()
-    names = config.model_fields_set | _MAIN_OPTIONS.get(method.name, set())
-    options = {"algorithm": config.algorithm, **config.model_dump(mode="json", include=names, exclude_none=True)}
-    if config.lossless:
-        del options["bits"]
-    if config.estimator == "cyclic":
-        options |= {"algorithm": "sparse", "tau": config.tau or 1 / config.slices}
-        del options["estimator"]
-    return options
+    names = config.model_fields_set | (set() if config.lossless else _MAIN_OPTIONS[config.algorithm])
+    return {"algorithm": config.algorithm, **config.model_dump(mode="json", include=names, exclude_none=True)}
 
 
 def _describe_layout(job: Job) -> str:
@@ -154,7 +142,7 @@ def _check_exchange(config: DecentConfig, workers: int | None) -> None:
         return
     check_names(config.topology)
     topology = None if workers is None else make_topology(config.topology, workers)
-    if config.algorithm != "cpd":
+    if config.algorithm == "pd":
         return
     if topology is not None:
         check_topology(topology)

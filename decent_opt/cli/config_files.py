@@ -16,7 +16,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.accelerate_file import layer_in, read_settings
 from decent_opt.config.layers import Layers, as_layers
 from decent_opt.config.merge import merge_layers
-from decent_opt.config.method import EntryPoint, OptimizerTraits, ResolvedMethod, resolve_method
+from decent_opt.config.method import ResolvedMethod, resolve_method
 from decent_opt.config.sources import LARGEST, OFF, as_written, read_mapping, short_repr
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.deepspeed.block_options import stage_of, with_block
@@ -32,7 +32,6 @@ _NO_BATCH_SIZE = (
     "DeepSpeed will not start with this config, unless your script adds a batch size. Set "
     '"train_micro_batch_size_per_gpu" to a number, or to "auto" for the Trainer and Accelerate.'
 )
-_ADAM = OptimizerTraits("adam", "Adam")
 
 
 @dataclass(frozen=True)
@@ -114,8 +113,8 @@ def _naming(file: str) -> Iterator[None]:
 
 
 def _method(sources: Layers) -> ResolvedMethod:
-    config = merge_layers(sources.items, {})
-    return resolve_method(config.for_shards() if sources.has_shards else config, EntryPoint.LAUNCHER, _ADAM)
+    config = merge_layers(sources.items)
+    return resolve_method(config.for_shards() if sources.has_shards else config)
 
 
 def _fall_back(error: Unsupported, sources: Layers) -> PlainJob:

@@ -36,6 +36,7 @@ from decent_opt.communication import DistributedTransport, Transport, time_limit
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.communication.loopback import LoopbackTransport
+from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import Unsupported
@@ -518,7 +519,7 @@ class Attachment:
             if (collectives := self.sharded.over(group)) is not None:
                 transports.append(collectives.group.control)
             elif self.state.has_replicas:
-                timeout = self.config.explicit_timeout or time_limit(group) or self.config.timeout
+                timeout = self.config.timeout or time_limit(group) or DEFAULT_TIMEOUT
                 inside_host = DistributedTransport(group, timeout, cpu_only=True)
                 self.allreduce.on_close.append(inside_host.close)
                 transports.append(inside_host)

@@ -60,7 +60,7 @@ class ExchangeState:
     @property
     def method(self) -> str:
         """The method and its rate, as in the records."""
-        if self.sparse is not None:
+        if self.sparse is not None and self.sparse.config.is_sparse:
             bits = "lossless=True" if self.lossless else f"bits={self.bits}"
             return f"sparse:tau={1 / self.sparse.period:g},{bits},weight_share={self.sparse.config.weight_share:g}"
         if self.lossless:
@@ -82,7 +82,7 @@ class ExchangeState:
         if self.sparse is not None:
             self.sparse.close()
             self.sparse = None
-        if config.is_sparse:
+        if config.has_schedule:
             from decent_opt.collectives.sparse.method import Sparse  # The default method never loads it.
 
             self.sparse = Sparse(config)
@@ -91,7 +91,7 @@ class ExchangeState:
 
     def resume_with(self, method: ResolvedMethod) -> None:
         """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
-        if method.name == "blocks" and self.is_sharded:
+        if method.config.has_random_blocks and self.is_sharded:
             raise ConfigError(
                 'algorithm must be "blocks" to resume a sharded model from a checkpoint of m/n blocks, which needs one '
                 'replica per host, got none. Set it, or set "allreduce" to change the method.'
@@ -140,7 +140,8 @@ class ExchangeState:
             return
         report.add_wait(costs.control_seconds)
         method = Method("allreduce", self.bits, is_lossless=self.lossless)
-        if self.sparse is not None:
+        if self.sparse is not None and self.sparse.config.is_sparse:
             method = replace(method, algorithm="sparse", bits=self.bits / self.sparse.period)
+        if self.sparse is not None:
             self.sparse.end_exchange(report)
         report.end_exchange(replace(method, has_gradients=costs.has_gradients, has_weights=costs.has_weights))

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from decent_opt.communication.distributed import DistributedTransport, time_limit
 from decent_opt.communication.groups import patience
 from decent_opt.communication.loopback import LoopbackTransport
-from decent_opt.communication.transport import Transport
+from decent_opt.communication.transport import DEFAULT_TIMEOUT, Transport
 from decent_opt.errors import ConfigError
 
 _thread = threading.local()
@@ -120,7 +120,7 @@ def place(process_group: dist.ProcessGroup | None = None) -> tuple[int, int]:
 
 
 def _seconds(timeout: object) -> float:
-    return float(timeout) if isinstance(timeout, (int, float)) and 0 < timeout < 1e9 else 300.0
+    return float(timeout) if isinstance(timeout, (int, float)) and 0 < timeout < 1e9 else DEFAULT_TIMEOUT
 
 
 class _Control(DistributedTransport):

@@ -36,7 +36,7 @@ from decent_opt.communication.groups import (
 )
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.stalls import Wait, Watcher, follow, locate
-from decent_opt.communication.transport import Item, Traffic, ring_all_reduce_bytes
+from decent_opt.communication.transport import DEFAULT_TIMEOUT, Item, Traffic, ring_all_reduce_bytes
 from decent_opt.communication.watchdog import RankStatus, StatusBoard, alarm, set_alarm
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 
@@ -102,7 +102,7 @@ class DistributedTransport:
     def __init__(
         self,
         process_group: dist.ProcessGroup | None = None,
-        timeout: float = 300.0,
+        timeout: float = DEFAULT_TIMEOUT,
         warn_after: float = 30.0,
         members: Sequence[int] | None = None,
         *,

@@ -14,6 +14,8 @@ from typing import Protocol, TypeVar
 import torch
 from torch import Tensor
 
+DEFAULT_TIMEOUT = 300.0  # seconds, where neither the options nor a framework's process group have one
+
 Item = TypeVar("Item")
 
 

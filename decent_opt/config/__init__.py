@@ -1,27 +1,14 @@
 """The options of a run: `DecentConfig`, its sources, and options that follow a name ("torus:4x8")."""
 
-from decent_opt.config.default_exchange import slow_exchange
 from decent_opt.config.fields import DecentConfig, Source
-from decent_opt.config.merge import resolve
+from decent_opt.config.merge import resolve as resolve
 from decent_opt.config.options import share, whole
-from decent_opt.config.schema import ALLOWED, BufferRule, Period
-from decent_opt.config.sources import VARIABLE, drop_none, read, short_repr, unknown
+from decent_opt.config.presets import slow_exchange
+from decent_opt.config.schema import BufferRule as BufferRule
+from decent_opt.config.schema import Period as Period
+from decent_opt.config.sources import VARIABLE as VARIABLE
+from decent_opt.config.sources import drop_none as drop_none
+from decent_opt.config.sources import short_repr as short_repr
 from decent_opt.errors import ConfigError
 
-__all__ = [
-    "ALLOWED",
-    "VARIABLE",
-    "BufferRule",
-    "ConfigError",
-    "DecentConfig",
-    "Period",
-    "Source",
-    "drop_none",
-    "read",
-    "resolve",
-    "share",
-    "short_repr",
-    "slow_exchange",
-    "unknown",
-    "whole",
-]
+__all__ = ["ConfigError", "DecentConfig", "Source", "share", "slow_exchange", "whole"]

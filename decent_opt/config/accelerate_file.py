@@ -9,11 +9,11 @@ from typing import Any
 
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.layers import Layer, Priority
-from decent_opt.config.sources import ALGORITHMS, OFF, as_written, read_mapping, short_repr
+from decent_opt.config.sources import NAMED, OFF, as_written, read_mapping, short_repr
 from decent_opt.errors import ConfigError
 
 KEY = "decent_opt"
-_NAMES = (*ALGORITHMS, "lossless", OFF)
+_NAMES = (*NAMED, OFF)
 _TYPO_SIMILARITY = 0.8  # as a difflib ratio
 
 
@@ -53,13 +53,13 @@ def layer_in(file: str) -> Layer:
     if value is True or value is None:
         value = {}
     is_file_or_json = isinstance(value, str) and (Path(value).suffix or value.lstrip().startswith("{"))
-    if not (isinstance(value, Mapping) or value in _NAMES or is_file_or_json):
+    if not (isinstance(value, Mapping) or str(value).lower() in NAMED or is_file_or_json):
         raise ConfigError(
             f"{KEY} must be one of {', '.join(_NAMES)}, or a mapping of options, got {short_repr(value)} (in {file})"
         )
     name = f'"{KEY}" in {file}'
     try:
-        DecentConfig.options_in(value, KEY)
+        DecentConfig(**DecentConfig.options_in(value, KEY))
     except ConfigError as error:
         raise ConfigError(f"{as_written(str(error)).removesuffix('.')} (under {name})") from None
     return Layer(Priority.ACCELERATE, name, value)

@@ -1,15 +1,16 @@
-"""`DecentConfig`, the validated configuration of a decentralized run, which every entry point reads.
+"""`DecentConfig`, the frozen value that describes a run: a method's name, its preset, and the user's options.
 
-    Decentralized(optimizer, config="run.yaml", period=4)
+    decentralize(model, optimizer, config="run.yaml", algorithm="cpd", period=4)
 
-`schema.py` declares its fields, and `method_rules.py` has the rules between them. `sources.py` reads one source of
-options, and `merge.py` merges all sources of a run in the order of `layers.py`.
+`schema.py` declares its fields, `presets.py` has the presets, and `method_rules.py` the rules between fields.
+`sources.py` reads one source of options, and `merge.py` merges all sources of a run in the order of `layers.py`.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -17,15 +18,8 @@ import numpy as np
 from pydantic import ValidationError
 
 from decent_opt.config.layers import Layers
-from decent_opt.config.method_rules import (
-    GRADIENT_METHODS,
-    check_method,
-    check_rounds,
-    expand_sparse,
-    gradient_method,
-    implied_options,
-    with_outer_step,
-)
+from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, accepted_options, check_method, undoes
+from decent_opt.config.presets import PRESETS
 from decent_opt.config.schema import ALLOWED, OptionSchema
 from decent_opt.config.sources import as_written, read, short_repr, unknown, value_hint
 from decent_opt.errors import ConfigError
@@ -34,32 +28,47 @@ Source: TypeAlias = "str | os.PathLike[str] | Mapping[str, Any] | DecentConfig |
 
 
 class DecentConfig(OptionSchema):
-    """Options of `Decentralized` and of everything built on it.
+    """A method and its options. Each field has the value that was given, or else that of the method's preset.
 
-        optimizer = Decentralized(optimizer, config=DecentConfig(algorithm="pd", period=8, topology="ring"))
+        optimizer = decentralize(model, optimizer, config=DecentConfig(algorithm="pd", period=8, topology="ring"))
+
+    Two configs are equal if their values are, whichever of them were given.
 
     Raises:
         ConfigError: If an option is invalid. The message names the field, the accepted values and the given value.
     """
 
-    __slots__ = ("_is_merged",)  # Unlike a private attribute, a slot does not take part in comparisons.
+    __slots__ = ("_is_merged",)
 
     def __init__(self, /, **options: Any) -> None:
-        for name in options:
-            if name not in type(self).model_fields:
-                raise ConfigError(unknown(name, options[name], type(self).model_fields))
-        options = expand_sparse({**implied_options(options), **options})
-        try:
-            super().__init__(**options)
-        except ValidationError as error:
-            name = str(error.errors(include_url=False)[0]["loc"][0])
-            hint = value_hint(options[name], partial(self._accepts, name))
-            raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}{hint}") from None
-        check_method(self, options)
-        if self.algorithm == "onebit" and (self.owner_momentum or self.outer_rate != 1):
-            super().__init__(**with_outer_step(options))
-        if self.has_rounds:
-            check_rounds(self)
+        self._fill(checked(options), "allreduce", {})
+
+    @classmethod
+    def of(cls, options: Mapping[str, Any], default: str, preset: Mapping[str, Any] | None = None) -> DecentConfig:
+        """Return the config of these options, with the method `default` if they name none.
+
+        Args:
+            preset: Takes the place of the method's own, as that of a saved run does.
+        """
+        config = cls.__new__(cls)
+        config._fill(checked(options), default, checked(preset or {}))
+        return config
+
+    def _fill(self, options: dict[str, Any], default: str, preset: Mapping[str, Any]) -> None:
+        algorithm = options.get("algorithm", default)
+        preset = {**PRESETS[algorithm], **preset}
+        values = {name: value for name, value in preset.items() if not undoes(name, value, options)} | options
+        if values.get("compressor") == "sign" and str(preset.get("compressor")).startswith("sign:"):
+            values["compressor"] = preset["compressor"]  # The preset has the chunk size and gain for it.
+        super().__init__(**values | {"algorithm": algorithm})
+        object.__setattr__(self, "__pydantic_fields_set__", set(options))
+        check_method(self)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, DecentConfig) and dict(self) == dict(other)
+
+    def __hash__(self) -> int:
+        return hash(self.algorithm)
 
     @classmethod
     def load(cls, source: Source = None, /, **overrides: Any) -> DecentConfig:
@@ -67,33 +76,39 @@ class DecentConfig(OptionSchema):
 
         Args:
             source: A JSON or YAML file, JSON text that starts with "{", an algorithm's name, a mapping, or a
-                `DecentConfig`, of which only the explicitly set fields are used. If None, DECENT_OPT_CONFIG is used
-                if it is set.
+                `DecentConfig`. If None, DECENT_OPT_CONFIG is used if it is set.
             overrides: Values of fields.
 
         Raises:
             ConfigError: If the source cannot be read or contains an invalid field or value.
         """
-        return cls._merged(source, overrides, {})
+        if isinstance(source, DecentConfig):
+            is_same = checked(overrides).get("algorithm", source.algorithm) == source.algorithm
+            config = cls.of(source.given() | overrides, source.algorithm, source.preset if is_same else None)
+            return config.mark_merged() if source.is_merged else config
+        values, origin = read(source, cls.model_fields)
+        overrides = checked(overrides)
+        with _naming(source, origin):
+            return cls(**values | overrides)
 
     @classmethod
     def options_in(cls, source: Source, field: str = "config") -> dict[str, Any]:
-        """Validate one source as `load` does, and return the options that it sets. Errors call the source `field`."""
+        """Return the options that one source sets, each validated on its own. Errors call the source `field`."""
         if isinstance(source, DecentConfig):
             return source.given()
         values, origin = read(source, cls.model_fields, field)
-        try:
-            cls(**values)
-        except ConfigError as error:
-            message = str(error) if isinstance(source, Mapping) else as_written(str(error))
-            raise ConfigError(f"{message} (in {origin})" if origin else message) from None
-        return values
+        with _naming(source, origin):
+            return checked(values)
 
-    @classmethod
-    def _merged(cls, source: Source, overrides: Mapping[str, Any], defaults: Mapping[str, Any]) -> DecentConfig:
-        given = {**cls.options_in(source), **overrides}
-        config = cls(**{**defaults, **gradient_method(given), **given})
-        return config.mark_merged() if isinstance(source, DecentConfig) and source.is_merged else config
+    @property
+    def preset(self) -> dict[str, Any]:
+        """The values of the method's options that were not given."""
+        names = accepted_options(self.algorithm, self.estimator) - JOB_OPTIONS - self.model_fields_set - {"algorithm"}
+        return {name: getattr(self, name) for name in sorted(names)}
+
+    def with_preset(self, preset: Mapping[str, Any]) -> DecentConfig:
+        """Return the same method and given options with another preset."""
+        return DecentConfig.of(self.given(), self.algorithm, preset).mark_merged()
 
     @property
     def is_merged(self) -> bool:
@@ -121,6 +136,11 @@ class DecentConfig(OptionSchema):
         return self.estimator == "cyclic" or self.weight_share < 1
 
     @property
+    def has_schedule(self) -> bool:
+        """Whether the quantized collectives send different things in different steps: if sparse, or in a warm-up."""
+        return self.is_sparse or (self.algorithm == "allreduce" and self.warmup_steps > 0)
+
+    @property
     def slices(self) -> int:
         """The number of steps in which cyclic blocks send a whole gradient, or 1 with any other method."""
         return round(1 / (self.tau or 0.5)) if self.estimator == "cyclic" else 1
@@ -135,18 +155,20 @@ class DecentConfig(OptionSchema):
         """Whether a model may stay sharded across hosts, as opposed to needing one replica per shard group."""
         return not (self.has_rounds or self.has_random_blocks) and self.shard_group_size is None
 
-    @property
-    def explicit_timeout(self) -> float | None:
-        """`timeout` if it is set. Otherwise None, which stands for the timeout of the framework's process group."""
-        return self.timeout if "timeout" in self.model_fields_set else None
-
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self, with_preset: bool = False) -> dict[str, Any]:
         """Return the explicitly set fields in JSON-compatible form, so that `DecentConfig(**d)` rebuilds this config.
 
         Matrices become nested lists. A `Topology` is converted to its matrices; an object without matrices is returned
         unchanged.
+
+        Args:
+            with_preset: Return the name, the preset's options and all others that differ from their defaults instead.
         """
         values = self.given()
+        if with_preset:
+            spelled = {"algorithm", *PRESETS[self.algorithm]}
+            fields = type(self).model_fields
+            values = {name: value for name, value in self if name in spelled or value != fields[name].default}
         if isinstance(values.get("period"), list):
             values["period"] = [list(segment) for segment in values["period"]]
         spec: Any = values.get("topology")
@@ -162,3 +184,32 @@ class DecentConfig(OptionSchema):
         schema = cls.model_json_schema()
         schema["description"] = schema["description"].partition("\n")[0]
         return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema}
+
+
+def checked(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate each option on its own, and return them in their normal form.
+
+    Raises:
+        ConfigError: If an option is unknown or its value is invalid.
+    """
+    for name in options:
+        if name not in OptionSchema.model_fields:
+            raise ConfigError(unknown(name, options[name], OptionSchema.model_fields))
+    try:
+        normal = OptionSchema(**options)
+    except ValidationError as error:
+        name = str(error.errors(include_url=False)[0]["loc"][0])
+        hint = value_hint(options[name], partial(OptionSchema._accepts, name))
+        raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}{hint}") from None
+    return {name: getattr(normal, name) for name in options}
+
+
+@contextmanager
+def _naming(source: Source, origin: str) -> Iterator[None]:
+    """Make the errors about a source name it, and spell values as it does."""
+    try:
+        yield
+    except ConfigError as error:
+        is_text = isinstance(source, (str, os.PathLike)) or bool(origin)
+        message = as_written(str(error)) if is_text else str(error)
+        raise ConfigError(f"{message.removesuffix('.')} (in {origin})" if origin else message) from None

@@ -38,14 +38,12 @@ class Layer:
     Attributes:
         name: The source as the user wrote it, for messages.
         source: Anything that `DecentConfig.load` accepts, except None.
-        is_partial: Whether `source` is a mapping that may be valid only together with other sources.
         is_inherited: Whether it comes from `INHERITED`, so that it has been merged with the others in there before.
     """
 
     priority: Priority
     name: str
     source: Any
-    is_partial: bool = False
     is_inherited: bool = False
 
     @property

@@ -1,72 +1,39 @@
-"""Choose the method of a run. Every entry point, the report and `config check` ask `resolve_method`.
+"""Decide between the method that a run's options describe and that of the checkpoint which it resumes.
 
-The first of these rules that applies decides:
-
-1. A resumed run continues with its saved options, unless the new ones select a method of their own.
-2. The options select a method, by its name or through an option that only this method has.
-3. The entry point has a default for the kind of optimizer (`DEFAULTS`).
-
-An option that switches a feature off, such as `warmup_steps=0`, selects nothing. Where the result is the default
-method with local steps, `algorithms/presets.py` fills in its options once the parameters are known.
+A resumed run continues with its saved method, preset and options, unless the new options name another method or do not
+fit the saved one. Each option that is given again changes only itself.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
-from enum import Enum
-from typing import Any, Literal
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
 
-from decent_opt.config.default_exchange import has_exchange_options
+from decent_opt._upgrades import names_in_programs, upgrade_method, upgrade_options
 from decent_opt.config.fields import DecentConfig
-from decent_opt.config.method_rules import GENERAL_OPTIONS, GRADIENT_METHODS, JOB_OPTIONS, accepted_options
+from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, undoes
 from decent_opt.errors import ConfigError
+
+logger = logging.getLogger(__name__)
 
 TITLES = {
     "allreduce": "quantized all-reduce",
+    "cpd": "CPD-SGDM",
     "sparse": "sparse exchange",
-    "blocks": "m/n blocks",
     "onebit": "1-bit sync",
     "pd": "PD-SGDM",
-    "cpd": "CPD-SGDM",
+    "cpd-paper": "CPD-SGDM with the paper's settings",
+    "blocks": "m/n blocks",
 }
 
 # Reasons, as the clause after "because".
 REQUESTED = "the options ask for it"
 RESUMED = "the resumed run was saved with it"
-LAUNCHER_DEFAULT = "it is the default of `decent-opt run`"
-
-
-class EntryPoint(Enum):
-    """How a program starts decent-opt."""
-
-    LAUNCHER = "decent-opt run"
-    DECENTRALIZE = "decentralize"
-    OTHER = "DecentTrainer, prepare, initialize, Decentralized"
-
-
-OptimizerKind = Literal["adam", "sgd", "sgd at scale", "other"]
-MAX_SGD_WORKERS = 8  # "sgd at scale" has more
-
-# An unmodified script assumes that all replicas are identical. The 1-bit sync corrects the state of Adam and of SGD
-# with momentum; with other optimizers, and with SGD on many workers, its loss is several percent higher than DDP's.
-DEFAULTS: dict[EntryPoint, dict[OptimizerKind, str]] = {
-    EntryPoint.LAUNCHER: {"adam": "allreduce", "sgd": "allreduce", "sgd at scale": "allreduce", "other": "allreduce"},
-    EntryPoint.DECENTRALIZE: {"adam": "onebit", "sgd": "onebit", "sgd at scale": "allreduce", "other": "allreduce"},
-    EntryPoint.OTHER: {"adam": "onebit", "sgd": "onebit", "sgd at scale": "onebit", "other": "cpd"},
-}
-
-
-@dataclass(frozen=True)
-class OptimizerTraits:
-    """What the default method depends on. "adam" includes Adam's variants, and "sgd" requires momentum."""
-
-    kind: OptimizerKind
-    name: str
-
-
-_UNKNOWN = OptimizerTraits("adam", "this optimizer")
+DEFAULT = "it is the default"
 
 
 @dataclass(frozen=True)
@@ -74,137 +41,129 @@ class SavedMethod:
     """The method that a checkpoint was saved with.
 
     Attributes:
-        options: The result of `options_to_save`. It is empty for the default method with local steps.
-        source: The checkpoint's name in error messages.
+        options: The method's name and given options. It is empty for a method with local steps that is not known yet.
+        source: The checkpoint's name in messages.
+        preset: The values of the other options, if the checkpoint has them.
     """
 
     options: Mapping[str, Any]
     source: str = "an optimizer state"
+    preset: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "options", _as_json(upgrade_options(self.options)))
+
+    @classmethod
+    def read(cls, entry: Mapping[str, Any]) -> SavedMethod:
+        """Return the method with local steps for which this or an earlier release has stored a `method_to_save`."""
+        entry = upgrade_method(entry)
+        return cls({"algorithm": entry["name"], **entry["options"]}, preset=entry["preset"])
+
+    @property
+    def name(self) -> str | None:
+        """The method's name, if it is known."""
+        return self.options.get("algorithm")
 
     @property
     def has_rounds(self) -> bool:
         """Whether the workers took local steps, so that their replicas differ."""
-        return self.options.get("algorithm") not in GRADIENT_METHODS
+        return self.name not in GRADIENT_METHODS
 
     def matches(self, config: DecentConfig) -> bool:
         """Return whether these options average gradients exactly as the saved run did."""
-        if self.has_rounds:
+        if self.has_rounds or config.has_rounds:
             return False
         before = DecentConfig(**self.options)
-        names = accepted_options(before) - JOB_OPTIONS
-        return all(getattr(before, name) == getattr(config, name) for name in names)
+        return all(value == getattr(config, name) for name, value in before if name not in JOB_OPTIONS)
+
+    def changes(self, config: DecentConfig) -> dict[str, tuple[Any, Any]]:
+        """Return the saved and the new value of each option that the checkpoint has and these options change."""
+        saved = {**self.preset, **self.options} if self.has_rounds else _method_values(DecentConfig(**self.options))
+        new = _method_values(config)
+        names = ["algorithm"] if self.name not in (None, config.algorithm) else sorted(saved.keys() & new.keys())
+        return {name: (saved[name], new[name]) for name in names if saved[name] != new[name]}
+
+    def warn_of_changes(self, config: DecentConfig) -> None:
+        """Warn if these options make the resumed run communicate differently from the saved one."""
+        if changes := self.changes(config):
+            logger.warning(
+                "The checkpoint was saved with %s, but this run continues with %s, as its options request.",
+                ", ".join(f"{name}={saved!r}" for name, (saved, _) in changes.items()),
+                ", ".join(f"{name}={new!r}" for name, (_, new) in changes.items()),
+            )
 
 
 @dataclass(frozen=True)
 class ResolvedMethod:
-    """The method of a run.
+    """The method of a run, and why it was chosen, as the clause after "because"."""
 
-    Attributes:
-        name: A key of `TITLES`.
-        config: The options to run it with.
-        reason: Why it was chosen, as the clause after "because".
-    """
-
-    name: str
     config: DecentConfig
     reason: str
 
+    @property
+    def name(self) -> str:
+        return self.config.algorithm
 
-def resolve_method(
-    options: DecentConfig,
-    entry_point: EntryPoint = EntryPoint.OTHER,
-    optimizer: OptimizerTraits = _UNKNOWN,
-    saved: SavedMethod | None = None,
-) -> ResolvedMethod:
+
+def resolve_method(config: DecentConfig, saved: SavedMethod | None = None) -> ResolvedMethod:
     """Return the method of a run, by the rules in the module docstring. This is a pure function.
 
     Raises:
         ConfigError: If the options ask for identical replicas, but those of the checkpoint differ.
     """
-    # 1. The checkpoint.
-    if saved is not None and saved.has_rounds and not options.has_rounds:
+    is_named = "algorithm" in config.model_fields_set
+    if saved is not None and (resumed := _continued(config, saved)) is not None:
+        return ResolvedMethod(resumed, REQUESTED if is_named else RESUMED)
+    if saved is not None and saved.has_rounds and not config.has_rounds:
         raise ConfigError(
-            f'algorithm must not be "{options.algorithm}" to resume from {saved.source}, which was saved by a method '
+            f'algorithm must not be "{config.algorithm}" to resume from {saved.source}, which was saved by a method '
             "with local steps. Remove algorithm and its options to continue with that method, or start a new run from "
             "the checkpoint's weights."
         )
-    if saved is not None and _continues(options, saved):
-        config = DecentConfig(**{**saved.options, **options.given()}).mark_merged()
-        reason = REQUESTED if "algorithm" in options.model_fields_set else RESUMED
-        return ResolvedMethod(_name_of(config, optimizer), config, reason)
-
-    # 2. The options.
-    selecting = _selecting(options)
-    # `sync_init=False` selects PD-SGDM, which alone lets workers start apart. The launcher's workers start equal.
-    is_new_launch = entry_point is EntryPoint.LAUNCHER and saved is None
-    if selecting or not (leaves_method_open(options) or is_new_launch):
-        name = _name_of(options, optimizer)
-        reason = REQUESTED
-        if takes_preset(options) and "algorithm" not in selecting:
-            reason = f"it is the default for {optimizer.name} with {' and '.join(sorted(selecting))}"
-        elif options.algorithm == "onebit" and name != "onebit":
-            reason = f'algorithm="onebit" selects it for {optimizer.name}'
-        return ResolvedMethod(name, options, reason)
-
-    # 3. The default.
-    name = DEFAULTS[entry_point][optimizer.kind]
-    if name != "allreduce":
-        return ResolvedMethod(name, options, f"it is the default for {optimizer.name}")
-    reason = (
-        LAUNCHER_DEFAULT if entry_point is EntryPoint.LAUNCHER else f"the 1-bit sync does not suit {optimizer.name}"
-    )
-    return ResolvedMethod(name, DecentConfig.load(options, algorithm=name), reason)
+    return ResolvedMethod(config, REQUESTED if is_named else DEFAULT)
 
 
-def running_name(config: DecentConfig) -> str:
-    """Return the method of the options in force. Those of the 1-bit sync say "cpd" with a global model."""
-    if config.algorithm in ("cpd", "onebit"):
-        topology = getattr(config.topology, "name", config.topology)
-        return "onebit" if isinstance(topology, str) and topology.strip() == "common" else "cpd"
-    return "sparse" if config.is_sparse else config.algorithm
+def with_local_steps(config: DecentConfig) -> DecentConfig:
+    """Return the options for setting up local steps. Unless they name a method, loading a state will choose it."""
+    return resolve_method(config, SavedMethod({})).config
 
 
-def takes_preset(config: DecentConfig) -> bool:
-    """Return whether a run with local steps leaves its exchange to a preset. Presets need equal initial weights."""
-    return config.sync_init and not has_exchange_options(config)
+def _continued(config: DecentConfig, saved: SavedMethod) -> DecentConfig | None:
+    """Return the saved method with the given options, or None if these select another method or do not fit."""
+    given = config.given()
+    name = saved.name or (config.algorithm if config.has_rounds else "cpd")
+    if "algorithm" in given:
+        if given["algorithm"] not in names_in_programs(name, {**saved.preset, **saved.options}):
+            return None
+        given["algorithm"] = name
+    options = {
+        key: value for key, value in saved.options.items() if key != "algorithm" and not undoes(key, value, given)
+    }
+    with suppress(ConfigError):
+        return DecentConfig.of(options | given, name, saved.preset).mark_merged()
+    return None
 
 
-def names_only_cpd(config: DecentConfig) -> bool:
-    """Return whether the options name CPD-SGDM and set nothing else of the method, which selects its preset."""
-    is_bare = _selecting(config) - JOB_OPTIONS == {"algorithm"} and not config.model_fields_set & {"order", "parts"}
-    return config.algorithm == "cpd" and config.sync_init and is_bare
+def options_to_save(config: DecentConfig) -> dict[str, Any]:
+    """Return a method's name and options as JSON values, with those of its preset spelled out."""
+    return _as_json(config.to_dict(with_preset=True))
 
 
-def leaves_method_open(config: DecentConfig) -> bool:
-    """Return whether the options neither select a method nor ask for something that only rounds provide."""
-    return config.sync_init and not _selecting(config)
+def method_to_save(config: DecentConfig) -> dict[str, Any]:
+    """Return a method with local steps as JSON values: its name, its whole preset and the given options."""
+    options = _as_json(config.given())
+    options.pop("algorithm", None)
+    return {"name": config.algorithm, "preset": _as_json(config.preset), "options": options}
 
 
-def options_to_save(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that a resumed run restores, or none if one of them is an object, such as a graph."""
-    try:
-        return dict(json.loads(json.dumps({name: options[name] for name in sorted(options.keys() - JOB_OPTIONS)})))
-    except TypeError:
-        return {}
+def _method_values(config: DecentConfig) -> dict[str, Any]:
+    return _as_json({"algorithm": config.algorithm} | config.preset | config.given())
 
 
-def _name_of(options: DecentConfig, optimizer: OptimizerTraits) -> str:
-    """Return the method of options that a preset may still complete."""
-    if takes_preset(options) and "topology" not in options.model_fields_set:
-        return DEFAULTS[EntryPoint.OTHER][optimizer.kind]
-    return running_name(options)
-
-
-def _selecting(options: DecentConfig) -> set[str]:
-    """Return the options that rule out some method."""
-    return options.active_options() - GENERAL_OPTIONS
-
-
-def _continues(options: DecentConfig, saved: SavedMethod) -> bool:
-    """Return whether the options select no method, or only name that of the checkpoint."""
-    if _selecting(options) - JOB_OPTIONS == {"algorithm"}:
-        before = DecentConfig(**saved.options)
-        return options.algorithm == ("onebit" if takes_preset(before) else before.algorithm)
-    if not saved.has_rounds:
-        return not _selecting(options)
-    return takes_preset(options) and options.algorithm != "onebit"
+def _as_json(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that a resumed run restores: neither those of the job, nor objects such as a graph."""
+    values = {}
+    for name in sorted(options.keys() - JOB_OPTIONS):
+        with suppress(TypeError):
+            values[name] = json.loads(json.dumps(options[name]))
+    return values

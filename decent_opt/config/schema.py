@@ -1,6 +1,7 @@
 """The options of a run: their types, defaults, documentation and accepted values, each on its own.
 
-`method_rules.py` has the rules that involve several options.
+The defaults are those of the papers. A method's preset (`presets.py`) replaces some of them, and `method_rules.py` has
+the rules that involve several options.
 """
 
 from __future__ import annotations
@@ -20,9 +21,6 @@ from decent_opt.config.values import (
     replace_schema,
 )
 
-# The default values of these options request something, whereas those of the others turn a feature off.
-_WITHOUT_NEUTRAL_VALUE = frozenset({"algorithm", "bits", "compressor", "period", "topology"})
-
 _COUNT = "from {} to 10**15"
 
 # The accepted values of each option, as worded in error messages.
@@ -39,7 +37,7 @@ ALLOWED = {
     "averaged_moment": "True or False",
     "momentum_pull": "a number from 0 to 0.6",
     "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
-    "algorithm": '"allreduce", "sparse", "onebit", "pd", "cpd" or "blocks"',
+    "algorithm": '"allreduce", "cpd", "sparse", "onebit", "pd", "cpd-paper" or "blocks"',
     "bits": "2, 3 or 4",
     "lossless": "True or False",
     "micro_batches": f"None or an integer {_COUNT.format(1)}",
@@ -55,13 +53,13 @@ ALLOWED = {
     "gamma": 'None, a number > 0 and <= 1, "theory" or "auto"',
     "dense": "a list of parameter name patterns",
     "seed": "an integer from -2**63 to 2**63 - 1",
-    "buffers": '"average", "broadcast" or "local", or a dict that maps name patterns to one of these',
+    "buffers": 'None, "average", "broadcast" or "local", or a dict that maps name patterns to one of these',
     "overlap_steps": "an integer from 0 to the number of steps between two rounds",
-    "parts": "an integer >= 1 that divides the period",
+    "parts": "None or an integer >= 1 that divides the period",
     "message_dtype": 'None, "bfloat16" or "float16"',
     "message_path": '"auto", "host" or "device"',
-    "bucket_mb": "a number > 0 and <= 10**6",
-    "timeout": "a number of seconds > 0 and < 10**9",
+    "bucket_mb": "None or a number > 0 and <= 10**6",
+    "timeout": "None or a number of seconds > 0 and < 10**9",
     "on_nonfinite": '"skip" or "raise"',
     "on_peer_loss": '"raise" or "continue"',
     "sync_init": "True or False",
@@ -100,7 +98,7 @@ class OptionSchema(BaseModel):
     """
 
     warmup_steps: int = Field(default=0, ge=0, le=MAX_INTEGER)
-    """The number of initial steps that average gradients exactly, as plain DDP does. Rounds start after them."""
+    """The number of initial steps that average gradients exactly, as plain DDP does. The method starts after them."""
 
     global_every: int | None = Field(default=None, ge=1, le=MAX_INTEGER)
     """If set to H, every H-th round is an exact average over all workers (Gossip-PGA, arXiv 2105.09080)."""
@@ -141,22 +139,20 @@ class OptionSchema(BaseModel):
     """With a global model, the number of initial rounds that block instead of overlapping with compute.
 
     None means 64. With Adam, `momentum_pull` and more than 8 workers, it means the square of the number of workers, up
-    to 256. The default preset for SGD with momentum sets it to 0.
+    to 256. The preset for SGD with momentum sets it to 0.
     """
 
-    algorithm: Literal["pd", "cpd", "allreduce", "onebit", "blocks", "sparse"] = "pd"
-    """The algorithm that keeps the workers in sync.
+    algorithm: Literal["allreduce", "cpd", "sparse", "onebit", "pd", "cpd-paper", "blocks"] = "allreduce"
+    """The name of the method, in any letter case. It selects a preset, of which each other option changes only itself.
 
-    "pd" sends parameters (PD-SGDM). "cpd" sends compressed differences from public copies (CPD-SGDM). "allreduce"
-    averages quantized gradients at every step, so replicas stay bit-identical and the optimizer is untouched.
-    "blocks" does the same with a random fraction of each gradient (m/n blocks).
-    "sparse" is short for "blocks" with `estimator="cyclic"`, and by default `tau=0.5`, `bits=2` and `weight_share=0.1`.
-    "onebit" is the default 1-bit method for the given optimizer; with it, other options change only themselves,
-    except for `owner_momentum` and `outer_rate`.
+    "allreduce" averages quantized gradients at every step, so replicas stay bit-identical. "sparse" sends half of each
+    gradient at 2 bits, and "blocks" a random fraction (m/n blocks). The others take local steps: "cpd" sends compressed
+    differences from public copies (CPD-SGDM), "cpd-paper" does so with the paper's settings, "onebit" sends them at
+    every step, and "pd" sends parameters (PD-SGDM). `Decentralized` and `GossipState` default to "cpd".
     """
 
     bits: int = Field(default=4, ge=2, le=4)
-    """For "allreduce" and "sparse", the bits per gradient element. Without `algorithm`, it selects "allreduce"."""
+    """For "allreduce" and "sparse", the bits per gradient element."""
 
     lossless: bool = False
     """For "allreduce", whether gradients are sent unquantized. A sharded model still gains from its weight cache."""
@@ -209,8 +205,7 @@ class OptionSchema(BaseModel):
     compressor: Any = Field(default="sign", json_schema_extra=lambda schema: replace_schema(schema, COMPRESSOR_SCHEMA))
     """For "cpd" and "onebit", the compressor that is applied to the differences.
 
-    It is a name with options or a `Compressor`. `decent-opt compressors` lists the names. Without `algorithm`, "sign"
-    selects "onebit". Any other compressor, or "sign" with a `topology` or a `gamma`, selects "cpd" with a period of 1.
+    It is a name with options or a `Compressor`. `decent-opt compressors` lists the names.
     """
 
     order: Literal["paper", "fresh"] = "paper"
@@ -223,10 +218,9 @@ class OptionSchema(BaseModel):
     gamma: float | Literal["theory", "auto"] | None = None
     """The consensus step size, 0 < gamma <= 1.
 
-    For "cpd", None selects a value that suits the compressor and the order. "theory" selects a provably stable value,
-    which is 30 to 500 times smaller. "auto" starts at a quarter of the value that suits the compressor and raises it as
-    long as the public copies keep up. With `overlap_steps`, None selects a value that is stable for corrections with
-    that delay.
+    None selects a stable value for the compressor and the delay of its messages: 0.8 with the preset of "cpd".
+    "theory" selects a provably stable value, which is 30 to 500 times smaller. "auto" starts at a quarter of the value
+    that suits the compressor and raises it as long as the public copies keep up. With "pd", it needs `overlap_steps`.
     """
 
     dense: list[str] = []
@@ -235,7 +229,7 @@ class OptionSchema(BaseModel):
     seed: int = Field(default=0, ge=-(2**63), lt=2**63)
     """For "cpd", the seed of random compressors. For "blocks", that of the sampled blocks."""
 
-    buffers: BufferRule | dict[str, BufferRule] = "average"
+    buffers: BufferRule | dict[str, BufferRule] | None = None
     """How to synchronize the buffers that change during training.
 
     "average" mixes them in rounds like parameters and averages them in `consensus_`, but uses rank 0's values where a
@@ -243,8 +237,8 @@ class OptionSchema(BaseModel):
     synchronize them. A dict such as {"*.codes": "broadcast"} selects the rule by buffer name, and the first matching
     pattern wins; an explicit "average" there applies to any kind of buffer.
 
-    With "allreduce", DDP broadcasts buffers as usual. Those of a plain module are synchronized in `averaged()` and
-    `consensus_()`.
+    None means "average" with local steps and for a plain module. Otherwise it leaves buffers to the framework, so that
+    DDP broadcasts them as usual. With "allreduce", the rules apply in `averaged()` and `consensus_()`.
     """
 
     overlap_steps: int = Field(default=0, ge=0, le=MAX_INTEGER)
@@ -253,11 +247,11 @@ class OptionSchema(BaseModel):
     The round's correction is applied after these steps. With 0, rounds block.
     """
 
-    parts: int = Field(default=1, ge=1, le=MAX_INTEGER)
+    parts: int | None = Field(default=1, ge=1, le=MAX_INTEGER)
     """The number of fragments in which the model is exchanged.
 
-    The fragments are sent in turn, evenly spaced over the period. Their number must divide the period. `global_every`
-    and `outer_momentum` count whole passes over the model, not fragments.
+    The fragments are sent in turn, evenly spaced over the period. Their number must divide the period. None, as in the
+    preset of "cpd", means one per step, up to 64. `global_every` and `outer_momentum` count whole passes.
     """
 
     message_dtype: Literal["bfloat16", "float16"] | None = None
@@ -266,14 +260,14 @@ class OptionSchema(BaseModel):
     message_path: Literal["auto", "host", "device"] = "auto"
     """How parameters on an accelerator are sent: over gloo with "host" and "auto", over NCCL with "device"."""
 
-    bucket_mb: float = Field(default=25.0, gt=0.0, le=1e6, allow_inf_nan=False)
+    bucket_mb: float | None = Field(default=None, gt=0.0, le=1e6, allow_inf_nan=False)
     """The maximum size of a bucket before compression, in MB (10^6 bytes).
 
-    If it is not set, 1-bit sync on an accelerator uses a sixteenth of the model, and at least 100 MB.
+    None means 25, but for the 1-bit sync on an accelerator a sixteenth of the model, and at least 100.
     """
 
-    timeout: float = Field(default=300.0, gt=0.0, lt=1e9, allow_inf_nan=False)
-    """The number of seconds to wait for a peer before raising an error."""
+    timeout: float | None = Field(default=None, gt=0.0, lt=1e9, allow_inf_nan=False)
+    """The number of seconds to wait for a peer. None means the timeout of the framework's process group, or 300."""
 
     on_nonfinite: Literal["skip", "raise"] = "skip"
     """What to do when a round finds infinite or NaN parameters, which are never sent to other workers.
@@ -330,12 +324,6 @@ class OptionSchema(BaseModel):
         """Return the explicitly set options."""
         return {name: getattr(self, name) for name in type(self).model_fields if name in self.model_fields_set}
 
-    def active_options(self) -> set[str]:
-        """Return the names of the explicitly set options, except those that only switch a feature off."""
-        fields = type(self).model_fields
-        given = self.given().items()
-        return {name for name, value in given if name in _WITHOUT_NEUTRAL_VALUE or value != fields[name].default}
-
     @classmethod
     def _accepts(cls, name: str, value: object) -> bool:
         """Return whether a value is valid for a field, regardless of the other options."""
@@ -349,11 +337,18 @@ class OptionSchema(BaseModel):
         super().__setstate__(state)
         for name, option in type(self).model_fields.items():
             self.__dict__.setdefault(name, option.default)  # the field may be newer than the pickle
+        for name in {"bucket_mb", "buffers", "timeout"} - self.model_fields_set:
+            self.__dict__[name] = None  # up to 0.6.0, only `model_fields_set` told that they were not set
 
     @field_validator("*", mode="before")
     @classmethod
     def _numpy_scalars_are_numbers(cls, value: object) -> object:
         return value.item() if isinstance(value, np.generic) else value
+
+    @field_validator("algorithm", mode="before")
+    @classmethod
+    def _ignore_case(cls, value: object) -> object:
+        return value.lower() if isinstance(value, str) else value
 
     @field_validator("period", mode="before")
     @classmethod

@@ -17,6 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from decent_opt.config.presets import PRESETS
 from decent_opt.config.unicode import decode
 from decent_opt.errors import ConfigError
 
@@ -25,7 +26,9 @@ logger = logging.getLogger(__name__)
 VARIABLE = "DECENT_OPT_CONFIG"
 OFF = "off"  # In place of the launcher's options, it turns decent-opt off. See `switches.why_off`.
 # Each of these names is a configuration by itself.
-ALGORITHMS = ("allreduce", "sparse", "onebit", "pd", "cpd", "blocks")
+NAMED: dict[str, dict[str, Any]] = {name: {"algorithm": name} for name in PRESETS} | {
+    "lossless": {"algorithm": "allreduce", "lossless": True}
+}
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
 _STRING = r'"[^"]*"?'  # Unclosed strings and comments match too, which keeps the search linear.
 _STRING_OR_COMMENT = re.compile(rf"{_STRING}|//[^\r\n]*|#[^\r\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)
@@ -49,10 +52,8 @@ def read(source: object, fields: Iterable[str], field: str = "config") -> tuple[
         source = {} if os.environ.get(VARIABLE, "") in ("", OFF) else os.environ[VARIABLE]
     if isinstance(source, Mapping):
         values, origin = source, ""
-    elif isinstance(source, str) and source in ALGORITHMS:
-        values, origin = {"algorithm": source}, ""
-    elif isinstance(source, str) and source == "lossless":
-        values, origin = {"lossless": True}, ""
+    elif isinstance(source, str) and source.lower() in NAMED:
+        values, origin = NAMED[source.lower()], ""
     elif isinstance(source, str) and source.lstrip().startswith("{"):
         values, origin = _parse_json(field, "JSON text", source), VARIABLE if field == VARIABLE else ""
     elif isinstance(source, (str, os.PathLike)) and isinstance(os.fspath(source), str) and os.fspath(source):
@@ -72,7 +73,7 @@ def read(source: object, fields: Iterable[str], field: str = "config") -> tuple[
 def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
     kind = path.suffix.lower()
     if kind not in (".json", ".yaml", ".yml"):
-        words = f"; the algorithms are {', '.join(ALGORITHMS)} and lossless, and the launcher also takes {OFF}"
+        words = f"; the algorithms are {', '.join(PRESETS)} and lossless, and the launcher also takes {OFF}"
         names = "" if kind else words
         raise ConfigError(f"{field} must be a .json, .yaml or .yml file, got {short_repr(str(path))}{names}")
     return read_mapping(field, path, is_json=kind == ".json")

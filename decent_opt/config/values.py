@@ -9,6 +9,7 @@ import numpy as np
 
 # The limit for counts, which checkpoints store as 64-bit integers. It is far above the length of any run.
 MAX_INTEGER = 10**15
+MAX_PARTS = 64  # Scripts set huge periods to pause the rounds.
 
 PERIOD_SCHEMA = {
     "anyOf": [
@@ -57,6 +58,11 @@ def periods_of(period: int | list[tuple[int, int]] | str) -> list[int]:
     if isinstance(period, str):
         return [1]
     return [period] if isinstance(period, int) else [p for _, p in period]
+
+
+def parts_for(period: int) -> int:
+    """Return the number of fragments for `parts=None`: the largest that divides the period, up to `MAX_PARTS`."""
+    return next(parts for parts in range(min(period, MAX_PARTS), 0, -1) if period % parts == 0)
 
 
 def share_of_pace(period: object) -> float | None:

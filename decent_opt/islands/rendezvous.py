@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._version import __version__
 from decent_opt.communication import DistributedTransport, LoopbackTransport, Transport
+from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.switches import MEET
 from decent_opt.errors import ConfigError
@@ -114,7 +115,7 @@ def decentralize_shards(
 
 def _to_ranks(group: dist.ProcessGroup | None, rounds: BaseWorker) -> DistributedTransport:
     """Connect this island's ranks, with a long timeout because they wait while rank 0 waits for other islands."""
-    return DistributedTransport(group, 600 + 10 * rounds.config.timeout)
+    return DistributedTransport(group, 600 + 10 * (rounds.config.timeout or DEFAULT_TIMEOUT))
 
 
 def _begin_or_join(model: nn.Module, optimizer: Decentralized, address: str) -> IslandTraining:
@@ -139,7 +140,7 @@ def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: s
             host,
             port,
             fingerprint=_claims(rounds),
-            timeout=rounds.config.timeout,
+            timeout=rounds.config.timeout or DEFAULT_TIMEOUT,
             most=max(2 * CHUNK, 4 * largest_bucket) + 4096,
             first=first,
         )

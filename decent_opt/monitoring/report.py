@@ -18,8 +18,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 
 from decent_opt.config.fields import DecentConfig
-from decent_opt.config.method import LAUNCHER_DEFAULT, REQUESTED, TITLES, options_to_save
-from decent_opt.config.method_rules import SHARDING_OPTIONS, SPARSE
+from decent_opt.config.method import REQUESTED, TITLES, options_to_save
+from decent_opt.config.method_rules import SHARDING_OPTIONS, is_active
+from decent_opt.config.presets import PRESETS
 from decent_opt.monitoring import announcements, job_sinks, job_times
 from decent_opt.monitoring.advice import VERY_SLOW, advice_for_run, foreign_traffic_notice, remedies_for_waiting
 from decent_opt.monitoring.announcements import with_details
@@ -116,7 +117,7 @@ class RunReport:
         names = SHARDING_OPTIONS - {"cached_export"}
         # A replica keeps its carry where the cache would be. With slices, `weight_share` usually comes from the preset.
         names = names - {"cache_device", "cache_gb"} if config.slices > 1 else names | {"weight_share"}
-        self.sharding_options = sorted(config.active_options() & names)
+        self.sharding_options = [name for name in sorted(names) if is_active(name, getattr(config, name))]
         self._keeps_layout = config.shard_group_size is None
         self._has_host_size = isinstance(config.host_size, int)
         self.asks_for_recovery = config.recovery
@@ -124,10 +125,10 @@ class RunReport:
 
     def configure_slices(self, config: DecentConfig) -> None:
         """Take the options of `sparse`, which a checkpoint may change."""
-        own = options_to_save(config.given())
+        own = options_to_save(config)
         if config.estimator == "cyclic":
             own |= {"algorithm": "sparse", "bits": config.bits, "weight_share": config.weight_share}
-            own = {name: value for name, value in own.items() if value != SPARSE.get(name)}
+            own = {name: value for name, value in own.items() if value != PRESETS["sparse"].get(name)}
         self._sparse_options = own if config.is_sparse else {}
         self._slices = config.slices
         self._weight_share = config.weight_share
@@ -385,8 +386,6 @@ class RunReport:
                 self.usage = announcements.launcher_usage()
                 if introduction.method in (None, method.algorithm):  # A checkpoint may have changed it since.
                     reason = self.reason or introduction.reason or reason
-        if reason == LAUNCHER_DEFAULT and self.usage in (Usage.ENABLE, Usage.RAY):
-            reason = "it is the default of `decent_opt.enable()`"
         is_tunable = self.is_tunable and self.info.supports_local_steps and not self.is_sharded
         can_pause = self._keeps_layout and self.info != HOROVOD
         if method.algorithm == "sparse":

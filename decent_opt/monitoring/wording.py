@@ -9,7 +9,12 @@ from decent_opt.monitoring.measurement import Measurement, Summary
 
 _NOTABLE_HOST_SHARE = 0.1  # of the time, from which the summary mentions the collectives inside the host
 # These methods send the whole message to several workers, so their traffic is a multiple of its size.
-_RECIPIENTS = {"pd": "each neighbor", "cpd": "each neighbor", "blocks": "each other worker"}
+_RECIPIENTS = {
+    "pd": "each neighbor",
+    "cpd": "each neighbor",
+    "cpd-paper": "each neighbor",
+    "blocks": "each other worker",
+}
 
 
 def describe_run(method: Method, network: Network, is_sharded: bool, emulates_hosts: bool = False) -> str:

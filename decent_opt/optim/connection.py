@@ -10,11 +10,10 @@ from weakref import ref
 import torch
 import torch.distributed as dist
 
-from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.collectives.allreduce.blocks import BlockAllReduce
 from decent_opt.communication import Hosts, Transport
 from decent_opt.config import DecentConfig
-from decent_opt.config.method import SavedMethod, leaves_method_open, resolve_method
+from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.optimizer_events import follow_scalers
@@ -24,23 +23,22 @@ from decent_opt.optim.wrapper import OptimizerWrapper
 from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.optimizer_state import apart_from_base
 from decent_opt.state.param_groups import ROUND, STEP
+from decent_opt.state.saved_method import saved_method
 from decent_opt.worker.allreduce import AllReduceWorker
 from decent_opt.worker.backward_hooks import add_hook, remove_hooks
 from decent_opt.worker.base import BaseWorker
 from decent_opt.worker.worker import Worker
 
 
-def initial_config(requested: DecentConfig | ConfigError, optimizer: Any, default: str) -> DecentConfig | ConfigError:
-    """Return the options with which optimizers start, which have the default method unless they name one.
-
-    An optimizer that is built for local steps, or has loaded their state, keeps them.
-    """
-    if isinstance(requested, ConfigError) or default != "allreduce" or not leaves_method_open(requested):
+def initial_config(requested: DecentConfig | ConfigError, optimizer: Any) -> DecentConfig | ConfigError:
+    """Return the options with which optimizers start. If they have loaded a state of local steps, they keep those."""
+    if isinstance(requested, ConfigError) or requested.has_rounds:
         return requested
-    for one in getattr(optimizer, "joined", [optimizer]):
-        if isinstance(one, LearnsFromAverages) or any(STEP in group for group in one.param_groups):
-            return requested
-    return DecentConfig.load(requested, algorithm=default)
+    try:
+        saved = next(filter(None, map(saved_method, optimizer.param_groups)), None)
+        return resolve_method(requested, saved).config
+    except ConfigError as error:
+        return error
 
 
 class ConnectedOptimizer(OptimizerWrapper):
@@ -106,16 +104,10 @@ class ConnectedOptimizer(OptimizerWrapper):
         worker = self.rounds
         requested = self._requested
         assert isinstance(requested, DecentConfig)
-        if saved.has_rounds and not requested.has_rounds:
-            raise ConfigError(
-                'The optimizer state must come from a plain optimizer or from algorithm="allreduce", got that of a '
-                "method whose replicas differ. Resume with the options of the saved run. To switch methods afterward, "
-                "call consensus_() and load rank 0's plain_state_dict() on all ranks."
-            )
         method = resolve_method(requested, saved=saved)
         if not saved.has_rounds and (method.config.has_rounds or worker.elastic is not None):  # Islands need rounds.
             return
-        self._config = requested if saved.has_rounds else method.config
+        self._config = method.config
         if isinstance(worker, AllReduceWorker) and not saved.has_rounds:
             worker.attachment.resume_with(method)
         else:

@@ -7,13 +7,13 @@ q_k = Q(x_k - xhat_k), sent;   xhat_j <- xhat_j + q_j           overlaps with th
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from decent_opt.optim.pdsgdm import PDSGDM
 
 
 class CPDSGDM(PDSGDM):
-    """`PDSGDM` with `algorithm="cpd"`. The default sign compression sends 1/32 of the bytes of float32.
+    """`PDSGDM` with `algorithm="cpd-paper"`. The default sign compression sends 1/32 of the bytes of float32.
 
         optimizer = CPDSGDM(model.parameters(), lr=0.1, model=model, compressor="topk:share=0.01")
 
@@ -24,4 +24,4 @@ class CPDSGDM(PDSGDM):
             mixing matrix for all rounds.
     """
 
-    config_defaults: ClassVar[dict[str, Any]] = {"algorithm": "cpd"}
+    algorithm: ClassVar[str | None] = "cpd-paper"

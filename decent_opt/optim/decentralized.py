@@ -27,7 +27,7 @@ from decent_opt.optim.connection import ConnectedOptimizer, initial_config
 from decent_opt.optim.integration import Integration
 from decent_opt.state.initial_sync import check_steps_alone
 from decent_opt.state.optimizer_state import BLOCKS, for_base, restore_own_entries, without_own_entries
-from decent_opt.state.saved_options import saved_method
+from decent_opt.state.saved_method import saved_method
 from decent_opt.worker.local_step import Scaling
 
 Closure = Callable[[], Any]
@@ -73,8 +73,8 @@ class Decentralized(ConnectedOptimizer):
         PeerLost: From `step`, if a peer does not take part in a round within `timeout` seconds.
     """
 
-    # A subclass's defaults for options that are set neither as arguments nor in `config`.
-    config_defaults: ClassVar[dict[str, Any]] = {}
+    # The method that a subclass names, unless the options name another.
+    algorithm: ClassVar[str | None] = None
     # Whether `step` advances the step counter. If a model has several optimizers, only the last does (see multi.py).
     counts_steps: ClassVar[bool] = True
     # Called after the parameters are modified outside a step, for models that keep copies of them.
@@ -99,8 +99,10 @@ class Decentralized(ConnectedOptimizer):
             )
         check_steps_alone(base)
         integration = integration or Integration(model, process_group, transport)
-        self.__setstate__({"base": base, "_config": self._resolve(config, options), "_at_start": None})
-        self._config = initial_config(self._requested, self.mixed, default_algorithm)
+        self.__setstate__(
+            {"base": base, "_config": self._resolve(config, options, default_algorithm), "_at_start": None}
+        )
+        self._config = initial_config(self._requested, self.mixed)
         self._subset = not integration.can_reconnect
         self._integration = integration
         self.monitor = Monitor(sinks)
@@ -108,9 +110,12 @@ class Decentralized(ConnectedOptimizer):
             self.monitor.report.reason = "it is the default"
         self._start()
 
-    def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:
-        """Resolve the configuration from `options`, then `config`, then `config_defaults`."""
-        return resolve(config, options, self.config_defaults)
+    def _resolve(self, config: Source, options: dict[str, Any], default: str) -> DecentConfig | ConfigError:
+        """Merge the options of all sources."""
+        merged = resolve(config, options, self.algorithm or default)
+        if self.algorithm is None or isinstance(merged, ConfigError) or "algorithm" in merged.model_fields_set:
+            return merged
+        return resolve(merged, {"algorithm": self.algorithm})
 
     @property
     def _step_supports_amp_scaling(self) -> bool:

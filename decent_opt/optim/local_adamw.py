@@ -33,13 +33,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from decent_opt.config import DecentConfig, Source, drop_none, resolve
+from decent_opt.config import DecentConfig, Source, drop_none
 from decent_opt.errors import ConfigError
 from decent_opt.optim.decentralized import Decentralized
 from decent_opt.state.replica import OWN_PREFIX
@@ -265,6 +265,8 @@ class LocalAdamW(Decentralized):
         ConfigError: In the same cases as `Decentralized`, or if there is no warm-up to learn the second moment from.
     """
 
+    algorithm: ClassVar[str | None] = "pd"
+
     def __init__(
         self,
         params: ParamsT,
@@ -295,14 +297,12 @@ class LocalAdamW(Decentralized):
         explicit = drop_none(warmup_steps=warmup_steps, period=period, topology=topology, outer_momentum=outer_momentum)
         super().__init__(base, **explicit, **options)
 
-    def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:
-        resolved = resolve(config, options)
+    def _resolve(self, config: Source, options: dict[str, Any], default: str) -> DecentConfig | ConfigError:
+        resolved = super()._resolve(config, options, default)
         if isinstance(resolved, ConfigError) or resolved.algorithm != "pd":
             # Compressed rounds get no outer momentum by default: it acts like a larger gamma (docs/papers.md).
             return resolved
-        if "outer_momentum" in resolved.model_fields_set - resolved.active_options():
-            return resolve(config, options, {"algorithm": "pd"})  # A momentum of 0 would select no method.
-        return resolve(config, options, {"outer_momentum": _DEFAULT_OUTER_MOMENTUM})
+        return resolved.with_preset({"outer_momentum": _DEFAULT_OUTER_MOMENTUM})
 
     def plain_state_dict(self) -> dict[str, Any]:
         """Return a state dict for `torch.optim.AdamW`, with V rescaled for its bias correction."""

@@ -15,7 +15,6 @@ from torch.optim.optimizer import ParamsT
 
 from decent_opt.config import drop_none
 from decent_opt.optim.decentralized import Decentralized
-from decent_opt.state.param_groups import PRESET
 
 
 class PDSGDM(Decentralized):
@@ -29,7 +28,7 @@ class PDSGDM(Decentralized):
             to 8 and "ring".
     """
 
-    config_defaults: ClassVar[dict[str, Any]] = {"algorithm": "pd"}
+    algorithm: ClassVar[str | None] = "pd"
 
     def __init__(
         self,
@@ -52,5 +51,4 @@ class PDSGDM(Decentralized):
             nesterov=nesterov,
             dampening=dampening,
         )
-        base.defaults[PRESET] = None  # This class and `CPDSGDM` run the paper's algorithms, and never get a preset.
         super().__init__(base, **drop_none(period=period, topology=topology), **options)

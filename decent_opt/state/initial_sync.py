@@ -80,7 +80,7 @@ def replica_fingerprint(
     optimizers: Sequence[torch.optim.Optimizer], config: DecentConfig, model: nn.Module | None, fresh: bool
 ) -> dict[str, str]:
     """Validate the options, and return what must be equal in replicas that average their gradients."""
-    check_patterns(config.buffers, [] if model is None else dict(model.named_buffers()))
+    check_patterns(config.buffers or "average", [] if model is None else dict(model.named_buffers()))
     parameters = shared_parameters(parameters_of(*optimizers), model)
     fingerprint = {name: repr(getattr(config, name)) for name in _COMPARED}
     fingerprint["base optimizer"] = " and ".join(type(optimizer).__name__ for optimizer in optimizers)

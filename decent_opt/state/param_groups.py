@@ -23,8 +23,7 @@ Counters and algorithm state:
     decent_due             The step after which the round in flight is applied, or None if no round is in flight.
     decent_gamma           The consensus step size of CPD-SGDM and of overlapped rounds; otherwise None.
     decent_auto            What `gamma="auto"` has observed so far, as a string; None without that option.
-    decent_rule            The preset, as JSON, if no option specifies the exchange; otherwise None. See `preset_of` in
-                           `algorithms/presets.py`.
+    decent_rule            The method, as JSON: its name, its preset and the given options. See `saved_method.py`.
     decent_matrix          The digest of the mixing matrix W that the public copies were built for; None with PD-SGDM.
     decent_draws           The generator that random compressors use, `MT19937` or `PHILOX`. See `compression.Key`.
     decent_shown           A JSON map from each option that has an unprefixed alias (see below) to the value last
@@ -37,7 +36,6 @@ Keys that are present only in some runs:
     decent_unmixed         The positions in this group of the parameters that the last round left out, such as
                            {"positions": "0 1"} if those were frozen, or {}. It exists from the group's first step on.
                            See `last_round.py`.
-    decent_options         The explicit options of the method, if there are any. See `saved_options.py`.
     decent_first_lr        The initial learning rate. It is in the first group only, during the first steps of 1-bit
                            sync, while `LONG_RAMP` of `algorithms/onebit/second_moment.py` applies.
     decent_ramp            `SLOW_RAMP` of that file, in the first group, if it applies to this run.
@@ -61,15 +59,15 @@ name, the hyperparameter also has an alias under that name, and either key can b
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import lru_cache
 from typing import Any
 
 import torch
 
+from decent_opt._upgrades import OPTIONS_KEY
 from decent_opt.compression import MT19937, PHILOX
 from decent_opt.config import DecentConfig, Period
-from decent_opt.config.default_exchange import is_cpd_preset
 from decent_opt.config.values import periods_of
 from decent_opt.errors import ConfigError
 
@@ -83,11 +81,10 @@ ROUND = "decent_round"
 DUE = "decent_due"
 GAMMA = "decent_gamma"
 AUTO = "decent_auto"
-PRESET = "decent_rule"
+METHOD = "decent_rule"
 MATRIX = "decent_matrix"
 DRAWS = "decent_draws"
 UNMIXED = "decent_unmixed"
-OPTIONS = "decent_options"
 FIRST_LR = "decent_first_lr"
 RAMP_STEPS = "decent_ramp"
 OWN_MOMENT = "decent_own_moment"
@@ -107,9 +104,11 @@ HYPERPARAMETERS = {
 }
 """Maps each option to the key that holds its current value."""
 
-OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, PRESET, DRAWS, SHOWN)
+OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, METHOD, DRAWS, SHOWN)
 # OWN_MOMENT, SHARD and KEEPERS are left out because they must stay with the moments.
-OURS += (UNMIXED, OPTIONS, FIRST_LR, RAMP_STEPS, RARE_ROWS, MAX_BUCKETS, PER_RANK)
+OURS += (UNMIXED, OPTIONS_KEY, FIRST_LR, RAMP_STEPS, RARE_ROWS, MAX_BUCKETS, PER_RANK)
+
+_DETERMINE_GAMMA = {"algorithm", "compressor", "gamma", "order", "outer_momentum", "overlap_steps", "parts", "topology"}
 
 
 def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
@@ -133,50 +132,35 @@ def write(groups: Sequence[dict[str, Any]], values: dict[str, Any]) -> None:
 
 
 def enter(
-    optimizer: torch.optim.Optimizer, config: DecentConfig, gamma: float | None = None, rule: str | None = None
+    optimizer: torch.optim.Optimizer, config: DecentConfig, gamma: float | None, changed: Collection[str] = ()
 ) -> dict[str, Any]:
     """Write the current hyperparameters and counters to every group and return them.
 
     The values come from the first group if it has them, and from the config otherwise.
+
+    Args:
+        changed: The options in which the config differs from the run that the groups were saved with.
     """
     _register_aliases(optimizer)
     groups = optimizer.param_groups
     first = in_force(optimizer)
-    if gamma is not None and config.algorithm == "pd" and STEP in first and PRESET not in first:
+    if gamma is not None and config.algorithm == "pd" and STEP in first and METHOD not in first:
         gamma = 1.0  # this checkpoint predates the damping of overlapped rounds
-    if STEP in first and first.get(PRESET) != rule:
-        del first[PERIOD]  # the period belongs to the preset that the run was saved with
-        if is_cpd_preset(first.get(PRESET)):
-            del first[GAMMA]  # it may be unstable without that preset's fragments
-    period = _config_value(config, "period")
-    defaults: dict[str, Any] = {PERIOD: period, STEP: 0, ROUND: 0, DUE: None, MATRIX: None, AUTO: None}
+    if "algorithm" in changed:
+        changed = {*changed, "period", *config.model_fields_set}
+    for option in HYPERPARAMETERS.keys() & set(changed):
+        first.pop(HYPERPARAMETERS[option], None)
+    if _DETERMINE_GAMMA.intersection(changed):
+        first[GAMMA] = None  # the saved value may be unstable now
+    defaults: dict[str, Any] = {STEP: 0, ROUND: 0, DUE: None, MATRIX: None, AUTO: None}
     defaults[DRAWS] = MT19937 if STEP in first else PHILOX  # older checkpoints lack this key
     defaults.update({entry: _config_value(config, option) for option, entry in HYPERPARAMETERS.items()})
     entries = {name: first.setdefault(name, value) for name, value in defaults.items()}
-    # The loaded checkpoint may come from a different algorithm.
     entries[GAMMA] = None if gamma is None else first.get(GAMMA) or gamma
-    entries[PRESET] = rule
     for group in groups:
         group.update(entries)
     write(groups, {option: entries[entry] for option, entry in HYPERPARAMETERS.items()})
     return entries
-
-
-def ask_again(groups: Sequence[dict[str, Any]], config: DecentConfig) -> dict[str, tuple[Any, Any]]:
-    """Overwrite loaded hyperparameters with the options that the config sets explicitly.
-
-    Returns:
-        A map from each option that changed to (loaded value, requested value).
-    """
-    explicit = {
-        option: _config_value(config, option) for option in HYPERPARAMETERS if option in config.model_fields_set
-    }
-    if isinstance(config.period, str):
-        explicit.pop("period", None)  # "auto" resumes from the period that it has found
-    loaded = {option: groups[0][HYPERPARAMETERS[option]] for option in explicit}
-    changed = {option: (loaded[option], value) for option, value in explicit.items() if loaded[option] != value}
-    write(groups, {option: value for option, (_, value) in changed.items()})
-    return changed
 
 
 def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import CPD_EXCHANGE, DEFAULT_EXCHANGE, SPARSE_EXCHANGE, slow_exchange
+from decent_opt.config.presets import ONEBIT_ARGMAX, ONEBIT_GOSSIP, slow_exchange
 from decent_opt.theory import host_memory, memory
 from decent_opt.theory.collectives import Group
 from decent_opt.theory.message_sizes import gradient_bits, to_other_hosts
@@ -412,18 +412,18 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
     for parts in PARTS:
         period = f", period {parts}" if parts > 1 else ""
         in_parts = {"period": parts, "parts": parts} if parts > 1 else {}
-        sent = leaving(DEFAULT_EXCHANGE["topology"], workers, group) * job.nbytes / 32
+        sent = leaving(ONEBIT_GOSSIP["topology"], workers, group) * job.nbytes / 32
         gossip = Method(
             f"cpd, period {parts}",
             Exchange(sent, 1, cpd_codec * held / job.nbytes, "hides", parts, in_step=in_step),
-            memory.signs(held, neighbours(DEFAULT_EXCHANGE["topology"], workers), parts),
+            memory.signs(held, neighbours(ONEBIT_GOSSIP["topology"], workers), parts),
             "signs",
-            {**DEFAULT_EXCHANGE, **corrected, **in_parts},
+            {**ONEBIT_GOSSIP, **corrected, **in_parts},
             parts,
             mixes,
         )
         yield gossip
-        if parts == CPD_EXCHANGE["parts"] and group == 1:  # The preset makes each host one worker.
+        if parts == DecentConfig(algorithm="cpd").period and group == 1:  # The preset makes each host one worker.
             yield replace(gossip, name="cpd", key=CPD, options={"algorithm": "cpd"})
         sent = leaving("common", workers, group) * job.nbytes / 32 * memory.sign_bits(adam)
         yield Method(
@@ -453,7 +453,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
                 Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
                 memory.sparse(held, workers),
                 "sparse",
-                {**SPARSE_EXCHANGE, **in_parts},
+                {**ONEBIT_ARGMAX, **in_parts},
                 parts,
                 mixes,
             )

@@ -14,7 +14,7 @@ from functools import reduce
 
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
 from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in_flight, transfer_bytes
-from decent_opt.config.default_exchange import waiting_rounds
+from decent_opt.config.presets import waiting_rounds
 from decent_opt.theory import host_memory, memory, message_sizes, overhead
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
 from decent_opt.theory.methods import (

@@ -6,7 +6,7 @@
     s  seconds of a step with exchanges, from `theory.time.with_rounds`, as in `decent-opt plan`
     p  the smallest period with  s - t <= share s;  1/p of the model is exchanged at every step
 
-With Adam and no other options, the preset is chosen as well: the default, or `slow_exchange` for long periods. If the
+With `onebit` and Adam, the preset is chosen as well: the usual one, or `slow_exchange` for long periods. If the
 share covers a whole round, rounds become blocking, because with many workers a mean that arrives one step late raises
 the loss.
 
@@ -17,7 +17,6 @@ method for the measured link, rank 0 logs it.
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import statistics
@@ -28,13 +27,13 @@ import torch
 
 from decent_opt.algorithms.adam.detect import is_adam
 from decent_opt.algorithms.base import Algorithm
-from decent_opt.algorithms.presets import SPARSE, default_preset, is_slow_link_preset, leaves_moments_open
+from decent_opt.algorithms.presets import fit_preset
 from decent_opt.communication import Transport, global_rank
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import slow_exchange
+from decent_opt.config.presets import ONEBIT_ARGMAX, slow_exchange
 from decent_opt.config.values import share_of_pace
 from decent_opt.state.consistency import ask_everyone
-from decent_opt.state.param_groups import PRESET, ROUND, STEP, write
+from decent_opt.state.param_groups import ROUND, STEP, write
 from decent_opt.theory.memory import SPARSE_BITS, sign_bits
 from decent_opt.theory.plan import sooner
 from decent_opt.theory.time import CPU_COPIES, FLOAT32, GPU_COPIES, Job, Link, Processor, with_rounds
@@ -50,6 +49,7 @@ WORTH = 0.8  # hysteresis: a shorter period is adopted only if it is at most thi
 TO_SLOW = 5.5  # above this, switch to the slow-link preset
 BACK_TO_SIGNS = 4.0  # at or below this, switch back; the gap keeps the preset from alternating
 
+_MOMENT_OPTIONS = {"averaged_moment", "momentum_pull", "outer_rate", "owner_momentum"}
 _USUAL_SIZE = 1.1  # only rounds with a smaller relative message size update the minimum of c
 _OUTLIER = 3  # a step that takes more than this many medians is assumed to include an evaluation or a checkpoint
 
@@ -80,13 +80,13 @@ class AutoPeriod:
     Args:
         share: the fraction of training time that exchanges may take.
         overlaps: whether messages overlap with the next steps.
-        requested: the user's options if the preset may be chosen too, else None.
+        chooses_preset: whether the preset of `onebit` may be chosen too.
     """
 
-    def __init__(self, share: float, overlaps: bool, requested: DecentConfig | None = None) -> None:
+    def __init__(self, share: float, overlaps: bool, chooses_preset: bool = False) -> None:
         self._share = share
         self._overlaps = overlaps
-        self._requested = requested
+        self._chooses_preset = chooses_preset
         self._rounds = 0
         self._advised = ""
         self._step_began = 0.0
@@ -96,13 +96,12 @@ class AutoPeriod:
         self._measured = True  # whether this step had a measurement; if so, timing restarts with the next
 
     @classmethod
-    def of(cls, config: DecentConfig, requested: DecentConfig | None = None) -> AutoPeriod | None:
+    def of(cls, config: DecentConfig, chooses_preset: bool = False) -> AutoPeriod | None:
         """Create the tuner for these options, or return None if they specify a fixed period."""
         share = share_of_pace(config.period)
-        overlaps = (
-            config.algorithm == "cpd" and (requested or config).order == "paper"
-        )  # a preset's order is chosen here
-        return None if share is None else cls(share, overlaps, requested)
+        chooses_preset &= config.algorithm == "onebit"
+        order = config.given().get("order", "paper") if chooses_preset else config.order
+        return None if share is None else cls(share, config.algorithm != "pd" and order == "paper", chooses_preset)
 
     @staticmethod
     def _is_measuring_round(round: int) -> bool:
@@ -124,16 +123,17 @@ class AutoPeriod:
         self._step_began = time.perf_counter()
         self._measured = False
 
-    def after_round(self, algorithm: Algorithm, step_ended: float) -> None:
-        """Take a measurement if one is due, then set the period and possibly the preset. Collective.
+    def after_round(self, algorithm: Algorithm, step_ended: float) -> DecentConfig | None:
+        """Take a measurement if one is due, set the period, and return the options if the preset changes. Collective.
 
         Args:
             step_ended: the result of `end_step` before the round.
         """
         self._rounds += 1
         if not self._is_measuring_round(self._rounds):
-            return
+            return None
         algorithm.finish_round()
+        chosen = algorithm.config
         intra_node = algorithm.transports.intra_node  # the ranks of a host must choose the same period
         # The first round is not representative, because it allocates and compiles.
         if self._rounds > 1 and not self._measured:
@@ -143,10 +143,11 @@ class AutoPeriod:
             answers = ask_everyone(None if own is None else tuple(own), algorithm.transport, intra_node)
             measurements = [_Measurement._make(cast("tuple[float, ...]", answer)) for answer in answers if answer]
             if measurements:
-                self._adapt(algorithm, measurements)
+                chosen = self._adapt(algorithm, measurements)
         self._measured = True
+        return None if chosen == algorithm.config else chosen
 
-    def _adapt(self, algorithm: Algorithm, measurements: list[_Measurement]) -> None:
+    def _adapt(self, algorithm: Algorithm, measurements: list[_Measurement]) -> DecentConfig:
         """Derive the times of one round from all ranks' measurements, and choose the period and preset for them."""
         latency = min(self._min_latency, *(m.latency_seconds for m in measurements))
         self._min_latency = latency
@@ -171,7 +172,7 @@ class AutoPeriod:
         blocking_step = with_rounds(step, latency + parts * transfer_seconds, parts * codec, 1, hides=False)
         # The payload has what latency leaves of a step. If that is little, smaller fragments save little time.
         effective_transfer = transfer_seconds * step / max(step - latency, latency)
-        self._choose(algorithm, step, codec, effective_transfer, 1 - step / blocking_step)
+        return self._choose(algorithm, step, codec, effective_transfer, 1 - step / blocking_step)
 
     def _seconds(self, algorithm: Algorithm, step_ended: float, shard: int) -> _Measurement | None:
         """Return this rank's measurement of the last round.
@@ -193,37 +194,36 @@ class AutoPeriod:
 
     def _choose(
         self, algorithm: Algorithm, step: float, codec: float, transfer_seconds: float, blocking_share: float
-    ) -> None:
-        """Choose the period and the preset, and write them into `param_groups`. The times are those of one round.
+    ) -> DecentConfig:
+        """Write the period into `param_groups`, and return the options for it. The times are those of one round.
 
         Args:
             blocking_share: the fraction of training time that exchanging the whole model in a blocking round at every
                 step would take.
         """
         parts = algorithm.parts
-        preset = algorithm.group[PRESET]
+        config = algorithm.config
         chosen, relative_size = self._preset_for(algorithm, step, parts * codec, parts * transfer_seconds)
         period = self.period(step, parts * codec, parts * transfer_seconds * relative_size)
-        if algorithm.gains_from_blocking and chosen is not None and self._chooses_order:
-            max_share = self._share * (1 if algorithm.config.order == "fresh" else WORTH)
-            chosen = with_order(chosen, blocking=period == 1 and blocking_share <= max_share)
+        was_slow, slow = _has_outer_step(config), _has_outer_step(chosen)
+        if self._chooses_preset and algorithm.gains_from_blocking:
+            max_share = self._share * (1 if config.order == "fresh" else WORTH)
+            blocks = period == 1 and blocking_share <= max_share and not slow
+            chosen = chosen.with_preset(chosen.preset | {"order": "fresh" if blocks else "paper"})
         # If fragments of the current size fit, keep them: smaller ones would have the same fixed cost.
-        if chosen == preset and (
+        if chosen == config and (
             period == parts or (self.period(step, codec, transfer_seconds) == 1 and period > WORTH * parts)
         ):
-            return
+            return config
         algorithm.before_repartition()
-        was_slow = is_slow_link_preset(preset)
-        slow = is_slow_link_preset(chosen)
-        if slow:
+        if slow and self._may_change_moments(config):
             algorithm.release_second_moment()
+            if not _is_argmax(chosen):
+                chosen = chosen.with_preset(slow_exchange(algorithm.transport.size, period))
         write(algorithm.optimizer.param_groups, {"period": period})
-        if self._requested is not None and slow and chosen != SPARSE:
-            chosen = json.dumps(slow_exchange(algorithm.transport.size, period))
-        algorithm.group[PRESET] = chosen
         if global_rank(algorithm.transport, algorithm.transport.rank) == 0:
             how = ", with momentum on the global model" if slow and not was_slow else ""
-            how += ", without overlap" if "order" in json.loads(chosen or "{}") else ""
+            how += ", without overlap" if chosen.preset.get("order") == "fresh" else ""
             logger.log(
                 logging.INFO if slow == was_slow else logging.WARNING,
                 'period="auto": after step %d workers exchange %s of the model at every step%s',
@@ -231,28 +231,29 @@ class AutoPeriod:
                 "all" if period == 1 else f"1/{period}",
                 how,
             )
+        return chosen
 
-    @property
-    def _chooses_order(self) -> bool:
-        return self._requested is not None and "order" not in self._requested.model_fields_set
+    def _may_change_moments(self, config: DecentConfig) -> bool:
+        """Return whether the user has set none of the options that the slow-link preset depends on."""
+        return self._chooses_preset and not (config.model_fields_set & _MOMENT_OPTIONS or config.outer_momentum)
 
     def _preset_for(
         self, algorithm: Algorithm, step: float, codec: float, transfer_seconds: float
-    ) -> tuple[str | None, float]:
-        """Return the preset for this link, and its message size relative to that of the current preset.
+    ) -> tuple[DecentConfig, float]:
+        """Return the options with the preset for this link, and its message size relative to the current one.
 
         The times are those of the whole model, as in `period`.
         """
-        preset = algorithm.group[PRESET]
-        if self._requested is None or preset is None or not leaves_moments_open(self._requested):
-            return preset, 1.0
-        size_ratio = sign_bits(adam=True) / (SPARSE_BITS if preset == SPARSE else sign_bits(adam=False))
-        if is_slow_link_preset(preset) and self.period(step, codec, transfer_seconds * size_ratio) <= BACK_TO_SIGNS:
-            return default_preset(self._requested, algorithm.replica), size_ratio
+        config = algorithm.config
+        if not self._may_change_moments(config):
+            return config, 1.0
+        size_ratio = sign_bits(adam=True) / (SPARSE_BITS if _is_argmax(config) else sign_bits(adam=False))
+        if _has_outer_step(config) and self.period(step, codec, transfer_seconds * size_ratio) <= BACK_TO_SIGNS:
+            return fit_preset(config, algorithm.replica), size_ratio
         if algorithm.estimates_second_moment and transfer_seconds > TO_SLOW * step:
-            options = slow_exchange(algorithm.transport.size, math.ceil(transfer_seconds / step))
-            return json.dumps(options), 1 / size_ratio
-        return preset, 1.0
+            preset = slow_exchange(algorithm.transport.size, math.ceil(transfer_seconds / step))
+            return config.with_preset(preset), 1 / size_ratio
+        return config, 1.0
 
     def period(self, step: float, codec: float, transfer_seconds: float) -> int:
         """Return the smallest period whose exchanges fit into the share, given the times t, c and e."""
@@ -301,16 +302,18 @@ class AutoPeriod:
         """Return the planner's name for the method in use."""
         if not algorithm.uses_reducers:
             return "signs" if self._overlaps else "parameters"
-        preset = algorithm.group[PRESET]
-        if not is_slow_link_preset(preset):
+        if not _has_outer_step(algorithm.config):
             return "common"
-        return "sparse" if preset == SPARSE else "momentum"
+        return "sparse" if _is_argmax(algorithm.config) else "momentum"
 
 
-def with_order(preset: str, blocking: bool) -> str:
-    """Return the preset, as JSON, with blocking or overlapped rounds. Slow-link presets always overlap."""
-    options = {name: value for name, value in json.loads(preset).items() if name != "order"}
-    return json.dumps({**options, "order": "fresh"} if blocking and not is_slow_link_preset(preset) else options)
+def _has_outer_step(config: DecentConfig) -> bool:
+    """Return whether the reducers enlarge the mean update, as with the presets for slow links."""
+    return bool(config.owner_momentum) or config.outer_rate != 1
+
+
+def _is_argmax(config: DecentConfig) -> bool:
+    return _has_outer_step(config) and bool(config.compressor == ONEBIT_ARGMAX["compressor"])
 
 
 def usual(steps: list[float]) -> float:

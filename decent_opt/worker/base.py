@@ -73,7 +73,7 @@ def wait_as_long_as(process_group: dist.ProcessGroup | None, rounds: BaseWorker)
         rounds: the worker whose transports get the timeout.
     """
     config = rounds.config
-    if config.explicit_timeout is not None or config.on_peer_loss == "continue":
+    if config.timeout is not None or config.on_peer_loss == "continue":
         return
     for transport in rounds.transports:
         if isinstance(transport, DistributedTransport) and (limit := time_limit(process_group)) is not None:

@@ -18,11 +18,12 @@ from decent_opt.communication import DistributedTransport
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.config.default_exchange import is_cpd_preset
+from decent_opt.errors import ConfigError
 from decent_opt.state.checksums import checksums
 from decent_opt.state.param_groups import PER_RANK, STEP
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports, needs_closure
+from decent_opt.topology import make_topology
 from decent_opt.worker.exact_gradients import average_gradients_
 from decent_opt.worker.local_step import Closure, Scaling
 
@@ -59,12 +60,12 @@ class DefaultHosts:
             and 2 < given.inter_node.size == dist.get_world_size()
         )
 
-    def choose(self, preset: str | None, current: Transports) -> Transports:
-        """Return the transports for a new or loaded state that has this preset. Collective."""
+    def choose(self, config: DecentConfig, current: Transports) -> Transports:
+        """Return the transports for a new or loaded state of this method. Collective."""
         self._steps = 0
-        is_wanted = is_cpd_preset(preset) and PER_RANK not in self._replica.optimizer.param_groups[0]
+        is_wanted = config.algorithm == "cpd" and PER_RANK not in self._replica.optimizer.param_groups[0]
         if is_wanted and self.is_possible and not self.connections:
-            self._connect()
+            self._connect(config)
         if not self.connections:
             return current
         self.is_active = is_wanted
@@ -128,11 +129,12 @@ class DefaultHosts:
 
         return compute_and_average
 
-    def _connect(self) -> None:
+    def _connect(self, config: DecentConfig) -> None:
         world = self._world
         hosts = [[world.in_world[rank] for rank in ranks] for ranks in find_hosts(world)]
         obstacles = {
             "the hosts have different numbers of ranks": len(set(map(len, hosts))) > 1,
+            "the topology does not exist for the number of hosts": not _has_size(config.topology, len(hosts)),
             'on_peer_loss is "continue"': self._config.on_peer_loss == "continue",
             'message_path is "device"': self._config.message_path == "device",
             "the model has several optimizers, which ranks may skip separately": len(self._replica.stepping) > 1,
@@ -153,3 +155,11 @@ class DefaultHosts:
             logger.warning(
                 "Every rank sends its own messages across hosts, because %s. Set host_size=1 to silence this.", obstacle
             )
+
+
+def _has_size(topology: Any, workers: int) -> bool:
+    try:
+        make_topology(topology, workers)
+    except ConfigError:
+        return False
+    return True

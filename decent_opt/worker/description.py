@@ -8,29 +8,20 @@ from torch import Tensor
 
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.compression.base import Layout
-from decent_opt.config import DecentConfig
-from decent_opt.config.method import RESUMED, OptimizerTraits, resolve_method, running_name, takes_preset
 from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.estimate import Method
 from decent_opt.state.param_groups import period_now
-from decent_opt.state.saved_options import saved_method
 
 
-def method_of(algorithm: Algorithm, requested: DecentConfig, is_resumed: bool) -> Method:
+def method_of(algorithm: Algorithm, reason: str) -> Method:
     """Return the method in force."""
     config = algorithm.config
-    name = running_name(config)
     bits = None
     if not isinstance(config.period, str):
         parameters = [p for p in algorithm.replica.trainable().values() if p.numel()]
         nbytes = sum(_message_bytes(algorithm, p) for p in parameters)
         bits = 8 * nbytes / max(1, sum(p.numel() for p in parameters)) / period_now(algorithm.group)
-    saved = saved_method(algorithm.group) if is_resumed else None
-    optimizer = OptimizerTraits("adam" if name == "onebit" else "other", algorithm.replica.kind)
-    reason = resolve_method(requested, optimizer=optimizer, saved=saved).reason
-    if reason == RESUMED and takes_preset(config) and not algorithm.replica.weight_like:
-        reason = "it is the default for a loaded state that names no method"
-    return Method(name, bits, reason, is_tunable=not algorithm.replica.weight_like)
+    return Method(config.algorithm, bits, reason, is_tunable=not algorithm.replica.weight_like)
 
 
 def adapted(network: Network, algorithm: Algorithm) -> Network:

@@ -16,20 +16,17 @@ from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.algorithms.setup import make_setup
 from decent_opt.communication import Transport, agreement
 from decent_opt.config import DecentConfig
-from decent_opt.config.values import periods_of
 from decent_opt.errors import ConfigError
 from decent_opt.state import param_groups
 from decent_opt.state.consistency import digest_of, fingerprint_of
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.initial_sync import broadcast_differing_, digests
 from decent_opt.state.replica import PIPELINE_HINT, Replica, describe
+from decent_opt.state.saved_method import enter_method
 from decent_opt.state.sharding import Transports, check_layout
 from decent_opt.topology.factory import COMMON
 
 logger = logging.getLogger(__name__)
-# The bits per element in a message of the two default methods, with their scales. Each goes to a reducer and back.
-_SIGN_BITS = 1 + 32 / 256
-_QUANTIZED_BITS = 4.25
 
 
 def agree(
@@ -61,7 +58,6 @@ def agree(
         # Validate locally. An error that is raised inside this block reaches the other ranks.
         if isinstance(config, ConfigError):
             raise config
-        replica.check_not_empty()
         check_layout(config, replica, transports)
         if config.averaged_moment and not any(map(is_adam, replica.stepping)):
             kinds = " and ".join(type(stepping_optimizer(one)).__name__ for one in replica.stepping)
@@ -71,7 +67,7 @@ def agree(
         setup = make_setup(replica, config, transports)
 
         # Collect everything that must be equal on all ranks.
-        in_force = param_groups.enter(optimizer, setup.config, setup.gamma, setup.preset)
+        in_force = enter_method(optimizer, config, setup.gamma)
         fingerprint.update(fingerprint_of(setup.config, digest_of(setup.topology), setup.compressor, in_force))
         if setup.compressor is not None and fresh and not config.sync_init and transports.inter_node.size > 1:
             fingerprint.update(digests(replica.parameters()))
@@ -103,33 +99,6 @@ def take_values_of_rank_0(
     broadcast_differing_(transport, {f"tensor {i}": t for i, t in enumerate(everything.values())}, bucket_bytes)
 
 
-def warn_about_bare_period(requested: DecentConfig, setup: AlgorithmSetup, replica: Replica) -> None:
-    """Warn if `period` without `algorithm` has selected PD-SGDM, and that sends more than the default would."""
-    config = setup.config
-    given = requested.model_fields_set
-    if "period" not in given or "algorithm" in given or config.algorithm != "pd" or isinstance(config.period, str):
-        return
-    parameters = replica.parameters().values()
-    element_bits = 8 * sum(p.nbytes for p in parameters) / max(1, sum(p.numel() for p in parameters))
-    if config.message_dtype is not None:
-        element_bits = min(element_bits, 16)
-    topology = setup.topology
-    bits = len(topology.peers(0, 0).send) * element_bits / periods_of(config.period)[-1]
-    suits_onebit = any(map(is_adam, replica.stepping)) or bool(groups_with_momentum(replica))
-    default_bits = (_SIGN_BITS if suits_onebit else _QUANTIZED_BITS) * 2 * (1 - 1 / topology.size)
-    if bits <= default_bits or replica.weight_like or not config.sync_init:
-        return
-    remedy = "Remove period to use the default"
-    if suits_onebit:
-        remedy = 'Add algorithm="onebit" to send 1-bit messages with this period'
-    logger.warning(
-        "decent-opt: period=%s without an algorithm selects PD-SGDM, which sends uncompressed parameters: %.1f bits "
-        'per parameter and step, where the default sends about %.1f. %s, or add algorithm="pd" to keep PD-SGDM '
-        "without this warning.",
-        *(config.period, bits, default_bits, remedy),
-    )
-
-
 def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | None) -> None:
     """Warn about options that have no effect, and about optimizers that may undo or distort the rounds."""
     if config.overlap_steps and gamma is not None and gamma < 1 and config.gamma is None:
@@ -148,8 +117,8 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
         )
     if config.waiting_rounds is not None and (not is_onebit or (config.order == "fresh" and config.waiting_rounds)):
         logger.warning(
-            "waiting_rounds=%d has no effect here. It applies to the overlapped 1-bit sync, which SGD with momentum, "
-            "Adam and AdamW use by default.",
+            "waiting_rounds=%d has no effect here. It applies to the overlapped 1-bit sync with SGD with momentum, "
+            "Adam or AdamW.",
             config.waiting_rounds,
         )
     packages = {type(stepping_optimizer(one)).__module__.partition(".")[0] for one in replica.stepping}

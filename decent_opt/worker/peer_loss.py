@@ -29,6 +29,7 @@ from decent_opt.communication import (
     agreement,
     global_rank,
 )
+from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, PeerLost
 from decent_opt.state.sharding import Transports
@@ -78,10 +79,10 @@ class PeerLossRecovery:
             if problem is not None:
                 raise ConfigError(f'on_peer_loss="continue" requires {problem}. Use "raise".')
         self._transport = transport
-        self._timeout = config.timeout
+        self._timeout = config.timeout or DEFAULT_TIMEOUT
         self._regroup = regroup
         self._global_ranks = [global_rank(transport, rank) for rank in range(transport.size)]
-        self._roll = RollCall(transport, config.timeout)
+        self._roll = RollCall(transport, self._timeout)
 
     @contextmanager
     def surviving(self) -> Iterator[None]:

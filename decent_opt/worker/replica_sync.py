@@ -56,9 +56,9 @@ class ReplicaSync:
         self.alone = all(transport.size == 1 for transport in self.replicas)
         self.bucket_bytes = bytes_of_buckets(config)
         self.is_plain_module = is_plain_module and not self.alone
-        self._buffer_rules = config.buffers
+        self._buffer_rules = config.buffers or "average"
         # DDP broadcasts buffers itself, so there only the option asks for more.
-        self._syncs_buffers = not self.alone and (is_plain_module or "buffers" in config.model_fields_set)
+        self._syncs_buffers = not self.alone and (is_plain_module or config.buffers is not None)
         self._model = model
         self._has_warned = False
 

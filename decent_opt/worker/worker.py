@@ -29,7 +29,7 @@ from torch import Tensor
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
-from decent_opt.algorithms.presets import preset_of
+from decent_opt.algorithms.presets import fit_preset
 from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
 from decent_opt.buckets.collectives import broadcast_
@@ -37,7 +37,7 @@ from decent_opt.communication import DistributedTransport, Transport, agreement,
 from decent_opt.communication.survey import one_worker_per_host, survey
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.config.method import resolve_method
+from decent_opt.config.method import ResolvedMethod, resolve_method
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.estimate import Costs, Method
@@ -46,9 +46,9 @@ from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.initial_sync import digests
 from decent_opt.state.lora import warn_if_both_factors_train
 from decent_opt.state.moves import Placement, follow_aliases
-from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, PRESET, ROUND, STEP, WARMUP, round_is_due
+from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
-from decent_opt.state.saved_options import record_options, saved_method
+from decent_opt.state.saved_method import enter_method, saved_method
 from decent_opt.state.sharding import ShardedState, Transports, check_part, needs_closure
 from decent_opt.topology import Topology
 from decent_opt.worker.auto_period import AutoPeriod
@@ -57,7 +57,7 @@ from decent_opt.worker.base import Wrapper
 from decent_opt.worker.clip_grad import clip_grad_norm_
 from decent_opt.worker.default_hosts import JOIN, DefaultHosts
 from decent_opt.worker.description import adapted, method_of
-from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_bare_period, warn_about_options
+from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_options
 from decent_opt.worker.local_step import Closure, LocalStep, Scaling, called, is_state_probe
 from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
 
@@ -81,7 +81,8 @@ class Worker:
         sharded: whether the ranks of a host hold shards of one replica rather than copies of it.
 
     Attributes:
-        requested: the user's options, without those of a preset or of a loaded state.
+        requested: the user's options, without those of a loaded state.
+        method: the method of the run. `config` differs from it only if its topology does not suit the survivors.
         algorithm: runs the rounds. Loading a state, `period="auto"` and islands may replace it.
         non_optimized: the model's tensors that no optimizer updates.
         hosts: groups the ranks into hosts where that is the default.
@@ -121,16 +122,22 @@ class Worker:
         shard_state = getattr(config, "shard_state", False) and several_on_host and not sharded
         transports = Transports(transport, intra_node, sharded, shard_state)
         copies = intra_node if transports.have_copies else None
-        buffer_rule: Any = getattr(config, "buffers", "local")
+        buffer_rule: Any = getattr(config, "buffers", "local") or "average"
         self.non_optimized = NonOptimizedTensors(self.replica, model, buffers, buffer_rule, copies)
-        options = self._with_saved_options(config)
-        setup = agree(self.replica, options, transports, self.non_optimized.fingerprint, learner, fresh)
-        assert isinstance(config, DecentConfig) and isinstance(options, DecentConfig)
-        self.requested = config
-        self._options = options
+        try:
+            if isinstance(config, DecentConfig):
+                self.requested = config
+                self.method = self._resolve()
+                config = self.method.config
+        except ConfigError as error:
+            config = error
+        setup = agree(self.replica, config, transports, self.non_optimized.fingerprint, learner, fresh)
+        config = setup.config
         self.hosts = DefaultHosts(self.replica, model, config, transports)
-        if (chosen := self.hosts.choose(setup.preset, transports)) != transports:
-            setup = make_setup(self.replica, options, chosen)
+        if (chosen := self.hosts.choose(config, transports)) != transports:
+            if not self.group[STEP]:
+                self.group[GAMMA] = None  # It was chosen for the graph of the ranks.
+            setup = make_setup(self.replica, config, chosen)
             self.non_optimized.intra_node = chosen.intra_node
         network = survey(chosen.inter_node, chosen.intra_node)
 
@@ -154,9 +161,7 @@ class Worker:
             take_values_of_rank_0(self.replica, model, self.non_optimized.buffers(), transport, self.bucket_bytes)
         self.non_optimized.begin(transport, at_start)
         self.enter_hyperparameters()
-        self._is_resumed: bool = self.group[STEP] > 0
         if transport.rank == 0 and not self.alone:
-            warn_about_bare_period(config, setup, self.replica)
             warn_about_options(self.replica, self.config, self.group[GAMMA])
             if intra_node is None or intra_node.rank == 0:
                 warn_if_both_factors_train(self.replica.parameters().items())
@@ -167,20 +172,15 @@ class Worker:
             self.elastic = PeerLossRecovery(self.config, transports, self._regroup_survivors)
         self.data = UnevenData(self.algorithm)
         self.local_step = LocalStep(self.algorithm, learner, self.data, self._surviving)
-        self._auto_period = AutoPeriod.of(self.config, options)
+        self._auto_period = AutoPeriod.of(config, chooses_preset=True)
         self._consensus = Consensus(self.algorithm, self._surviving, self.sharded_state)
 
-    def _with_saved_options(self, config: DecentConfig | ConfigError) -> DecentConfig | ConfigError:
-        """Complete the options with those of the optimizer's state. An error is returned, for the handshake."""
-        if isinstance(config, ConfigError) or not self.optimizer.param_groups:
-            return config
-        try:
-            return resolve_method(config, saved=saved_method(self.optimizer.param_groups[0])).config
-        except ConfigError as error:
-            return error
+    def _resolve(self) -> ResolvedMethod:
+        """Return the method of the requested options, or that of the optimizer's state if the run continues it."""
+        self.replica.check_not_empty()
+        return resolve_method(fit_preset(self.requested, self.replica), saved_method(self.optimizer.param_groups[0]))
 
     def _make_algorithm(self, setup: AlgorithmSetup) -> Algorithm:
-        self._preset = setup.preset
         self._default_gamma = setup.gamma
         return setup.algorithm(self.replica, setup, self._monitor, self.non_optimized)
 
@@ -293,7 +293,7 @@ class Worker:
         if self.hosts.is_active and (obstacle := obstacle or self.hosts.find_obstacle()):
             self.flush_state()
             self.hosts.give_up(obstacle)
-            self.enter_loaded()
+            self._continue_as(self.method)
             if averages:  # Otherwise the next round would restart the public copies with an uncompressed average.
                 with self.compressed_averages():
                     self.consensus_()
@@ -334,7 +334,7 @@ class Worker:
             self.sharded_state.broadcast_()
 
     def _method(self) -> Method:
-        return method_of(self.algorithm, self.requested, self._is_resumed)
+        return method_of(self.algorithm, self.method.reason)
 
     def _end_warmup(self) -> None:
         self._in_warmup = False
@@ -343,10 +343,8 @@ class Worker:
         self.local_step.end_learning()
 
     def _adapt_period(self, step_ended: float) -> None:
-        if self._auto_period is not None:
-            self._auto_period.after_round(self.algorithm, step_ended)
-            if self.group[PRESET] != self._preset:
-                self.enter_loaded()
+        if self._auto_period is not None and (config := self._auto_period.after_round(self.algorithm, step_ended)):
+            self._continue_as(ResolvedMethod(config, self.method.reason))
 
     def wait_until_read(self) -> None:
         """Wait until the message thread has finished reading the parameters. Call this before changing them."""
@@ -453,26 +451,29 @@ class Worker:
         """Adopt a state after `load_state_dict`, including the method that it was saved with."""
         if self.sharded_state is not None:
             self.sharded_state.take_own()
-        options = resolve_method(self.requested, saved=saved_method(self.optimizer.param_groups[0])).config
-        preset = preset_of(options, self.replica)
-        transports = self.hosts.choose(preset, self.algorithm.transports)
+        method = self._resolve()
+        if (saved := saved_method(self.optimizer.param_groups[0])) is not None and self.transport.rank == 0:
+            saved.warn_of_changes(method.config)
+        if method.config != self.method.config:
+            self._auto_period = AutoPeriod.of(method.config, chooses_preset=True)
+        self._continue_as(method)
+
+    def _continue_as(self, method: ResolvedMethod) -> None:
+        """Continue from the optimizer's state with this method, and with the workers that it asks for."""
+        transports = self.hosts.choose(method.config, self.algorithm.transports)
         is_regrouped = transports != self.algorithm.transports
-        if options != self._options or preset != self._preset or is_regrouped:
-            self._replace_algorithm(make_setup(self.replica, options, transports))
+        if method.config != self.method.config or is_regrouped:
+            self._replace_algorithm(make_setup(self.replica, method.config, transports))
+        self.method = method
         if is_regrouped:
             self.non_optimized.intra_node = transports.intra_node
             self._monitor.report.connect(adapted(survey(self.transport, transports.intra_node), self.algorithm))
-        if options != self._options:
-            self._options = options
-            self._auto_period = AutoPeriod.of(self.config, options)
         self.enter_hyperparameters()
-        self._is_resumed = self.group[STEP] > 0
         self.algorithm.on_load()
 
     def enter_hyperparameters(self) -> None:
-        """Write the hyperparameters and counters into every parameter group. The first group's values win."""
-        in_force = param_groups.enter(self.optimizer, self.config, self._default_gamma, self._preset)
-        record_options(self.optimizer.param_groups, self._options.given())
+        """Write the method, hyperparameters and counters into every parameter group. The first group's values win."""
+        in_force = enter_method(self.optimizer, self.method.config, self._default_gamma)
         if self.sharded_state is None:
             # A checkpoint of a run with `shard_state` also has a file with only the groups, which keeps these entries.
             for group in self.optimizer.param_groups:
@@ -515,7 +516,7 @@ class Worker:
             self.local_step.end_learning()
         if self.alone and transport.size > 1:  # An island starts alone, so its constructor has not warned.
             warn_if_both_factors_train(self.replica.parameters().items())
-        setup = self._setup_for(transport, self._options)
+        setup = self._setup_for(transport, self.method.config)
         if self.group[GAMMA] == self._default_gamma:
             self.group[GAMMA] = None  # the user has not edited it, and the new topology has its own
         # A new algorithm object puts all workers in the same position as those that have just joined.

@@ -8,33 +8,24 @@ start-up. `launcher/decision.py` applies it to the model, and tells the job's ot
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 
 from torch import nn
 
-from decent_opt.config import Source
-from decent_opt.config.layers import as_layers, process_layers
-from decent_opt.config.merge import merge, options_of
-from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_method
-from decent_opt.config.method_rules import GENERAL_OPTIONS, SHARDING_OPTIONS
+from decent_opt.config import DecentConfig, Source
+from decent_opt.config.merge import merge
+from decent_opt.config.method import options_to_save
 from decent_opt.config.switches import Switch
-from decent_opt.errors import ConfigError, Disagreement, Unsupported
+from decent_opt.errors import Disagreement, Unsupported
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank, record_active
 
 
 def is_default_method(source: Source = None) -> bool:
-    """Return whether neither `source` nor the options of this process name a method, an option of one, or a layout."""
-    method = resolve_method(merge(source), EntryPoint.LAUNCHER)
-    if method.reason == LAUNCHER_DEFAULT or not method.config.keeps_sharding:
-        return method.config.keeps_sharding
-    # Options such as `micro_batches` imply the all-reduce, but describe the job and do not ask for compression.
-    names: set[str] = set()
-    for layer in (*as_layers(source).items, *process_layers()):
-        with suppress(ConfigError):  # `merge` has said that it ignores this source.
-            names.update(options_of(layer))
-    return names <= GENERAL_OPTIONS | SHARDING_OPTIONS
+    """Return whether neither `source` nor this process's options name a method, change it, or ask for a layout."""
+    config = merge(source)
+    is_unchanged = options_to_save(config) == options_to_save(DecentConfig())
+    return "algorithm" not in config.model_fields_set and is_unchanged and config.keeps_sharding
 
 
 def fall_back(what: str, error: Unsupported, source: Source = None) -> None:

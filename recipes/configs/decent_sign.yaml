@@ -1,5 +1,5 @@
 # CPD-SGDM instead of the default method, for --decent_opt: one bit per parameter, neighbor and sync.
-algorithm: cpd
+algorithm: cpd-paper
 compressor: sign
 order: fresh         # blocks on each sync; paper overlaps it with compute
 period: 8            # optimizer steps between two syncs

@@ -51,7 +51,7 @@ WORKERS = 8
 PERIODS = (4, 8, 16)
 ALL_REDUCE, ALONE = "all-reduce", "one worker alone"
 # The paper's order mixes copies that are one round old, which costs 0.5 to 0.8 points of accuracy in such a short run.
-SIGNS = {"algorithm": "cpd", "compressor": "sign", "order": "fresh", "gamma": 0.8}
+SIGNS = {"algorithm": "cpd-paper", "compressor": "sign", "order": "fresh", "gamma": 0.8}
 METHODS: dict[str, dict[str, Any]] = {
     ALL_REDUCE: {},  # averages the gradients at every step
     ALONE: {},

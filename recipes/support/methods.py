@@ -5,8 +5,6 @@ The baseline for comparisons is DDP's exact gradient all-reduce, with its bytes 
     ddp.register_comm_hook(AllReduce(monitor), counted_all_reduce)
 """
 
-import logging
-
 # No `from __future__ import annotations` here: DDP compares a hook's annotations with the classes themselves.
 from dataclasses import dataclass
 from typing import Any
@@ -17,44 +15,36 @@ from torch import Tensor
 
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import CPD_EXCHANGE, with_preset
-from decent_opt.config.layers import process_layers
-from decent_opt.config.method import leaves_method_open, names_only_cpd, running_name
+from decent_opt.config.merge import merge
+from decent_opt.errors import ConfigError
 from decent_opt.integrations.ddp import all_reduced
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.recipes.support.flags import flag
-from decent_opt.recipes.support.workers import world
-
-logger = logging.getLogger(__name__)
 
 ALGORITHMS = {
     "allreduce": "quantized all-reduce",
+    "cpd": "CPD-SGDM, compressed gossip",
     "sparse": "half of each gradient per step, at 2 bits",
     "onebit": "1-bit sync",
     "pd": "PD-SGDM, periodic gossip of parameters",
-    "cpd": "CPD-SGDM, compressed gossip; without its other flags, a preset replaces their defaults",
+    "cpd-paper": "CPD-SGDM with the paper's settings",
     "blocks": "m/n blocks of each gradient",
 }
-GOSSIP = ("pd", "cpd")
 BASELINES = {"ddp": "DDP all-reduce", "hsdp": "HSDP all-reduce"}
-
-# The flags that select "pd" when no method is named, and their defaults with "pd" and "cpd".
-_GOSSIP_FLAGS = {"period": 8, "topology": "ring", "outer_momentum": None}
-_COMPRESSION_FLAGS = {"compressor": "sign", "order": "fresh", "gamma": None}
-_WARMUP_FLAGS = ("warmup", "warmup_steps")
+_OPTION_FLAGS = ("period", "topology", "outer_momentum", "compressor", "order", "gamma")
 
 
-def method_flag(default: str | None = "auto", **others: str) -> Any:
+def method_flag(default: str | None = None, **others: str) -> Any:
     """Define `--method`, also spelled `--algorithm`.
 
     Args:
-        default: None selects `allreduce`. Copies of the recipes of 0.5.0 and earlier rely on "auto".
+        default: None selects the method that the launcher names, or else `allreduce`.
         others: Descriptions of the methods that only this recipe has.
     """
-    methods = {**ALGORITHMS, **others, "auto": "the default of decentralize(), which depends on the optimizer"}
+    methods = {**ALGORITHMS, **others}
     about = "; ".join(f"{name}: {description}" for name, description in methods.items())
-    about += f" (default: {default or 'allreduce'}, or pd with --period or --topology)"
-    return flag(default, about, type=str, choices=list(methods), alias="--algorithm")
+    about += f" (default: {default or 'allreduce'})"
+    return flag(default, about, type=str.lower, choices=list(methods), alias="--algorithm")
 
 
 def period_flag() -> Any:
@@ -64,7 +54,11 @@ def period_flag() -> Any:
 
 def topology_flag() -> Any:
     """Define `--topology`."""
-    return flag(None, "pd, cpd: the graph, such as one-peer-exponential or complete (default: ring)", type=str)
+    return flag(
+        None,
+        "pd, cpd: the graph, such as complete (default: auto for cpd, else ring)",
+        type=str,
+    )
 
 
 def compressor_flag() -> Any:
@@ -74,56 +68,45 @@ def compressor_flag() -> Any:
 
 def order_flag() -> Any:
     """Define `--order`."""
-    about = "cpd: fresh blocks on each sync, paper overlaps it with compute (default: fresh)"
+    about = "cpd: fresh blocks on each sync, paper overlaps it with compute (default: paper)"
     return flag(None, about, type=str, choices=["fresh", "paper"])
 
 
 def method_of(settings: Any) -> str:
-    """Return the method that the flags ask for, or "auto" if they leave the choice to the library."""
-    if settings.method in (None, "auto") and _given_options(settings):
-        return "pd"
-    if settings.method is None and any(getattr(settings, name, 0) for name in _WARMUP_FLAGS):
-        return "auto"  # `allreduce` has no warm-up.
-    return str(settings.method or default_method() or "auto")
+    """Return the method that the flags ask for, or "auto" if another source names it. "cpd" includes its variant.
+
+    Raises:
+        ConfigError: If an option's flag is set, but no method that could have it.
+    """
+    if settings.method is None and default_method():
+        for name, value in _given_options(settings).items():
+            raise ConfigError(f"--algorithm must be cpd, pd or onebit with --{name} {value}, got none.")
+    return str(settings.method or default_method() or "auto").removesuffix("-paper")
 
 
 def default_method() -> str | None:
-    """Return "allreduce", or None if the launcher's options or DECENT_OPT_CONFIG select a method."""
-    is_open = all(leaves_method_open(DecentConfig.load(layer.source)) for layer in process_layers())
-    return "allreduce" if is_open else None
+    """Return "allreduce", or None if the launcher's options or DECENT_OPT_CONFIG name a method."""
+    return None if "algorithm" in merge().model_fields_set else "allreduce"
 
 
 def is_periodic(settings: Any) -> bool:
-    """Return whether the flags ask for `pd`, or for `cpd` without its preset. With Adam, these need a warm-up."""
-    method = method_of(settings)
-    return method == "pd" or (method == "cpd" and bool(_given_options(settings)))
+    """Return whether the flags ask for gossip with the paper's settings. With Adam, that needs a warm-up."""
+    return settings.method in ("pd", "cpd-paper")
 
 
 def options_of(settings: Any) -> dict[str, Any]:
     """Return the options of `decentralize` for these flags."""
-    method = method_of(settings)
-    options = _given_options(settings)
-    if method == "pd":
-        for name in sorted(options.keys() & _COMPRESSION_FLAGS.keys()):
-            del options[name]
-            if world()[0] == 0:
-                logger.warning("--%s has no effect, because the method is pd. Add --algorithm cpd.", name)
-    if is_periodic(settings):
-        defaults = _GOSSIP_FLAGS | (_COMPRESSION_FLAGS if method == "cpd" else {})
-        options = {name: value for name, value in defaults.items() if value} | options
-    if settings.method != "auto" and method != "auto":
-        options["algorithm"] = method
-    return options
+    is_named = method_of(settings) != "auto" and settings.method is not None
+    return _given_options(settings) | ({"algorithm": settings.method} if is_named else {})
 
 
 def name_of(settings: Any, optimizer: Any = None) -> str:
-    """Name a run's method for the table and the plot. Only the optimizer knows what the library's default is."""
+    """Name a run's method for the table and the plot. Only the optimizer knows what other sources have named."""
     if hasattr(optimizer, "rounds") and settings.method not in BASELINES:
         return describe(optimizer.rounds.config)
     method = method_of(settings)
-    if method in GOSSIP:
-        config = DecentConfig(**options_of(settings))
-        return describe(with_preset(config, CPD_EXCHANGE) if names_only_cpd(config) else config)
+    if method in ("pd", "cpd"):
+        return describe(DecentConfig(**options_of(settings)))
     return (BASELINES | ALGORITHMS).get(method, method)
 
 
@@ -135,15 +118,15 @@ def describe(config: DecentConfig) -> str:
         return f"{config.bits}-bit all-reduce"
     if config.algorithm == "blocks":
         return "m/n blocks" if config.tau is None else f"m/n blocks, tau={config.tau:g}"
-    if running_name(config) == "onebit" and str(config.compressor).startswith("sign"):
+    if config.algorithm == "onebit":
         return "1-bit sync" if config.period == 1 else f"1-bit sync, p={config.period}"
-    compressor = f" {config.compressor}" if config.algorithm == "cpd" else ""
-    return f"{config.algorithm.upper()}{compressor}, {config.topology}, p={config.period}"
+    name = "PD" if config.algorithm == "pd" else f"CPD {config.compressor}"
+    return f"{name}, {config.topology}, p={config.period}"
 
 
 def _given_options(settings: Any) -> dict[str, Any]:
     """Return the options that the user has set. No recipe has all of these flags, and None or 0 means unset."""
-    values = {name: getattr(settings, name, None) for name in _GOSSIP_FLAGS | _COMPRESSION_FLAGS}
+    values = {name: getattr(settings, name, None) for name in _OPTION_FLAGS}
     return {name: value for name, value in values.items() if value}
 
 

@@ -10,7 +10,6 @@ from transformers.trainer_utils import SaveStrategy
 
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.same_job import same_job
-from decent_opt.recipes.support.methods import default_method
 from decent_opt.recipes.support.preemption import saving_on_notice
 
 # `from_pretrained` would combine these files of an earlier export with those of a new one.
@@ -41,13 +40,7 @@ def train_resumably(trainer: Any) -> None:
 
 
 def default_to_allreduce(arguments: Any) -> None:
-    """Select `allreduce` for a new run without `--decent_opt`. A resumed run keeps its method. Collective."""
-    choose_checkpoint(arguments)
-    checkpoint = arguments.resume_from_checkpoint
-    # After an interrupted first save, the job starts from the beginning.
-    is_resumed = bool(_saved_steps(arguments) if checkpoint is True else checkpoint)
-    if arguments.decent_opt is None and not is_resumed:
-        arguments.decent_opt = default_method()
+    """Do nothing, because that is the Trainer's default. The recipes that were copied from 0.6.0 call it."""
 
 
 def choose_checkpoint(arguments: Any) -> None:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import PDSGDM, Decentralized, LocalAdamW
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, DEFAULT_EXCHANGE_WITH_SGD
+from decent_opt.config.presets import ONEBIT_ADAM, ONEBIT_GOSSIP, ONEBIT_SGD
 from decent_opt.optim import WEIGHT_LIKE_STATE
 from decent_opt.state.param_groups import PRESET
 from decent_opt.testing import run_ranks
@@ -26,13 +26,13 @@ def wrapped(options: dict[str, Any]) -> tuple[nn.Module, Decentralized]:
 
 def in_force(rank: int, options: dict[str, Any]) -> dict[str, Any]:
     _, optimizer = wrapped(options)
-    return {name: getattr(optimizer.rounds.config, name) for name in DEFAULT_EXCHANGE}
+    return {name: getattr(optimizer.rounds.config, name) for name in ONEBIT_GOSSIP}
 
 
 @pytest.mark.parametrize("options", [{}, {"warmup_steps": 3, "timeout": 20.0, "buffers": "local"}])
 @pytest.mark.parametrize(
     ("kind", "momentum", "rule"),
-    [("SGD", 0.9, DEFAULT_EXCHANGE_WITH_SGD), ("SGD", 0, DEFAULT_EXCHANGE), ("RMSprop", 0.9, DEFAULT_EXCHANGE)],
+    [("SGD", 0.9, ONEBIT_SGD), ("SGD", 0, ONEBIT_GOSSIP), ("RMSprop", 0.9, ONEBIT_GOSSIP)],
 )
 def test_default_preset_without_gossip_options(options, kind, momentum, rule) -> None:
     def taken(rank: int) -> dict[str, Any]:
@@ -50,13 +50,13 @@ def test_gossip_option_selects_field_defaults(options: dict[str, Any]) -> None:
 
 
 def test_sgd_uses_gossip_with_device_messages() -> None:
-    assert run_ranks(in_force, 2, "loopback", ({"message_path": "device"},)) == [DEFAULT_EXCHANGE] * 2
+    assert run_ranks(in_force, 2, "loopback", ({"message_path": "device"},)) == [ONEBIT_GOSSIP] * 2
 
 
 def corrections(rank: int) -> list[bool]:
     def corrects(kind: type[torch.optim.Optimizer], **options: Any) -> bool:
         config = Decentralized(kind(model_of().parameters(), lr=0.1), **options).rounds.config
-        with_adam = all(getattr(config, name) == value for name, value in DEFAULT_EXCHANGE_WITH_ADAM.items())
+        with_adam = all(getattr(config, name) == value for name, value in ONEBIT_ADAM.items())
         assert with_adam == config.averaged_moment
         return with_adam
 
@@ -76,7 +76,7 @@ def algorithms(rank: int) -> list[str]:
     WEIGHT_LIKE_STATE["Schedule"] = ("z",)
     made = [PDSGDM(model_of().parameters()), LocalAdamW(model_of().parameters(), warmup_steps=2)]
     made.append(LocalAdamW(model_of().parameters(), warmup_steps=2, outer_momentum=0.0))
-    made.append(Decentralized(Schedule(model_of().parameters(), lr=0.1)))
+    made.append(Decentralized(Schedule(model_of().parameters(), lr=0.1), algorithm="onebit"))
     return [optimizer.rounds.config.algorithm for optimizer in made]
 
 

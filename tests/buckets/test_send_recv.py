@@ -53,7 +53,7 @@ def test_message_paths_are_bit_identical(ranks: RankPool, options: dict[str, Any
 def out_of_step(rank: int) -> str:
     x = nn.Parameter(torch.zeros(5))
     with mock.patch.object(send_recv, "is_on_accelerator", return_value=True) as is_on_accelerator:
-        optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), period=1, timeout=5)
+        optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="pd", period=1, timeout=5)
         try:
             for step in range(6):
                 x.grad = torch.ones(5)
@@ -97,7 +97,7 @@ def test_barrier_precedes_first_device_message(ranks: RankPool) -> None:
 
 def captured(rank: int) -> str:
     x = nn.Parameter(torch.zeros(5))
-    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1))
+    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="onebit")
     with (
         mock.patch.object(Replica, "device", torch.device("cuda", 0)),
         mock.patch.object(torch.cuda, "is_current_stream_capturing", return_value=True),

@@ -39,7 +39,7 @@ def pruned(rank: int, options: dict[str, Any], dtype: torch.dtype) -> tuple[Tens
     return (weight.detach() == 0) == (x == 0), unused.detach() == 0
 
 
-SIGNS = {"algorithm": "cpd", "compressor": "sign"}
+SIGNS = {"algorithm": "cpd-paper", "compressor": "sign"}
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,9 @@ def padded(rank: int, warmup: int) -> Tensor:
     """The first row after each step. The workers' gradients are nearly the same."""
     x = torch.nn.Parameter(torch.randn(64, 32, generator=torch.Generator().manual_seed(0)))
     x.data[0], own, rows = 0, torch.Generator().manual_seed(rank + 1), []
-    optimizer = Decentralized(torch.optim.AdamW([x], lr=0.01), warmup_steps=warmup, waiting_rounds=20)
+    optimizer = Decentralized(
+        torch.optim.AdamW([x], lr=0.01), algorithm="onebit", warmup_steps=warmup, waiting_rounds=20
+    )
     for _ in range(50):
         x.grad = x.detach() + 0.1 * torch.randn(64, 32, generator=own)
         x.grad[0] = 0
@@ -83,7 +85,7 @@ def test_a_padding_row_stays_zero_in_adams_first_steps(workers: int, warmup: int
 def from_zero(rank: int, sparse: bool) -> tuple[Tensor, Tensor]:
     """Train from 0 to 1: all of it on all workers, as LoRA's B or a bias; or new tokens' rows, each on one worker."""
     x, own = torch.nn.Parameter(torch.zeros(60, 64)), torch.Generator().manual_seed(rank)
-    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1))
+    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="onebit")
     mine = torch.arange(60) % N == rank if sparse else torch.ones(60, dtype=torch.bool)
     for _ in range(60):
         x.grad = (x.detach() - 1 + 0.1 * torch.randn(60, 64, generator=own)) * mine[:, None]

@@ -28,7 +28,7 @@ COMPRESSORS = [
     "random-blocks:share=0.5,block=8", "randk:share=0.3", "int8", "int4", "int2", "argmax",
 ]  # fmt: skip
 SGD, ADAMW = partial(torch.optim.SGD, lr=0.05, momentum=0.9), partial(torch.optim.AdamW, lr=0.01)
-CPD: dict[str, Any] = {"algorithm": "cpd", "gamma": 0.3}
+CPD: dict[str, Any] = {"algorithm": "cpd-paper", "gamma": 0.3}
 RUNS: dict[str, dict[str, Any]] = {
     "pd": {},
     "pd one peer": {"topology": "one-peer-exponential"},
@@ -333,7 +333,7 @@ def with_gossip_state(rank: int, folder: str) -> bool:
         run = Run.__new__(Run)
         run.rank, run.hook, run.model = rank, None, net()
         run.optimizer = SGD(run.model.parameters())
-        state = GossipState(run.optimizer)
+        state = GossipState(run.optimizer, algorithm="onebit")
         if first:
             checkpoint.load(folder, model=run.model, optimizer=run.optimizer)
         run.go(first, last)
@@ -357,7 +357,7 @@ def test_a_gossip_state_resumes_exactly(tmp_path: Path) -> None:
 def alone(rank: int, folder: str) -> bool:
     """Rank 0 saves while the others go on; what it saved is what it was."""
     model = DistributedDataParallel(net())
-    optimizer = decentralize(model, SGD(model.parameters()), period=3, topology="ring", overlap_steps=2)
+    optimizer = decentralize(model, SGD(model.parameters()), algorithm="pd", period=3, topology="ring", overlap_steps=2)
     run = Run.__new__(Run)
     run.rank, run.hook, run.model, run.optimizer = rank, None, model, optimizer
     run.go(0, 7)

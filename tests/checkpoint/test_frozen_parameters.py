@@ -29,7 +29,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "period": {**ONEBIT, "period": 2},
     "parts": {**ONEBIT, "period": 2, "parts": 2},
     "exact-rounds": {**ONEBIT, "global_every": 4},
-    "cpd": {"algorithm": "cpd", "compressor": "sign", "topology": "ring", "period": 2},
+    "cpd": {"algorithm": "cpd-paper", "compressor": "sign", "topology": "ring", "period": 2},
     "pd": {"algorithm": "pd", "period": 2, "outer_momentum": 0.5},
     "pd-overlapped": {"algorithm": "pd", "period": 2, "overlap_steps": 1},
 }

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(60)
 def made() -> tuple[nn.Module, Decentralized]:
     with seeded(0):
         model = nn.Linear(4, 2)
-    return model, Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=3)
+    return model, Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="pd", period=3)
 
 
 def saved(rank: int, folder: str, steps: int) -> Tensor:

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from decent_opt import Decentralized, checkpoint
-from decent_opt.config.default_exchange import slow_exchange
+from decent_opt.config.presets import slow_exchange
 from decent_opt.testing import run_ranks
 
 KINDS = {

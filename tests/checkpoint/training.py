@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from decent_opt import Decentralized, checkpoint
 from decent_opt.testing import seeded
 
-ADAMW, CPD = {"lr": 0.01}, {"algorithm": "cpd", "period": 2, "compressor": "sign"}
+ADAMW, CPD = {"lr": 0.01}, {"algorithm": "cpd-paper", "period": 2, "compressor": "sign"}
 
 
 def made(**options: Any) -> tuple[nn.Module, Decentralized]:

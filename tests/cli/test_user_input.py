@@ -17,7 +17,7 @@ def test_paths_and_options_are_not_markup(name: str, tmp_path: Path, monkeypatch
     monkeypatch.chdir(tmp_path)
     model = torch.nn.Linear(2, 2)
     optimizer = Decentralized(
-        torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="cpd", dense=["[bn]*"]
+        torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="cpd-paper", dense=["[bn]*"]
     )
     checkpoint.save(name, model=model, optimizer=optimizer)
     answer = CliRunner().invoke(app, ["checkpoint", "show", name])

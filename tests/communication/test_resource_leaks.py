@@ -22,9 +22,9 @@ def train(way: str) -> None:
     model = DistributedDataParallel(nn.Linear(4, 2))
     optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     if way == "hook":
-        model.register_comm_hook(GossipState(optimizer, ddp=model, period=1), gossip_hook)
+        model.register_comm_hook(GossipState(optimizer, ddp=model, algorithm="pd", period=1), gossip_hook)
     else:
-        optimizer = decentralize(model, optimizer, period=1)
+        optimizer = decentralize(model, optimizer, algorithm="pd", period=1)
     for _ in range(2):
         model(torch.ones(1, 4)).sum().backward()
         optimizer.step()

@@ -14,9 +14,9 @@ from decent_opt import ConfigError, DecentConfig
 from decent_opt.cli.config import app
 
 
-def test_bits_alone_selects_the_algorithm_from_any_source() -> None:
+def test_bits_alone_changes_the_default_method() -> None:
     assert DecentConfig(algorithm="allreduce").bits == 4
-    assert DecentConfig(bits=2).to_dict() == {"algorithm": "allreduce", "bits": 2}
+    assert DecentConfig(bits=2).to_dict() == {"bits": 2}
     assert DecentConfig.load('{"bits": 3}', timeout=5).algorithm == "allreduce"
     assert DecentConfig.load({"timeout": 5}, bits=3).algorithm == "allreduce"
     assert DecentConfig.load(DecentConfig(bits=3), bits=2).bits == 2
@@ -27,7 +27,7 @@ def test_bits_alone_selects_the_algorithm_from_any_source() -> None:
     [("period", 8), ("topology", "ring"), ("compressor", "sign"), ("shard_state", True), ("on_peer_loss", "continue")],
 )
 def test_options_of_rounds_are_rejected(name: str, value: Any) -> None:
-    with pytest.raises(ConfigError, match=f'{name} must not be set with algorithm="allreduce".* got {value!r}'):
+    with pytest.raises(ConfigError, match=f'with {name}={value!r}, got the default, "allreduce"'):
         DecentConfig.load({"bits": 4}, **{name: value})
 
 
@@ -36,16 +36,16 @@ def test_options_that_turn_a_feature_off_are_accepted() -> None:
 
 
 def test_bits_conflicts_with_another_algorithm() -> None:
-    with pytest.raises(ConfigError, match='must be "allreduce" or "sparse" when bits is set, got \'cpd\''):
+    with pytest.raises(ConfigError, match='must be "allreduce" or "sparse" with bits=4, got "cpd"'):
         DecentConfig.load({"algorithm": "cpd"}, bits=4)
 
 
 def test_a_pickle_from_before_bits_keeps_its_algorithm() -> None:
-    old = DecentConfig(period=4)
+    old = DecentConfig(algorithm="pd", period=4)
     del old.__dict__["bits"]
     config = pickle.loads(pickle.dumps(old))
     assert config.algorithm == "pd"
-    assert DecentConfig.load(config) == DecentConfig(period=4)
+    assert DecentConfig.load(config) == DecentConfig(algorithm="pd", period=4)
 
 
 def test_check_prints_the_options_that_apply(tmp_path: Path) -> None:

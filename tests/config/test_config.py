@@ -6,6 +6,7 @@ import json
 import pickle
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,13 +21,14 @@ from typer.testing import CliRunner
 
 from decent_opt import CPDSGDM, PDSGDM, ConfigError, DecentConfig, Decentralized, Disagreement, LocalAdamW
 from decent_opt.cli.config import app
-from decent_opt.config import ALLOWED
+from decent_opt.config.schema import ALLOWED
 from decent_opt.config.sources import VARIABLE
 from decent_opt.integrations.ddp import GossipState, decentralize
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 
 runner = CliRunner(env={"COLUMNS": "120", "NO_COLOR": "1", "TERM": "dumb"})
+pd_config = partial(DecentConfig, algorithm="pd")
 
 
 @pytest.fixture(autouse=True)
@@ -98,7 +100,6 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("bucket_mb", True, "True"),
     ("timeout", 0.0, "0.0"),
     ("timeout", "forever", "'forever'"),
-    ("timeout", None, "None"),
     ("timeout", np.float32("inf"), "inf"),
     ("algorithm", "choco", "'choco'"),
     ("algorithm", None, "None"),
@@ -126,7 +127,6 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("seed", 0.5, "0.5"),
     ("seed", 2**63, "9223372036854775808"),
     ("buffers", "mean", "'mean'"),
-    ("buffers", None, "None"),
     ("buffers", {"*.codes": "mean"}, "{'*.codes': 'mean'}"),
     ("overlap_steps", -1, "-1"),
     ("overlap_steps", 1.5, "1.5"),
@@ -186,22 +186,19 @@ def test_validation_table_covers_every_field() -> None:
     assert {field for field, _, _ in BAD_VALUES} == ALLOWED.keys()
 
 
-ELSEWHERE: list[tuple[str, dict[str, Any], str]] = [  # algorithm, option, what is allowed
-    ("pd", {"compressor": "topk"}, "unset"),
-    ("pd", {"gamma": 0.4}, "unset"),
-    ("pd", {"order": "paper"}, "unset"),
-    ("cpd", {"overlap_steps": 2}, "0"),
-    ("cpd", {"message_dtype": "bfloat16"}, "None"),
-    ("cpd", {"momentum_sync": "average"}, '"local"'),
-]
-
-
-@pytest.mark.parametrize(("algorithm", "option", "allowed"), ELSEWHERE)
-def test_option_of_other_algorithm_is_rejected(algorithm: str, option: dict[str, Any], allowed: str) -> None:
-    (field,) = option
-    message = sentence_of(lambda: DecentConfig(algorithm=algorithm, **option))
-    assert message.startswith(f'{field} must be {allowed} with algorithm="{algorithm}", got ')
-    assert ('; it requires algorithm="cpd"' in message) == (algorithm == "pd")
+@pytest.mark.parametrize(
+    ("algorithm", "option", "start"),
+    [
+        ("pd", {"compressor": "topk"}, 'algorithm must be "cpd" or "onebit" with compressor'),
+        ("pd", {"gamma": 0.4}, 'gamma must be unset with algorithm="pd" and no overlap_steps'),
+        ("pd", {"parts": None}, 'parts must be an integer with algorithm="pd"'),
+        ("cpd", {"overlap_steps": 2}, 'algorithm must be "pd" with overlap_steps'),
+        ("cpd", {"message_dtype": "bfloat16"}, 'algorithm must be "pd" with message_dtype'),
+        ("cpd", {"momentum_sync": "average"}, 'algorithm must be "pd" with momentum_sync'),
+    ],
+)
+def test_option_of_other_algorithm_is_rejected(algorithm: str, option: dict[str, Any], start: str) -> None:
+    assert sentence_of(lambda: DecentConfig(algorithm=algorithm, **option)).startswith(start)
 
 
 COMPRESSED: list[tuple[dict[str, Any], str]] = [
@@ -273,7 +270,7 @@ FILES: list[tuple[str, str | bytes | None, str]] = [  # name, content, end of th
     ("a.json", '{"period": 0}', "got 0 (in {name})"),
     ("a.json", '{"perid": 3}', "got perid = 3 (in {name})"),
     ("a.yaml", "~", "config must contain a mapping of options at the top level, got null in {name}"),
-    ("a.yaml", "timeout: null", "timeout must be a number of seconds > 0 and < 10**9, got null (in {name})"),
+    ("a.yaml", "sync_init: null", "sync_init must be true or false, got null (in {name})"),
     ("a.json", '{"seed": false}', "got false (in {name})"),
     ("a.yml", "gamma: [None, ~, yes]", "gamma must be null, a number > 0 and <= 1, "),
     ("a.yml", "gamma: [None, ~, yes]", "got ['None', null, true] (in {name})"),  # what is text stays text
@@ -431,32 +428,30 @@ def test_any_file_parses_or_raises_config_error(suffix: str, content: bytes, tmp
 def test_keyword_before_source_before_environment_before_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path = write(tmp_path, "run.yaml", "period: 3\nwarmup_steps: 5\n")
-    assert DecentConfig.load() == DecentConfig() and DecentConfig().period == 8
-    monkeypatch.setenv(VARIABLE, '{"period": 2, "bucket_mb": 1}')
-    assert (DecentConfig.load().period, DecentConfig.load().bucket_mb) == (2, 1.0)
-    assert DecentConfig.load(period=7) == DecentConfig(period=7, bucket_mb=1)
+    path = write(tmp_path, "run.yaml", "bits: 3\nwarmup_steps: 5\n")
+    assert DecentConfig.load() == DecentConfig() and DecentConfig().bits == 4
+    monkeypatch.setenv(VARIABLE, '{"bits": 2, "bucket_mb": 1}')
+    assert (DecentConfig.load().bits, DecentConfig.load().bucket_mb) == (2, 1.0)
+    assert DecentConfig.load(bits=3) == DecentConfig(bits=3, bucket_mb=1)
     # `load` reads one source. The entry points merge it with the variable; see test_precedence.py.
-    assert DecentConfig.load(path) == DecentConfig(period=3, warmup_steps=5)
+    assert DecentConfig.load(path) == DecentConfig(bits=3, warmup_steps=5)
     assert DecentConfig.load({}) == DecentConfig.load(DecentConfig()) == DecentConfig()
-    assert DecentConfig.load(path, period=9, global_every=None) == DecentConfig(period=9, warmup_steps=5)
+    assert DecentConfig.load(path, bits=2, global_every=None) == DecentConfig(bits=2, warmup_steps=5)
     monkeypatch.setenv(VARIABLE, str(path))
-    assert DecentConfig.load() == DecentConfig.load(str(path)) == DecentConfig(period=3, warmup_steps=5)
+    assert DecentConfig.load() == DecentConfig.load(str(path)) == DecentConfig(bits=3, warmup_steps=5)
     monkeypatch.setenv(VARIABLE, "")
     assert DecentConfig.load() == DecentConfig()
 
 
 def test_all_sources_give_same_config(tmp_path: Path) -> None:
     W = [[0.5, 0.5], [0.5, 0.5]]
-    wanted = DecentConfig(period=[(0, 4), (100, 8)], topology=W, timeout=5.0, sync_init=False, global_every=3)
+    wanted = DecentConfig(algorithm="pd", period=[(0, 4), (100, 8)], topology=W, timeout=5.0, sync_init=False)
     as_dict = {
-        "period": [[0, 4], [100, 8]], "topology": W, "global_every": 3, "timeout": 5.0, "sync_init": False,
+        "period": [[0, 4], [100, 8]], "topology": W, "algorithm": "pd", "timeout": 5.0, "sync_init": False,
     }  # fmt: skip
     assert wanted.to_dict() == as_dict
     text = json.dumps(as_dict)
-    yaml = (
-        "period: [[0, 4], [100, 8]]\ntopology:\n- [0.5, 0.5]\n- [0.5, 0.5]\nglobal_every: 3\ntimeout: 5\nsync_init: no"
-    )
+    yaml = "period: [[0, 4], [100, 8]]\ntopology:\n- [0.5, 0.5]\n- [0.5, 0.5]\nalgorithm: pd\ntimeout: 5\nsync_init: no"
     sources = [as_dict, wanted, text, f"  {text}", write(tmp_path, "a.json", text), write(tmp_path, "a.yml", yaml)]
     for source in [*sources, str(tmp_path / "a.json")]:
         config = DecentConfig.load(source)
@@ -466,9 +461,9 @@ def test_all_sources_give_same_config(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-16-le", "utf-32", "utf-32-le"])
 def test_a_file_may_be_in_any_unicode_encoding(encoding: str, tmp_path: Path) -> None:
-    for name, text in [("a.json", '{"period":3}'), ("b.yaml", "# čtyři kroky\r\nperiod: 3\r\n")]:
+    for name, text in [("a.json", '{"bits":3}'), ("b.yaml", "# čtyři kroky\r\nbits: 3\r\n")]:
         (tmp_path / name).write_bytes(text.encode(encoding))
-        assert DecentConfig.load(tmp_path / name) == DecentConfig(period=3)
+        assert DecentConfig.load(tmp_path / name) == DecentConfig(bits=3)
 
 
 def test_yaml_has_numbers_as_json_has_them(tmp_path: Path) -> None:
@@ -486,8 +481,8 @@ def test_an_empty_yaml_file_warns_once(text: str, tmp_path: Path, caplog: pytest
 
 
 def test_a_yaml_merge_is_no_repetition(tmp_path: Path) -> None:
-    merged = DecentConfig.load(write(tmp_path, "a.yaml", "<<: {period: 3, timeout: 9}\nperiod: 4"))
-    assert merged.to_dict() == {"period": 4, "timeout": 9.0}
+    merged = DecentConfig.load(write(tmp_path, "a.yaml", "<<: {bits: 3, timeout: 9}\nbits: 2"))
+    assert merged.to_dict() == {"bits": 2, "timeout": 9.0}
 
 
 def test_file_past_limit_is_rejected_before_reading(tmp_path: Path) -> None:
@@ -497,28 +492,28 @@ def test_file_past_limit_is_rejected_before_reading(tmp_path: Path) -> None:
 
 
 def test_numbers_of_numpy_and_matrices_of_any_library() -> None:
-    config = DecentConfig(period=np.int64(4), outer_momentum=np.float32(0.5), sync_init=np.bool_(False), timeout=3)
-    assert config == DecentConfig(period=4, outer_momentum=0.5, sync_init=False, timeout=3.0)
+    config = pd_config(period=np.int64(4), outer_momentum=np.float32(0.5), sync_init=np.bool_(False), timeout=3)
+    assert config == pd_config(period=4, outer_momentum=0.5, sync_init=False, timeout=3.0)
     assert type(config.period) is int and type(config.timeout) is float
-    assert DecentConfig(period=[[np.int32(0), np.int32(2)]]).period == [(0, 2)]
+    assert pd_config(period=[[np.int32(0), np.int32(2)]]).period == [(0, 2)]
     W = np.full((3, 3), 1 / 3)
     for matrix in (W, torch.tensor(W), W.tolist(), tuple(W), [list(row) for row in W]):
-        config = DecentConfig(topology=matrix)
-        assert config.topology == W.tolist() and config == DecentConfig(**config.to_dict())
-    assert DecentConfig(topology=[W, torch.tensor(W)]).topology == [W.tolist()] * 2
-    assert DecentConfig(topology=[W, "ring"]).topology == [W.tolist(), "ring"]
+        config = pd_config(topology=matrix)
+        assert config.topology == W.tolist() and config == pd_config(**config.to_dict())
+    assert pd_config(topology=[W, torch.tensor(W)]).topology == [W.tolist()] * 2
+    assert pd_config(topology=[W, "ring"]).topology == [W.tolist(), "ring"]
 
 
 def test_objects_pass_and_a_topology_is_saved_as_its_matrices() -> None:
     graph = nx.cycle_graph(4)
-    assert DecentConfig(topology=graph).topology is graph and DecentConfig(topology=[graph]).topology == [graph]
+    assert pd_config(topology=graph).topology is graph and pd_config(topology=[graph]).topology == [graph]
     topology = make_topology("one-peer-exponential", 4)
-    config = DecentConfig(topology=topology)
+    config = pd_config(topology=topology)
     assert config.topology is topology
-    saved = DecentConfig(**json.loads(json.dumps(config.to_dict())))
+    saved = pd_config(**json.loads(json.dumps(config.to_dict())))
     again = make_topology(saved.topology, 4)
     assert all((again.matrix(r) == topology.matrix(r)).all() for r in range(4))
-    assert DecentConfig(**saved.to_dict()) == saved
+    assert pd_config(**saved.to_dict()) == saved
 
 
 def test_a_config_cannot_be_changed() -> None:
@@ -559,7 +554,7 @@ def entry_points(config: Any, **options: Any) -> dict[str, DecentConfig]:
 
 def check_entry_points(rank: int, config: Any, workers: int) -> list[int]:
     found = entry_points(config, bucket_mb=2)
-    wanted = {"period": 3, "topology": "complete", "warmup_steps": 2, "bucket_mb": 2.0}
+    wanted = CONFIG | {"bucket_mb": 2.0}
     for name, resolved in found.items():
         momentum = 0.5 if name == "LocalAdamW" else 0.0  # its own default, which the config does not mention
         assert resolved == DecentConfig(outer_momentum=momentum, **wanted), name
@@ -572,7 +567,7 @@ def check_entry_points(rank: int, config: Any, workers: int) -> list[int]:
     return [record.step for record in optimizer.monitor.records if record.kind == "gossip"]
 
 
-CONFIG = {"period": 3, "topology": "complete", "warmup_steps": 2}
+CONFIG = {"algorithm": "pd", "period": 3, "topology": "complete", "warmup_steps": 2}
 
 
 @pytest.mark.parametrize("kind", ["dict", "file", "object"])
@@ -597,7 +592,7 @@ def test_argument_overrides_config_overrides_class_default() -> None:
         assert optimizer.param_groups[0]["outer_momentum"] == optimizer.rounds.config.outer_momentum
         return optimizer.rounds.config.outer_momentum
 
-    assert momentum() == momentum(config={"period": 3}) == momentum(config=DecentConfig(period=3)) == 0.5
+    assert momentum() == momentum(config={"period": 3}) == momentum(config=DecentConfig(timeout=3)) == 0.5
     assert momentum(config={"outer_momentum": 0.0}) == momentum(config=DecentConfig(outer_momentum=0.0)) == 0.0
     assert momentum(config={"outer_momentum": 0.2}, outer_momentum=0.7) == 0.7
     optimizer = PDSGDM(nn.Linear(2, 1).parameters(), config={"period": 3, "topology": "star"}, topology="ring")
@@ -651,7 +646,7 @@ def test_the_command_prints_the_schema() -> None:
 
 
 def test_the_command_checks_a_file(tmp_path: Path) -> None:
-    path = write(tmp_path, "a.yaml", "period: 4\ntopology: hypercube\n")
+    path = write(tmp_path, "a.yaml", "algorithm: pd\nperiod: 4\ntopology: hypercube\n")
     result = runner.invoke(app, ["check", str(path), "--size", "4"])
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout) == {"algorithm": "pd", "period": 4, "topology": "hypercube"}

@@ -1,4 +1,4 @@
-"""`algorithm="onebit"` names the default method, and an algorithm's name is a configuration by itself."""
+"""The preset of `algorithm="onebit"` depends on the optimizer, and each option changes only itself."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from decent_opt import CPDSGDM, PDSGDM, ConfigError, DecentConfig, Decentralized
+from decent_opt import ConfigError, DecentConfig, Decentralized
 from decent_opt.testing import run_ranks
 from decent_opt.theory.step_size import GrowthGuard
 
@@ -16,18 +16,12 @@ OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
     "adamw": torch.optim.AdamW,
     "momentum": lambda parameters: torch.optim.SGD(parameters, lr=0.1, momentum=0.9),
     "rmsprop": torch.optim.RMSprop,
-    "asgd": torch.optim.ASGD,
 }
 
 
 def options_in_force(name: str, **options: Any) -> dict[str, Any]:
     base = OPTIMIZERS[name](torch.nn.Linear(4, 4).parameters())
-    return Decentralized(base, **options).rounds.config.model_dump()
-
-
-@pytest.mark.parametrize("name", OPTIMIZERS)
-def test_onebit_is_the_default_of_each_optimizer(name: str) -> None:
-    assert options_in_force(name, config="onebit") == options_in_force(name)
+    return Decentralized(base, config="onebit", **options).rounds.config.model_dump()
 
 
 @pytest.mark.parametrize(
@@ -50,31 +44,23 @@ def test_other_options_change_only_themselves(options: dict[str, Any]) -> None:
     ids=str,
 )
 def test_an_outer_step_selects_the_sync_with_local_moments(name: str, options: dict[str, Any], compressor: str) -> None:
-    long_form = {"algorithm": "cpd", "topology": "common", "period": 1, **options, "compressor": compressor}
-    assert DecentConfig(algorithm="onebit", **options).to_dict() == long_form
-    assert options_in_force(name, config="onebit", **options) == options_in_force(name, **long_form)
+    long_form = {"algorithm": "cpd-paper", "topology": "common", "period": 1, **options, "compressor": compressor}
+    assert options_in_force(name, **options) == options_in_force(name, **long_form) | {"algorithm": "onebit"}
 
 
 def test_a_neutral_outer_step_keeps_the_default() -> None:
     assert options_in_force("adamw", algorithm="onebit", owner_momentum=0, outer_rate=1) == options_in_force("adamw")
 
 
-@pytest.mark.parametrize("name", ["allreduce", "onebit", "pd", "cpd"])
-def test_a_name_is_a_configuration(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert DecentConfig.load(name).to_dict() == {"algorithm": name}
-    monkeypatch.setenv("DECENT_OPT_CONFIG", name)
-    assert DecentConfig.load().algorithm == name
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"bits": 2}, 'algorithm must be "allreduce" or "sparse" when bits is set'),
+        ({"bits": 2}, 'algorithm must be "allreduce" or "sparse" with bits=2'),
         ({"sync_init": False}, "sync_init must be True"),
-        ({"overlap_steps": 1}, "overlap_steps must be 0"),
+        ({"overlap_steps": 1}, 'algorithm must be "pd" with overlap_steps=1'),
         ({"parts": 2}, r"divides the period \(1\), got 2"),
         ({"owner_momentum": 0.6, "momentum_pull": 0.4}, "momentum_pull must be 0 with owner_momentum"),
-        ({"owner_momentum": 0.6, "topology": "ring"}, 'set algorithm="onebit" and no topology'),
+        ({"owner_momentum": 0.6, "topology": "ring"}, 'Set algorithm="onebit" and no topology'),
     ],
 )
 def test_options_that_onebit_lacks_are_rejected(options: dict[str, Any], message: str) -> None:
@@ -88,35 +74,9 @@ def test_the_default_compressor_alone_changes_nothing(name):
     assert options_in_force(name, compressor="sign", period=4) == options_in_force(name) | {"period": 4}
 
 
-@pytest.mark.parametrize(
-    ("options", "period", "topology"),
-    [
-        ({"compressor": "randk"}, 1, "auto"),
-        ({"compressor": "topk:share=0.1", "period": 4}, 4, "auto"),
-        ({"compressor": "sign", "topology": "ring"}, 1, "ring"),
-        ({"compressor": "sign", "gamma": 0.5}, 1, "auto"),
-        ({"compressor": "sign", "sync_init": False}, 1, "auto"),
-    ],
-    ids=str,
-)
-def test_other_compressors_select_cpd(options, period, topology):
-    config = DecentConfig.load(options)
-    assert (config.algorithm, config.period, config.topology) == ("cpd", period, topology)
-    assert DecentConfig(**config.to_dict()) == config
-    assert options_in_force("adamw", **options)["compressor"] == options["compressor"]
-
-
-def test_the_algorithm_of_an_optimizer_class_wins_over_the_compressor():
-    parameters = list(torch.nn.Linear(4, 4).parameters())
-    config = CPDSGDM(parameters, lr=0.1, compressor="sign").rounds.config
-    assert (config.algorithm, config.period, config.topology) == ("cpd", 8, "ring")
-    with pytest.raises(ConfigError, match="compressor"):
-        PDSGDM(torch.nn.Linear(4, 4).parameters(), lr=0.1, compressor="sign")
-
-
 def bits_sent(rank, options):
     weight = torch.nn.Parameter(torch.ones(64, 256))
-    optimizer = Decentralized(torch.optim.AdamW([weight]), **options)
+    optimizer = Decentralized(torch.optim.AdamW([weight]), config="onebit", **options)
     for _ in range(4):
         weight.grad = torch.full_like(weight, rank + 1.0)
         optimizer.step()
@@ -129,7 +89,7 @@ def bits_sent(rank, options):
         ({}, "Reduce momentum_pull (it is 0.4, try 0), or compress less than sign"),
         ({"momentum_pull": 0.0}, "it grows. Compress less than sign"),
         ({"algorithm": "onebit", "owner_momentum": 0.6}, "Reduce owner_momentum (it is 0.6, try 0.3), or"),
-        ({"algorithm": "cpd", "period": 1, "gamma": 0.6}, "Reduce gamma (it is 0.6, try 0.2), or"),
+        ({"algorithm": "cpd-paper", "period": 1, "gamma": 0.6}, "Reduce gamma (it is 0.6, try 0.2), or"),
     ],
     ids=str,
 )
@@ -137,34 +97,3 @@ def test_the_divergence_warning_names_an_option_of_the_method(options, advice, m
     monkeypatch.setattr(GrowthGuard, "update", lambda *_: "it grows")
     run_ranks(bits_sent, 2, "loopback", (options,))
     assert [advice in message for message in caplog.messages if "do not track" in message] == [True, True]
-
-
-def period_warnings(caplog):
-    return [message for message in caplog.messages if "without an algorithm" in message]
-
-
-def test_a_period_alone_warns_once_with_the_bits_that_it_sends(caplog):
-    sent = run_ranks(bits_sent, 4, "loopback", ({"period": 4},))[0]
-    (message,) = period_warnings(caplog)
-    assert f"uncompressed parameters: {sent:.1f} bits per parameter and step" in message
-    assert 'Add algorithm="onebit"' in message
-
-
-@pytest.mark.parametrize(
-    "options",
-    [{"period": 64}, {"period": 4, "algorithm": "pd"}, {"period": 4, "algorithm": "onebit"}, {"period": "auto"}, {}],
-    ids=str,
-)
-def test_no_warning_if_the_method_is_named_or_sends_little(options, caplog):
-    run_ranks(
-        lambda rank: Decentralized(torch.optim.AdamW(torch.nn.Linear(4, 4).parameters()), **options), 4, "loopback"
-    )
-    assert period_warnings(caplog) == []
-
-
-@pytest.mark.parametrize(("period", "warnings"), [(4, 1), (16, 0)])
-def test_other_optimizers_are_compared_with_the_allreduce(period, warnings, caplog):
-    run_ranks(
-        lambda _: Decentralized(torch.optim.SGD(torch.nn.Linear(4, 4).parameters()), period=period), 2, "loopback"
-    )
-    assert ["Remove period" in message for message in period_warnings(caplog)] == [True] * warnings

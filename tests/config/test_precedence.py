@@ -14,15 +14,14 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt import CPDSGDM, ConfigError, DecentConfig, Decentralized, QuantizedState, enable
+from decent_opt import ConfigError, DecentConfig, Decentralized, QuantizedState, enable
 from decent_opt.config import merge as merging
 from decent_opt.config.layers import INHERITED, Layer, Priority, export_layers
 from decent_opt.config.merge import merge
-from decent_opt.config.method import EntryPoint, SavedMethod, resolve_method
+from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.config.sources import VARIABLE
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.launcher import environment, running_process
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring.estimate import Usage
 
 # The order of docs/configuration.md, and how a warning names each source if it sets bits=2.
@@ -95,8 +94,8 @@ def test_sources_without_a_conflict_are_merged_silently(high: str, low: str, cap
 
 @pytest.mark.parametrize(("high", "low"), PAIRS)
 def test_a_higher_source_replaces_the_method(high: str, low: str, caplog: pytest.LogCaptureFixture) -> None:
-    config = merged(**{high: {"lossless": True}, low: {"algorithm": "onebit", "period": 4, "timeout": 5}})
-    assert config == DecentConfig(lossless=True, timeout=5)
+    config = merged(**{high: {"algorithm": "allreduce"}, low: {"algorithm": "onebit", "period": 4, "timeout": 5}})
+    assert config == DecentConfig(timeout=5)
     (line,) = caplog.messages
     assert line.startswith("Ignoring algorithm='onebit', period=4 from ")
 
@@ -111,16 +110,12 @@ def test_the_keywords_of_a_call_override_its_config_silently(caplog: pytest.LogC
     [
         ({"lossless": True}, {"algorithm": "allreduce", "bits": 4, "cache_gb": 1}, {"algorithm", "cache_gb"}),
         ({"bits": 4}, {"lossless": True}, set()),
-        ({"bits": 2}, {"tau": 0.5, "warmup_steps": 10, "host_size": 2}, {"host_size"}),
-        ({"period": 4}, {"algorithm": "allreduce", "bits": 2, "timeout": 5}, {"timeout"}),
-        ({"period": 4}, {"algorithm": "onebit", "warmup_steps": 5}, {"algorithm", "warmup_steps"}),
-        ({"period": 3}, {"algorithm": "pd", "parts": 2, "topology": "star"}, {"algorithm", "topology"}),
+        ({"algorithm": "allreduce"}, {"tau": 0.5, "warmup_steps": 10, "host_size": 2}, {"host_size", "warmup_steps"}),
+        ({"algorithm": "cpd"}, {"algorithm": "allreduce", "micro_batches": 2, "timeout": 5}, {"timeout"}),
+        ({"warmup_steps": 5}, {"algorithm": "onebit", "period": 4}, {"algorithm", "period"}),
         ({"algorithm": "onebit"}, {"algorithm": "pd", "period": 8, "host_size": 2}, {"host_size"}),
-        ({"algorithm": "onebit"}, {"topology": "ring", "compressor": "topk"}, set()),
         ({"algorithm": "onebit"}, {"period": 4}, {"period"}),
         ({"algorithm": "allreduce"}, {"bits": 2, "warmup_steps": 0}, {"bits", "warmup_steps"}),
-        ({"compressor": "topk"}, {"period": 4}, {"period"}),  # The implied period of 1 overrides nothing.
-        ({"compressor": "sign"}, {"algorithm": "cpd"}, {"algorithm"}),
     ],
 )
 def test_options_that_belong_together(
@@ -135,7 +130,7 @@ def test_options_that_belong_together(
 def test_completed_options_are_no_conflict(
     source: str, options: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
-    config = launcher_options(merged(**{source: options}))
+    config = merged(**{source: options})
     assert merge(config) == config == DecentConfig(algorithm="allreduce", **options)
     assert not caplog.messages
 
@@ -143,7 +138,7 @@ def test_completed_options_are_no_conflict(
 @pytest.mark.parametrize("saved", [{"algorithm": "onebit", "period": 2}, {"algorithm": "allreduce", "bits": 2}])
 def test_a_resumed_run_keeps_its_method(saved: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
     requested = merged(command={"timeout": 5}, block={"host_size": 2})
-    config = resolve_method(requested, EntryPoint.LAUNCHER, saved=SavedMethod(saved)).config
+    config = resolve_method(requested, saved=SavedMethod(saved)).config
     assert merge(config) == DecentConfig(**saved, timeout=5, host_size=2)
     assert not caplog.messages
 
@@ -153,13 +148,27 @@ def test_an_integration_can_override_merged_options() -> None:
 
 
 def test_the_command_applies_to_an_optimizer() -> None:
-    environment.export_options('{"period": 3}')
-    config = optimizer_options(config=DecentConfig(period=2, timeout=5), period=4)
+    environment.export_options('{"algorithm": "pd", "period": 3}')
+    config = optimizer_options(config=DecentConfig(algorithm="pd", period=2, timeout=5), period=4)
     assert (config.period, config.timeout) == (3, 5)
 
 
 def test_keywords_may_depend_on_the_command() -> None:
-    assert merged(command={"period": 6}, keywords={"parts": 3}) == DecentConfig(period=6, parts=3)
+    command = {"algorithm": "pd", "period": 6}
+    assert merged(command=command, keywords={"parts": 3}) == DecentConfig(**command, parts=3)
+
+
+@pytest.mark.parametrize(
+    ("command", "block", "message"),
+    [
+        ({"bits": 2}, {"algorithm": "cpd"}, 'with bits=2, got "cpd"'),
+        ({"algorithm": "pd", "period": 3}, {"algorithm": "pd", "parts": 2}, "divides the period (3), got 2"),
+    ],
+)
+def test_any_other_conflict_names_its_sources(command, block, message: str) -> None:
+    with pytest.raises(ConfigError, match=f"in --config .* and {NAMES['block']}") as raised:
+        merged(command=command, block=block)
+    assert message in str(raised.value)
 
 
 @pytest.mark.parametrize("keywords", [{"perod": 4}, {"bits": 5}, {"algorithm": "allreduce", "period": 4}])
@@ -211,7 +220,7 @@ def test_enable_replaces_its_earlier_config(caplog: pytest.LogCaptureFixture) ->
 
 def test_a_variable_that_cannot_be_read_stops_no_configured_run(caplog: pytest.LogCaptureFixture) -> None:
     os.environ[VARIABLE] = "gone.yaml"
-    assert optimizer_options(config={"period": 3}).period == 3
+    assert optimizer_options(algorithm="pd", period=3).period == 3
     assert len(caplog.messages) == 1
     with pytest.raises(ConfigError, match=f"{VARIABLE} must be a readable file"):
         optimizer_options(period=3)
@@ -227,10 +236,10 @@ def test_only_rank_0_warns_and_only_once(rank: int, caplog: pytest.LogCaptureFix
 @pytest.mark.parametrize(
     ("command", "block", "variable"),
     [
-        ({"lossless": True}, {"algorithm": "onebit"}, {"micro_batches": 4, "cache_gb": 3}),
+        ({"algorithm": "allreduce"}, {"algorithm": "onebit"}, {"micro_batches": 4, "cache_gb": 3}),
         ({"algorithm": "onebit"}, {"algorithm": "allreduce"}, {"period": 4}),
         ({"lossless": False}, {"lossless": True}, {"bits": 2}),
-        ({"period": 4}, {"period": 3}, {"period": 4, "parts": 2}),
+        ({"algorithm": "pd", "period": 4}, {"period": 3}, {"algorithm": "pd", "period": 4, "parts": 2}),
     ],
 )
 def test_an_ignored_option_displaces_no_other(
@@ -239,19 +248,6 @@ def test_an_ignored_option_displaces_no_other(
     assert merged(command=command, block=block, variable=variable) == DecentConfig(**variable | command)
     (line,) = caplog.messages
     assert f"from {NAMES['block']}, in favor of --config" in line
-
-
-@pytest.mark.parametrize(
-    ("variable", "config", "algorithm"),
-    [("pd", {"period": 4}, "pd"), ("lossless", {"timeout": 9}, "allreduce"), ("cpd", {"period": 4}, None)],
-)
-def test_a_variable_that_changes_an_implied_algorithm_is_reported(
-    variable: str, config: dict[str, Any], algorithm: str | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    os.environ[VARIABLE] = variable
-    CPDSGDM([torch.nn.Parameter(torch.zeros(2))], config=config)
-    change = f"{VARIABLE}='{variable}' changes the algorithm from 'cpd' to {algorithm!r}"
-    assert [line.partition(". Unset")[0] for line in caplog.messages] == ([change] if algorithm else [])
 
 
 @pytest.mark.parametrize(

@@ -12,18 +12,17 @@ from decent_opt import ConfigError, DecentConfig
 from decent_opt.cli import app
 from decent_opt.config import merge
 from decent_opt.config.layers import Layer, Priority
-from decent_opt.config.method import EntryPoint, SavedMethod, options_to_save, resolve_method
+from decent_opt.config.method import SavedMethod, options_to_save, resolve_method
 
 SPARSE = {"algorithm": "sparse"}
-PRESET = {"algorithm": "blocks", "estimator": "cyclic", "tau": 0.5, "bits": 2, "weight_share": 0.1}
+PRESET = {"algorithm": "sparse", "estimator": "cyclic", "tau": 0.5, "bits": 2, "weight_share": 0.1}
 
 
 @pytest.mark.parametrize("options", [{}, {"tau": 0.33}, {"bits": 4}, {"weight_share": 1}, {"cache_gb": 2}])
 def test_an_option_changes_only_itself(options) -> None:
     config = DecentConfig.load("sparse", **options)
-    assert config.to_dict() == PRESET | options
+    assert {name: getattr(config, name) for name in PRESET | options} == PRESET | options
     assert DecentConfig(**config.to_dict()) == config
-    assert {resolve_method(config, entry_point).name for entry_point in EntryPoint} == {"sparse"}
 
 
 @pytest.mark.parametrize(
@@ -38,7 +37,7 @@ def test_an_option_changes_only_itself(options) -> None:
     ],
 )
 def test_a_bad_value_gets_one_sentence(name: str, value: object) -> None:
-    with pytest.raises(ConfigError, match=f"^{name} must .*, got .*$"):
+    with pytest.raises(ConfigError, match=f"^({name} must|algorithm must .* with {name}=).*, got .*$"):
         DecentConfig(**SPARSE, **{name: value})
 
 
@@ -59,20 +58,25 @@ def test_a_bad_value_gets_one_sentence(name: str, value: object) -> None:
 )
 def test_the_preset_merges_with_other_sources(higher, lower, expected, warns: bool, monkeypatch) -> None:
     warnings = []
-    monkeypatch.setattr(merge, "_warn_on_first_rank", warnings.extend)
+    monkeypatch.setattr(merge, "_warn", warnings.append)
     layers = [Layer(Priority.COMMAND, "higher", higher), Layer(Priority.SCRIPT, "lower", lower)]
-    assert merge.merge_layers(layers, {}).given() == expected
+    assert merge.merge_layers(layers) == DecentConfig(**expected)
     assert bool(warnings) == warns
 
 
 @pytest.mark.parametrize("options", [SPARSE | {"tau": 0.25, "bits": 4}, {"weight_share": 0.2}])
-def test_a_checkpoint_restores_the_options_unless_the_run_names_the_preset(options) -> None:
+def test_a_checkpoint_restores_the_options_unless_the_run_names_another_method(options) -> None:
     config = DecentConfig(**options)
-    saved = SavedMethod(options_to_save(config.given()))
-    resumed = resolve_method(DecentConfig(), EntryPoint.LAUNCHER, saved=saved)
-    assert (resumed.name, resumed.config) == ("sparse", config)
+    saved = SavedMethod(options_to_save(config))
+    resumed = resolve_method(DecentConfig(), saved=saved)
+    assert resumed.config == config
     assert saved.matches(config) and not saved.matches(DecentConfig.load(config, weight_share=0.5))
-    assert resolve_method(DecentConfig(**SPARSE), saved=saved).config.given() == PRESET
+    assert resolve_method(DecentConfig(algorithm="blocks"), saved=saved).config == DecentConfig(algorithm="blocks")
+
+
+def test_the_options_that_0_6_stored_for_sparse_get_its_name() -> None:
+    saved = SavedMethod(PRESET | {"algorithm": "blocks", "tau": 0.25})
+    assert resolve_method(DecentConfig(**SPARSE), saved=saved).config == DecentConfig(**SPARSE, tau=0.25)
 
 
 def test_an_older_pickle_is_not_sparse() -> None:

@@ -31,7 +31,7 @@ INEXACT = "cannot be resumed exactly"
     [
         pytest.param({}, ENGINES, (1, 1), id="default"),
         pytest.param({}, ["zero0", "zero2", "fsdp2full", "ddp!", "zero3!", "fsdp2!"], (2, 2), id="more", marks=long),
-        pytest.param({"algorithm": "cpd", "period": 2}, ["ddp", "zero2", "fsdp2"], (1, 1), id="cpd", marks=long),
+        pytest.param({"algorithm": "cpd-paper", "period": 2}, ["ddp", "zero2", "fsdp2"], (1, 1), id="cpd", marks=long),
         pytest.param({"algorithm": "blocks"}, ["ddp", "zero0"], (1, 1, 1), id="blocks", marks=long),
     ],
 )
@@ -44,7 +44,7 @@ def test_hosts_resume_exactly_in_another_order(tmp_path, config, engines, hosts)
 
 @long
 def test_local_steps_load_the_model_from_their_own_part(tmp_path):
-    jobs = Jobs(tmp_path, ["ddp"], {"algorithm": "cpd", "period": 2})
+    jobs = Jobs(tmp_path, ["ddp"], {"algorithm": "cpd-paper", "period": 2})
     jobs.assert_exact(jobs.resume({"same": lambda job: None}), "ddp-same")
     assert not list(tmp_path.glob("ddp-same/disk1/*/*.safetensors"))
 
@@ -67,7 +67,7 @@ def test_every_rank_names_the_lost_shards(tmp_path):
         pytest.param({"shard_group_size": "host"}, ["zero3", "fsdp2"], [], (2, 2), id="replicas", marks=long),
         pytest.param({"algorithm": "sparse", "warmup_steps": 1}, [], ENGINES, (1, 1, 1), id="sparse", marks=long),
         pytest.param({"algorithm": "blocks"}, [], ["ddp", "zero0"], (1, 1), id="blocks", marks=long),
-        pytest.param({"algorithm": "cpd", "period": 2}, [], ENGINES, (1, 1), id="cpd", marks=long),
+        pytest.param({"algorithm": "cpd-paper", "period": 2}, [], ENGINES, (1, 1), id="cpd", marks=long),
         pytest.param({"algorithm": "pd", "period": 2}, [], ["ddp", "zero0"], (1, 1), id="pd", marks=long),
         pytest.param({"algorithm": "onebit"}, [], ["ddp", "zero2", "fsdp2"], (1, 1), id="onebit", marks=long),
     ],

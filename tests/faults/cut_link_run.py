@@ -41,6 +41,7 @@ def main(folder: str, cut: int) -> None:
     optimizer = Decentralized(
         torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9),
         model=model,
+        algorithm="pd",
         period=2,
         timeout=TIMEOUT,
         topology="ring",

@@ -70,7 +70,9 @@ def test_a_difference_on_one_rank_raises_on_every_rank(ranks: RankPool, backend:
 
 def freeze_later(rank: int, everyone: bool) -> str:
     model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 1))
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=1, timeout=3.0)
+    optimizer = Decentralized(
+        torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="pd", period=1, timeout=3.0
+    )
     sent = []
     try:
         for step in range(3):

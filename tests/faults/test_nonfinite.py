@@ -105,7 +105,7 @@ def test_exact_average_excludes_nonfinite_workers() -> None:
 
 
 SGD = partial(torch.optim.SGD, lr=0.05, momentum=0.9)
-CPD: dict[str, Any] = {"algorithm": "cpd", "gamma": 0.4}
+CPD: dict[str, Any] = {"algorithm": "cpd-paper", "gamma": 0.4}
 VARIANTS: dict[str, dict[str, Any]] = {
     "pd": {},
     "adamw": {"base": partial(torch.optim.AdamW, lr=0.01)},
@@ -227,7 +227,7 @@ def test_all_ranks_stop_when_none_is_finite(options: dict[str, Any]) -> None:
 
 def _step_with_a_line_break_in_a_name(rank: int) -> None:
     model = torch.nn.ParameterDict({"two\nlines": torch.nn.Parameter(torch.ones(4))})
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=1)
+    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="pd", period=1)
     model["two\nlines"].grad = torch.full((4,), float("nan") if rank else 1.0)
     optimizer.step()
     optimizer.close()

@@ -22,7 +22,7 @@ from tests.helpers.combinations import quick
 PLANS, BATCHES_OF_PLANS = 200, 8
 STEPS, LAST_FAULT = 16, 8  # two rounds at least follow the last fault
 SGD, ADAMW = partial(torch.optim.SGD, lr=0.03, momentum=0.9), partial(torch.optim.AdamW, lr=0.01)
-CPD: dict[str, Any] = {"algorithm": "cpd", "gamma": 0.3}
+CPD: dict[str, Any] = {"algorithm": "cpd-paper", "gamma": 0.3}
 VARIANTS: list[dict[str, Any]] = [
     {},
     {"base": ADAMW},

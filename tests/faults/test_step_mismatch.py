@@ -50,7 +50,9 @@ def ring_of_four(rank: int, file: str) -> tuple[int | None, str]:
     """Rank 2 stays away from the third round; rank 0 is no neighbour of it. In the first two all ask each other."""
     store = dist.FileStore(file, -1)
     x = nn.Parameter(torch.zeros(2))
-    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), period=1, topology="ring", timeout=3 if rank % 2 else 9)
+    optimizer = Decentralized(
+        torch.optim.SGD([x], lr=0.1), algorithm="pd", period=1, topology="ring", timeout=3 if rank % 2 else 9
+    )
     try:
         for step in range(4):
             if rank == 2 and step == 2:

@@ -14,7 +14,7 @@ from decent_opt.testing import RankPool, run_ranks, seeded
 
 BATCHES = [5, 11, 0, 8]
 PLAIN = partial(torch.optim.SGD, lr=0.05)  # where a gradient of zero changes nothing
-CPD: dict[str, Any] = {"algorithm": "cpd", "gamma": 0.4}
+CPD: dict[str, Any] = {"algorithm": "cpd-paper", "gamma": 0.4}
 VARIANTS: dict[str, dict[str, Any]] = {
     "pd": {},
     "period 1": {"period": 1},
@@ -99,7 +99,9 @@ def test_processes_match_threads(ranks: RankPool) -> None:
 def overflowing(rank: int) -> Tensor:
     """Rank 1 has no batch left, and no scaler to tell it of the overflow on rank 0."""
     model, scaler = model_of(), torch.amp.GradScaler("cpu", init_scale=8.0)
-    optimizer = Decentralized(PLAIN(model.parameters(), momentum=0.9), model=model, warmup_steps=100)
+    optimizer = Decentralized(
+        PLAIN(model.parameters(), momentum=0.9), model=model, algorithm="onebit", warmup_steps=100
+    )
     with optimizer.join():
         for step in range([6, 2][rank]):
             optimizer.zero_grad()
@@ -120,7 +122,7 @@ def with_a_closure(rank: int, warmup: int) -> tuple[Tensor, int]:
     """LBFGS calls its closure as often as the loss asks for."""
     model = model_of()
     base = torch.optim.LBFGS(model.parameters(), lr=0.1, max_iter=3, line_search_fn="strong_wolfe")
-    optimizer = Decentralized(base, model=model, period=2, warmup_steps=warmup)
+    optimizer = Decentralized(base, model=model, algorithm="pd", period=2, warmup_steps=warmup)
     with optimizer.join():
         for step in range([6, 3, 0][rank]):
 
@@ -147,7 +149,7 @@ def test_optimizers_that_need_a_closure_skip_steps_too(warmup: int) -> None:
 
 def alone(rank: int) -> int:
     model = model_of()
-    optimizer = Decentralized(PLAIN(model.parameters()), period=3)
+    optimizer = Decentralized(PLAIN(model.parameters()), algorithm="pd", period=3)
     with optimizer.join():
         for step in range(4):
             backward(model, rank, step)

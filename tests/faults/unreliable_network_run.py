@@ -21,7 +21,7 @@ dist.init_process_group("gloo", timeout=timedelta(seconds=300))
 model = DistributedDataParallel(torch.nn.Linear(256, 256))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 if entry == "api":
-    optimizer = decent_opt.decentralize(model, optimizer, algorithm="cpd", period=1)
+    optimizer = decent_opt.decentralize(model, optimizer, algorithm="cpd-paper", period=1)
 
 
 def step() -> None:

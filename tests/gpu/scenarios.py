@@ -27,7 +27,7 @@ def ddp_allreduce():
 
 def onebit_sync():
     model = network().cuda()
-    optimizer = Decentralized(torch.optim.AdamW(model.parameters()), waiting_rounds=1)
+    optimizer = Decentralized(torch.optim.AdamW(model.parameters()), algorithm="onebit", waiting_rounds=1)
     train(model, optimizer=optimizer)
     optimizer.close()
 

@@ -23,7 +23,7 @@ def train(rank: int, device: str, pull: float, capturable: bool = False) -> tupl
     parameters = [nn.Parameter(torch.full((SIZE,), 0.01, device=device)) for _ in range(2)]
     lr = torch.tensor(0.01, device=device) if capturable else 0.01
     base = torch.optim.AdamW(parameters, lr, capturable=capturable)
-    optimizer = Decentralized(base, momentum_pull=pull, waiting_rounds=WAITING_ROUNDS)
+    optimizer = Decentralized(base, algorithm="onebit", momentum_pull=pull, waiting_rounds=WAITING_ROUNDS)
     generator = torch.Generator().manual_seed(rank)
     syncs = Counter[str]()
     for step in range(STEPS):

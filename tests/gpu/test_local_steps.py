@@ -19,19 +19,19 @@ from decent_opt.algorithms.onebit import second_moment_sync, whole_moments
 from decent_opt.buckets.bucket import not_finite
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import names
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
+from decent_opt.config.presets import ONEBIT_GOSSIP
 from decent_opt.testing import RankPool, run_ranks
 from tests.gpu.local_training import STEPS, TOLERANCE, let_device_finish, poison_rank_1, train
 from tests.helpers.combinations import quick
 
 pytestmark = pytest.mark.gpu
-SIGN = {"algorithm": "cpd", "compressor": "sign"}
+SIGN = {"algorithm": "cpd-paper", "compressor": "sign"}
 OVERLAP = {"period": 2, "overlap_steps": 1}
 METHODS: dict[str, dict[str, Any]] = {
     "1-bit": {},
     "1-bit, AdamW": {"base": "AdamW", "waiting_rounds": 1},
-    "neighbors": {**DEFAULT_EXCHANGE},
-    "neighbors, AdamW": {"base": "AdamW", **DEFAULT_EXCHANGE},
+    "neighbors": {**ONEBIT_GOSSIP},
+    "neighbors, AdamW": {"base": "AdamW", **ONEBIT_GOSSIP},
     "dense": {"period": 2},
     "overlap": OVERLAP,
     "overlap, AdamW": {"base": "AdamW", **OVERLAP},
@@ -43,7 +43,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "LocalAdamW": {"base": "LocalAdamW", "period": 2, "warmup_steps": 2, "second_moment": "trend"},
     "fresh": {"period": 2, "order": "fresh", **SIGN},
     "auto": {"period": 1, "gamma": "auto", **SIGN},
-    **{name: {"period": 2, "algorithm": "cpd", "compressor": name} for name in names()},
+    **{name: {"period": 2, "algorithm": "cpd-paper", "compressor": name} for name in names()},
 }
 
 
@@ -94,9 +94,9 @@ def test_onebit_variants_have_no_race(ranks: RankPool, workers: int, triton: boo
 
 # The options, the host synchronizations per round, and the launches that each bucket adds to a round.
 BUDGETS: dict[str, tuple[dict[str, Any], int, int]] = {
-    "neighbors": ({**DEFAULT_EXCHANGE}, 0, 60),
-    "neighbors, buffers": ({**DEFAULT_EXCHANGE, "buffers": "average"}, 0, 60),
-    "neighbors, 16 bits": ({**DEFAULT_EXCHANGE, "dtype": torch.bfloat16}, 0, 60),
+    "neighbors": ({**ONEBIT_GOSSIP}, 0, 60),
+    "neighbors, buffers": ({**ONEBIT_GOSSIP, "buffers": "average"}, 0, 60),
+    "neighbors, 16 bits": ({**ONEBIT_GOSSIP, "dtype": torch.bfloat16}, 0, 60),
     "auto": ({"period": 1, "gamma": "auto", "steps": 11, **SIGN}, 0, 60),
     "capturable": ({"base": "capturable AdamW", "period": 1, "averaged_moment": True, **SIGN}, 0, 60),
     # Reducers also decode and encode, and with Adam they send second moments.

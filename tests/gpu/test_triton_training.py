@@ -26,7 +26,7 @@ from decent_opt.algorithms.onebit import rare_rows
 from decent_opt.cli.doctor import sharded_runs, training_runs
 from decent_opt.compression import lossless
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.native import gpu
 from decent_opt.state.optimizer_state import COPY
 from decent_opt.state.param_groups import RARE_ROWS
@@ -97,7 +97,7 @@ def train(rank: int, case: Case, device: str) -> Result:
         is_capturable = (case.optimizer, device) == ("capturable", "cuda")
         lr = torch.tensor(LR, device=device) if is_capturable else LR
         base = (SkippingAdamW if case.optimizer == "skipping" else torch.optim.AdamW)([x], lr, capturable=is_capturable)
-        options = DEFAULT_EXCHANGE_WITH_ADAM | options
+        options = ONEBIT_ADAM | options
     optimizer = Decentralized(base, **(case.options if "algorithm" in case.options else options))
     for step, x.grad in enumerate(gradients):
         counts_syncs = (case.optimizer, device) == ("capturable", "cuda") and step >= options["waiting_rounds"]
@@ -157,7 +157,7 @@ def train_with_torch(rank: int, case: Case, needed: set[str]) -> Result:
 
 ADAM = {"signs", "pack", "add", "correct", "logs_encode", "logs_mean", "average_squares"}
 INT8 = {"uniform", "measure", "encode", "add"}
-CPD = {"algorithm": "cpd", "period": 2}
+CPD = {"algorithm": "cpd-paper", "period": 2}
 CASES: dict[str, tuple[Case, set[str]]] = {
     "zeros": (Case("clipping"), {*ADAM, "add_squares", "products", "reduce_signs"}),
     # The search for rare rows in round 2 synchronizes once.

@@ -106,7 +106,7 @@ def start_and_consensus(rank: int) -> tuple[bool, float, float, bool, float]:
             parameter.add_(rank)  # each starts elsewhere
     model.register_buffer("statistics", torch.tensor([float(rank)]))
     model.register_buffer("count", torch.tensor(rank))
-    optimizer = decent_opt.decentralize(model, sgd(model), period=2, topology="ring")
+    optimizer = decent_opt.decentralize(model, sgd(model), algorithm="pd", period=2, topology="ring")
     same_start = torch.equal(flat(model), flat(net())) and int(model.count) == 0
     train(model, optimizer, rank, range(3))
     mean = hvd.allreduce(flat(model), name="mean")
@@ -155,7 +155,7 @@ def beside_torch_distributed(rank: int, n: int, port: int) -> tuple[torch.Tensor
     dist.init_process_group("gloo", store=store, rank=rank, world_size=n)
     try:
         model, sums = net(), []
-        optimizer = decentralize(model, sgd(model), period=2, topology="ring", overlap_steps=1)
+        optimizer = decentralize(model, sgd(model), algorithm="pd", period=2, topology="ring", overlap_steps=1)
         for step in range(6):
             number = torch.tensor([float(rank + step)])
             work = dist.all_reduce(number, async_op=True)
@@ -172,7 +172,7 @@ def beside_torch_distributed(rank: int, n: int, port: int) -> tuple[torch.Tensor
 
 def without_torch_distributed(rank: int) -> torch.Tensor:
     model = net()
-    optimizer = decentralize(model, sgd(model), period=2, topology="ring", overlap_steps=1)
+    optimizer = decentralize(model, sgd(model), algorithm="pd", period=2, topology="ring", overlap_steps=1)
     train(model, optimizer, rank, range(6))
     optimizer.close()
     return flat(model)
@@ -193,7 +193,7 @@ def in_process_sets(rank: int) -> tuple[torch.Tensor, str]:
     try:
         model, refused = net(), ""
         try:
-            optimizer = decentralize(model, sgd(model), period=2, topology="ring", process_set=members)
+            optimizer = decentralize(model, sgd(model), algorithm="pd", period=2, topology="ring", process_set=members)
         except ConfigError as error:
             refused = str(error)
         else:
@@ -282,14 +282,14 @@ def refusals(rank: int) -> list[str]:
         return decentralize(model, hvd.DistributedOptimizer(sgd(model), model.named_parameters()))
 
     def differently() -> object:
-        return decentralize(model, sgd(model), period=2 + rank)
+        return decentralize(model, sgd(model), algorithm="pd", period=2 + rank)
 
     def going_on() -> object:
-        return decentralize(model, sgd(model), on_peer_loss="continue")
+        return decentralize(model, sgd(model), algorithm="onebit", on_peer_loss="continue")
 
     def twice() -> object:
         group: Any = "a group"
-        return Decentralized(sgd(model), transport=HorovodTransport(), process_group=group)
+        return Decentralized(sgd(model), transport=HorovodTransport(), process_group=group, algorithm="onebit")
 
     messages = []
     for call in (without_transport, on_horovods_optimizer, differently, going_on, twice):
@@ -317,7 +317,7 @@ def test_errors_reach_all_ranks(worlds: Worlds) -> None:
 
 def alone(rank: int) -> bool:
     model, plain = net(), net()
-    train(model, decentralize(model, sgd(model), period=1), rank, range(5))
+    train(model, decentralize(model, sgd(model), algorithm="pd", period=1), rank, range(5))
     train(plain, sgd(plain), rank, range(5))
     return torch.equal(flat(model), flat(plain))
 

@@ -22,13 +22,13 @@ from torch.distributed.device_mesh import init_device_mesh
 from decent_opt._patching import revert_patches
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.attachment import attach
+from decent_opt.config.merge import merge
 from decent_opt.integrations._internal.ddp.script_hooks import install_hook
 from decent_opt.integrations._internal.deepspeed.sharded.adapter import ZeROAdapter
 from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from decent_opt.integrations._internal.launcher.install import apply_patches, is_installed
 from decent_opt.integrations._internal.launcher.messages import announce
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations.ddp_quantized import QuantizedState
 from tests.helpers.megatron_import import import_megatron
 from tests.helpers.reports import fresh_reports
@@ -404,7 +404,7 @@ class Toy(Driver):
     def build(self, model):
         engine = ToyEngine(model, LR)
         if is_installed():  # For a real engine, its row in the launcher's table does this.
-            announce(attach(ToyAdapter(engine), launcher_options()), "Model")
+            announce(attach(ToyAdapter(engine), merge()), "Model")
         return engine, engine.optimizer
 
     def attach(self, config):

@@ -265,7 +265,7 @@ def resumed(rank, folder, wrap):
         optimizer.close()
     saved.close()
 
-    saved_model, several = start_two(algorithm="cpd", period=2)
+    saved_model, several = start_two(algorithm="cpd-paper", period=2)
     train_all(saved_model, several, rank, range(3))
     states = copy.deepcopy([one.state_dict() for one in (saved_model, *several)])
     train_all(saved_model, several, rank, range(3, 6))
@@ -293,7 +293,7 @@ def resumed_all_reduce(rank, folder):
     checkpoint.save(folder, model=saved_model, optimizer=saved)
     train(saved_model, saved, rank, range(3, 6))
     model = net()
-    optimizer = Decentralized(optim.RMSprop(model.parameters(), 0.01), model=model)
+    optimizer = Decentralized(optim.RMSprop(model.parameters(), 0.01), model=model, algorithm="onebit")
     checkpoint.load(folder, model=model, optimizer=optimizer)
     train(model, optimizer, rank, range(3, 6))
     assert torch.equal(flat(model), flat(saved_model))

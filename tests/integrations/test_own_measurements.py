@@ -14,9 +14,9 @@ from torch import nn
 
 from decent_opt.collectives.attachment import attachment_of
 from decent_opt.communication import bandwidth_test
+from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.launcher import comparison, decision
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import each_once, quick
 from tests.integrations import engine_scripts as scripts
@@ -386,9 +386,9 @@ def test_the_trainer_and_accelerate_step_aside_and_compare(own_ranks, script, tm
 
 def resumed_with_two_bits(rank):
     with network(90e9), launched(Zero(stage=3)) as (run, _), sent_messages() as sizes:
-        run.model.decent.configure(resolve_method(launcher_options()))
+        run.model.decent.configure(resolve_method(merge()))
         assert not attachment_of(run.model).is_active
-        run.model.decent.configure(resolve_method(launcher_options({"bits": 2})))
+        run.model.decent.configure(resolve_method(merge({"bits": 2})))
         play(run, "l ")
     assert sizes
 

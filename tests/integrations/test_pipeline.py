@@ -35,7 +35,9 @@ def train_stage(rank: int) -> list[Tensor]:
     group, _ = dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])
     module, path = stages()[stage], []
     sgd = torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.9)
-    optimizer = decentralize(module, sgd, process_group=group, period=2, topology="complete", timeout=60)
+    optimizer = decentralize(
+        module, sgd, process_group=group, algorithm="pd", period=2, topology="complete", timeout=60
+    )
     for step in range(STEPS):
         x = batch(replica, step)
         if stage == 0:
@@ -61,7 +63,7 @@ def train_stage(rank: int) -> list[Tensor]:
 def train_whole(rank: int) -> list[list[Tensor]]:
     first, last = stages()
     sgd = torch.optim.SGD([*first.parameters(), *last.parameters()], lr=0.1, momentum=0.9)
-    optimizer, path = Decentralized(sgd, period=2, topology="complete"), []
+    optimizer, path = Decentralized(sgd, algorithm="pd", period=2, topology="complete"), []
     for step in range(STEPS):
         x = batch(rank, step)
         optimizer.zero_grad()

@@ -31,11 +31,11 @@ def limits(rank: int, folder: str) -> tuple[float | None, dict[str, float]]:
     made = {
         "DDP": decentralize(ddp, sgd(ddp)),
         "DDP, one of ours": decentralize(ddp, PDSGDM(ddp.parameters(), lr=0.1)),
-        "DDP, a hook": GossipState(sgd(ddp), ddp=ddp),
+        "DDP, a hook": GossipState(sgd(ddp), ddp=ddp, algorithm="onebit"),
         "asked for": decentralize(ddp, sgd(ddp), timeout=77),
         "asked for, in a config": decentralize(ddp, PDSGDM(ddp.parameters(), lr=0.1, config={"timeout": 300})),
-        "goes on without a peer": decentralize(ddp, sgd(ddp), on_peer_loss="continue"),
-        "no framework": Decentralized(sgd(net())),
+        "goes on without a peer": decentralize(ddp, sgd(ddp), algorithm="onebit", on_peer_loss="continue"),
+        "no framework": Decentralized(sgd(net()), algorithm="onebit"),
     }
     with launched():
         model = net()

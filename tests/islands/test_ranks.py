@@ -26,7 +26,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
         model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
     ddp = DistributedDataParallel(model)
     base = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    optimizer = decentralize(ddp, base, meet=address, timeout=TIMEOUT, period=2, averaged_moment=True)
+    optimizer = decentralize(ddp, base, meet=address, algorithm="pd", timeout=TIMEOUT, period=2, averaged_moment=True)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, DECAY)
     hand_over(optimizer, scheduler=scheduler)
     began, seen = optimizer.decent_step, shard(optimizer)
@@ -103,7 +103,7 @@ def told_to_leave(rank: int, address: str, handled: bool) -> tuple[list[str], tu
     signal.signal(signal.SIGTERM, (lambda *_: events.append("handled")) if handled else signal.SIG_DFL)
     model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
     base = torch.optim.AdamW(model.parameters())
-    optimizer = decentralize(model, base, meet=address, timeout=TIMEOUT, period=2)
+    optimizer = decentralize(model, base, meet=address, algorithm="pd", timeout=TIMEOUT, period=2)
     assert shard(optimizer) == (1, 2)
 
     def tell(*_: object) -> None:

@@ -27,7 +27,7 @@ CONFIGURATIONS = {
     "signs": {},
     "parameters": {"period": 4},
     "overlap and outer momentum": {"period": 2, "overlap_steps": 1, "outer_momentum": 0.3},
-    "signs by parts": {"algorithm": "cpd", "period": 4, "parts": 2},
+    "signs by parts": {"algorithm": "cpd-paper", "period": 4, "parts": 2},
     "shared moments": {"period": 2, "momentum_sync": "average"},
     "auto": {"period": "auto"},
     "LocalAdamW": {"period": 2, "local": True, "second_moment": "local"},

@@ -132,7 +132,7 @@ def test_mismatched_island_is_rejected() -> None:
     refuse(address, "period must be the same on all islands, got 4 in the run and 2 on this island", period=2)
     model = nn.Linear(8, 1)
     with pytest.raises(ConfigError, match=r"base optimizer must be .*, got AdamW in the run and SGD on this island"):
-        decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=4, meet=address)
+        decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm="pd", period=4, meet=address)
     steps = workers[0].steps
     wait_until(lambda: workers[0].steps > steps + 5, workers)
     workers[0].last_step = 0

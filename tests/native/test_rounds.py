@@ -149,7 +149,7 @@ def trained(rank: int, options: dict[str, Any], sick: bool) -> list[Tensor]:
     return found
 
 
-CPD = {"algorithm": "cpd", "compressor": "sign", "gamma": 0.4}
+CPD = {"algorithm": "cpd-paper", "compressor": "sign", "gamma": 0.4}
 
 
 @pytest.mark.parametrize(

@@ -147,7 +147,7 @@ def test_closures(make: Make) -> None:
 
 def test_lbfgs_takes_its_closure() -> None:
     model = model_of()
-    optimizer = Decentralized(torch.optim.LBFGS(model.parameters(), max_iter=4))
+    optimizer = Decentralized(torch.optim.LBFGS(model.parameters(), max_iter=4), algorithm="onebit")
 
     def closure() -> Tensor:
         optimizer.zero_grad()
@@ -374,4 +374,4 @@ def test_non_optimizer_raises() -> None:
     ):
         Decentralized(PDSGDM(model.parameters()))
     with pytest.raises(ConfigError, match="got int"):
-        Decentralized(3)  # type: ignore[arg-type]
+        Decentralized(3, algorithm="onebit")  # type: ignore[arg-type]

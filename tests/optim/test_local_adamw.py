@@ -83,7 +83,7 @@ def test_invalid_arguments_raise() -> None:
         (None, {}, 0.5),
         (None, {"algorithm": "cpd"}, 0.0),
         ({"algorithm": "cpd"}, {}, 0.0),
-        ({"algorithm": "cpd", "outer_momentum": 0.3}, {}, 0.3),
+        ({"algorithm": "cpd-paper", "outer_momentum": 0.3}, {}, 0.3),
         ({"outer_momentum": 0.0}, {}, 0.0),
         ({"algorithm": "cpd"}, {"algorithm": "pd"}, 0.5),
     ],

@@ -63,7 +63,10 @@ def stopped_and_resumed(rank: int) -> tuple[Tensor, Tensor]:
         model = model_of()
         matrices, rest = split(model)
         muon, adamw = decentralize(
-            model, [torch.optim.Muon(matrices, lr=0.02), torch.optim.AdamW(rest, lr=0.05)], period=3, algorithm="cpd"
+            model,
+            [torch.optim.Muon(matrices, lr=0.02), torch.optim.AdamW(rest, lr=0.05)],
+            period=3,
+            algorithm="cpd-paper",
         )
         if resumes:
             model.load_state_dict(saved[0])
@@ -89,7 +92,7 @@ def test_incompatible_optimizers_raise() -> None:
     matrices, rest = split(model)
     with pytest.raises(ConfigError, match="an empty list"):
         decentralize(model, [])
-    wrapped = Decentralized(torch.optim.SGD(matrices, lr=0.1))
+    wrapped = Decentralized(torch.optim.SGD(matrices, lr=0.1), algorithm="onebit")
     with pytest.raises(ConfigError, match="in a list must be a plain torch optimizer, got Decentralized"):
         decentralize(model, [wrapped, torch.optim.SGD(rest, lr=0.1)])
 
@@ -105,7 +108,9 @@ def uneven(rank: int, which: int) -> tuple[int, Tensor]:
     """Worker 1 has fewer batches; the warm-up is longer than its data."""
     model = model_of()
     groups = split(model)
-    optimizers = decentralize(model, [torch.optim.SGD(g, lr=0.1) for g in groups], period=2, warmup_steps=4)
+    optimizers = decentralize(
+        model, [torch.optim.SGD(g, lr=0.1) for g in groups], algorithm="pd", period=2, warmup_steps=4
+    )
     with optimizers[which].join():
         for step in range(6 - 4 * rank):
             gradients(model, rank, step)

@@ -181,7 +181,10 @@ def test_outer_momentum_does_not_undo_a_consensus() -> None:
 def line_search(rank: int) -> int:
     model = model_of()
     optimizer = Decentralized(
-        torch.optim.LBFGS(model.parameters(), max_iter=6, line_search_fn="strong_wolfe"), warmup_steps=3, period=1
+        torch.optim.LBFGS(model.parameters(), max_iter=6, line_search_fn="strong_wolfe"),
+        algorithm="pd",
+        warmup_steps=3,
+        period=1,
     )
     for step in range(4):
         batch = torch.randn(7, 6, generator=torch.Generator().manual_seed(100 * rank + step))
@@ -273,7 +276,7 @@ def test_rank_outside_of_group_is_rejected(ranks: RankPool) -> None:
 def hook_loads(rank: int) -> tuple[int, torch.dtype]:
     model = model_of().to(torch.bfloat16)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    GossipState(optimizer, period=2, outer_momentum=0.5)
+    GossipState(optimizer, algorithm="pd", period=2, outer_momentum=0.5)
     for _ in range(4):
         model(torch.ones(2, 6, dtype=torch.bfloat16)).sum().backward()
         optimizer.step()
@@ -303,7 +306,7 @@ class Rateless(torch.optim.Optimizer):
 
 def test_an_optimizer_without_learning_rate() -> None:
     model = model_of()
-    optimizer = Decentralized(Rateless(model.parameters()))
+    optimizer = Decentralized(Rateless(model.parameters()), algorithm="onebit")
     train(model, optimizer, 0, range(2))
     assert optimizer.decent_step == 2
 

@@ -78,7 +78,7 @@ def learnt(toy: dict[str, str], folder: Path) -> dict[str, Any]:
     ("gossip", "workers", "name"),
     [
         pytest.param(GOSSIP, 4, "PD, ring, p=4", marks=pytest.mark.long),  # test_seq2seq.py has it as well
-        ({**GOSSIP, "algorithm": "cpd", "compressor": "sign"}, 2, "CPD sign, ring, p=4"),
+        ({**GOSSIP, "algorithm": "cpd-paper", "compressor": "sign"}, 2, "CPD sign, ring, p=4"),
         pytest.param(None, 2, "DDP all-reduce", marks=pytest.mark.long),  # test_text_classification.py has it as well
     ],
 )

@@ -15,7 +15,7 @@ from decent_opt.recipes.support.methods import method_flag, options_of
 
 RING = {"period": 8, "topology": "ring"}
 PD = {"algorithm": "pd", **RING}
-SIGNS = {"algorithm": "cpd", "compressor": "sign", "order": "fresh", **RING}
+SIGNS = {"algorithm": "cpd-paper", "compressor": "sign", "order": "fresh", **RING}
 
 
 @pytest.mark.parametrize("recipe", [causal_lm, text_classification, image_classification, fsdp_lm])

@@ -72,7 +72,7 @@ def learnt(folder: Path) -> dict[str, Any]:
         (GOSSIP, 4, "PD, ring, p=4"),
         # Also with the Trainer, and quicker: test_lora.py.
         pytest.param(
-            {**GOSSIP, "algorithm": "cpd", "compressor": "sign"}, 2, "CPD sign, ring, p=4", marks=pytest.mark.long
+            {**GOSSIP, "algorithm": "cpd-paper", "compressor": "sign"}, 2, "CPD sign, ring, p=4", marks=pytest.mark.long
         ),
         pytest.param(None, 2, "DDP all-reduce", marks=pytest.mark.long),
     ],

@@ -13,7 +13,7 @@ from torch import Tensor
 from decent_opt import CPDSGDM, Decentralized
 from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
 from decent_opt.compression import PHILOX, Key, Layout, make_compressor
-from decent_opt.config.default_exchange import WAITING_ROUNDS
+from decent_opt.config.presets import WAITING_ROUNDS
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 from tests.reference.compressed_runs import Diagonal, worst
@@ -35,7 +35,9 @@ def train(rank: int, n: int, steps: int, dtype: torch.dtype, options: dict[str, 
     task = problem(n)
     parameters = [torch.nn.Parameter(torch.ones(SIZE, dtype=dtype)) for _ in range(n)]
     if "averaged_moment" in options:
-        optimizer = Decentralized(torch.optim.AdamW(parameters, lr=0.01), algorithm="cpd", topology="common", **options)
+        optimizer = Decentralized(
+            torch.optim.AdamW(parameters, lr=0.01), algorithm="cpd-paper", topology="common", **options
+        )
     else:
         optimizer = CPDSGDM(parameters, lr=0.05, momentum=0.9, topology="common", **options)
     rows = []
@@ -215,7 +217,7 @@ class Scenario:
 def train_with_defaults(rank: int, scenario: Scenario) -> dict[str, Tensor]:
     """Return one worker's state after every step, each entry of shape (steps, d)."""
     parameters = [torch.nn.Parameter(piece.clone()) for piece in scenario.start().split(BUCKET)]
-    optimizer = Decentralized(torch.optim.AdamW(parameters, betas=scenario.betas))
+    optimizer = Decentralized(torch.optim.AdamW(parameters, betas=scenario.betas), algorithm="onebit")
     history = []
     for step in range(1, scenario.steps + 1):
         gradient = scenario.gradient(rank, torch.cat(parameters).detach(), step)

@@ -386,7 +386,8 @@ def trainer(stored: Stored) -> list[float]:
     with launched():
         arguments = DecentTrainingArguments(
             output_dir=str(stored.scratch), max_steps=STEPS + MORE, save_steps=STEPS, per_device_train_batch_size=2,
-            use_cpu=True, report_to=[], disable_tqdm=True, decent_opt='{"period": 4}', remove_unused_columns=False,
+            use_cpu=True, report_to=[], disable_tqdm=True, decent_opt='{"algorithm": "pd", "period": 4}',
+            remove_unused_columns=False,
             learning_rate=0.01, dataloader_pin_memory=False,
         )  # fmt: skip
         run = DecentTrainer(model=Answers(), args=arguments, train_dataset=Pairs())
@@ -440,7 +441,7 @@ def accelerate(stored: Stored) -> list[float]:
 
     with launched():
         accelerator, model = Accelerator(), net()
-        model, optimizer = prepare(accelerator, model, sgd(model), config={"period": 4})
+        model, optimizer = prepare(accelerator, model, sgd(model), config={"algorithm": "pd", "period": 4})
         if stored.writes:
             train(model, optimizer, stored.rank, STEPS)
             accelerator.save_state(str(stored.folder))
@@ -462,7 +463,7 @@ def deepspeed(stage: int) -> Callable[[Stored], Any]:
             "gradient_clipping": 0.0,  # the default: none in DeepSpeed 0.19.0, 1.0 in 0.19.8
             "zero_optimization": {"stage": stage},
             "zero_allow_untested_optimizer": True,
-            "decent_opt": {"period": 4, "shard_group_size": 2 if stage else None},
+            "decent_opt": {"algorithm": "pd", "period": 4, "shard_group_size": 2 if stage else None},
         }
         engine = initialize(model=model, optimizer=sgd(model), config=config)[0]
         for step in range(0 if stored.writes else STEPS, STEPS + MORE):
@@ -489,7 +490,7 @@ def fsdp(stored: Stored) -> list[float]:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
     model = net()
     fully_shard(model, mesh=mesh["shard"])
-    optimizer = decentralize(model, sgd(model), mesh=mesh, period=4)
+    optimizer = decentralize(model, sgd(model), mesh=mesh, algorithm="pd", period=4)
     if stored.writes:
         train(model, optimizer, stored.rank, STEPS)
         checkpoint.save(stored.folder, model=model, optimizer=optimizer)
@@ -704,7 +705,7 @@ def launcher_fsdp(stored: Stored, **options: Any) -> list[float]:
 
 RUNS: dict[str, Callable[[Stored], Any]] = {
     "no_option": no_option,
-    "overlap": around_adamw(period=4, overlap_steps=3),
+    "overlap": around_adamw(algorithm="pd", period=4, overlap_steps=3),
     "outer_momentum": around_adamw(period=4, outer_momentum=0.5, warmup_steps=3),
     "sign_in_flight": around_adamw(period=4, algorithm="cpd", compressor="sign"),
     "int8_fresh": around_adamw(period=4, algorithm="cpd", compressor="int8", order="fresh"),
@@ -748,7 +749,7 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "sparse": saved_options(sgd, algorithm="sparse"),
     "pickled_sparse_hook": lambda stored: pickled_quantized_hook(stored, algorithm="sparse"),
     "launcher_zero3_sparse": launcher_zero(stage=3, algorithm="sparse"),
-    "launcher_fsdp_cpd": lambda stored: launcher_fsdp(stored, algorithm="cpd", period=4),
+    "launcher_fsdp_cpd": lambda stored: launcher_fsdp(stored, algorithm="cpd-paper", period=4),
     "lost_host": lost_host(algorithm="allreduce"),
     "lost_host_cpd": lost_host(algorithm="cpd", period=4),
     "lost_host_zero2": lost_host(zero_stage=2, algorithm="allreduce", host_size=1),

@@ -124,7 +124,7 @@ def two_hosts(rank: int, inside: list[LoopbackWorld], across: list[LoopbackWorld
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     rounds = Worker(
         optimizer,
-        DecentConfig(period=1),
+        DecentConfig(algorithm="pd", period=1),
         LoopbackTransport(across[place], host),
         Monitor(),
         model=model,
@@ -154,7 +154,13 @@ def misnamed(rank: int, sync_init: bool) -> str:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     pattern = "*.codes" if rank else "running_*"
     with pytest.raises(ConfigError) as caught:
-        Decentralized(optimizer, model=model, sync_init=sync_init, buffers={pattern: "local", "code": "broadcast"})
+        Decentralized(
+            optimizer,
+            model=model,
+            algorithm="onebit",
+            sync_init=sync_init,
+            buffers={pattern: "local", "code": "broadcast"},
+        )
     return str(caught.value)
 
 

@@ -79,7 +79,9 @@ def test_codebooks_are_averaged_and_constants_left_alone(
 
 def with_a_value_that_is_not_finite(rank: int) -> Tensor:
     model = nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2))
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=2, topology="complete")
+    optimizer = Decentralized(
+        torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="pd", period=2, topology="complete"
+    )
     steps(model, optimizer, rank, 3)
     if rank == 1:
         model[1].running_var[0] = torch.nan
@@ -127,7 +129,9 @@ def copied_together(rank: int, copied: Callable[[Any], Any], later: int) -> tupl
     """The key encoder has parted before the copy, which trains on for `later` steps."""
     with seeded(0):
         model: Any = nn.ModuleDict({"query": nn.Linear(4, 2), "key": nn.Linear(4, 2), "norm": nn.BatchNorm1d(2)})
-    optimizer = Decentralized(torch.optim.SGD(model["query"].parameters(), lr=0.1), model=model, period=9)
+    optimizer = Decentralized(
+        torch.optim.SGD(model["query"].parameters(), lr=0.1), model=model, algorithm="pd", period=9
+    )
     for step in range(3 + later):
         if step == 3:
             model, optimizer = copied((model, optimizer))
@@ -170,7 +174,7 @@ def test_other_optimizers_parameters_are_mixed_in_blocking_rounds() -> None:
 
 
 # With a round at every step the first one comes before the head has changed.
-@pytest.mark.parametrize("options", [*ROUNDS[1:], {"algorithm": "cpd", "period": 1}])
+@pytest.mark.parametrize("options", [*ROUNDS[1:], {"algorithm": "cpd-paper", "period": 1}])
 def test_other_optimizers_parameters_raise_in_overlapped_rounds(options: dict[str, Any]) -> None:
     for _, error in run_ranks(stepped_by_another, 2, "loopback", (options,)):
         assert "['1.weight', '1.bias']" in error
@@ -206,7 +210,7 @@ def two_with_rounds_of_their_own(rank: int) -> tuple[int, int]:
     with seeded(0):
         model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
     both = [
-        Decentralized(torch.optim.SGD(part.parameters(), lr=0.1), model=model, period=2, algorithm="cpd")
+        Decentralized(torch.optim.SGD(part.parameters(), lr=0.1), model=model, period=2, algorithm="cpd-paper")
         for part in model
     ]
     for _ in range(4):
@@ -237,7 +241,9 @@ class Queue(nn.Module):
 def in_other_places(rank: int, buffers: str) -> list[Tensor]:
     with seeded(0):
         model = Queue()
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=9, buffers=buffers)
+    optimizer = Decentralized(
+        torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="pd", period=9, buffers=buffers
+    )
     steps(model, optimizer, rank, 3)
     optimizer.consensus_()
     return [model.queue, model.signs]
@@ -253,7 +259,9 @@ def test_permuted_values_count_as_change(buffers: str) -> None:
 
 def after_a_consensus(rank: int) -> Tensor:
     model = nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2))
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=1, topology="complete")
+    optimizer = Decentralized(
+        torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="pd", period=1, topology="complete"
+    )
     steps(model, optimizer, rank, 5)
     for _ in range(2):
         optimizer.consensus_()  # all are equal when they look the second time
@@ -270,7 +278,9 @@ def frozen_in_the_optimizer(rank: int) -> Tensor:
     """As BYOL is often written: the optimizer holds all parameters, the teacher's among them."""
     with seeded(0):
         model = nn.ModuleDict({"student": nn.Linear(4, 2), "teacher": nn.Linear(4, 2).requires_grad_(False)})
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=3, topology="complete")
+    optimizer = Decentralized(
+        torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="pd", period=3, topology="complete"
+    )
     for _ in range(4):
         steps(model["student"], optimizer, rank, 1)
         with torch.no_grad():
@@ -289,7 +299,7 @@ def views_of_a_flat_parameter(rank: int) -> int:
     flat = nn.Parameter(torch.cat([p.detach().reshape(-1) for p in layer.parameters()]))
     for parameter, part in zip(layer.parameters(), flat.detach().split([8, 2]), strict=True):
         parameter.data = part.view(parameter.shape)
-    optimizer = Decentralized(torch.optim.SGD([flat], lr=0.1), model=layer, period=1, algorithm="cpd")
+    optimizer = Decentralized(torch.optim.SGD([flat], lr=0.1), model=layer, period=1, algorithm="cpd-paper")
     for step in range(3):
         layer(torch.randn(3, 4, generator=torch.Generator().manual_seed(rank + step))).square().mean().backward()
         flat.grad = torch.cat([p.grad.reshape(-1) for p in layer.parameters() if p.grad is not None])
@@ -315,7 +325,7 @@ class Personal(nn.Module):
 def with_caches_of_their_own(rank: int) -> tuple[int, Tensor]:
     model = Personal(3 + rank)
     del model.users
-    optimizer = Decentralized(torch.optim.SGD(model.layer.parameters(), lr=0.1), model=model, period=2)
+    optimizer = Decentralized(torch.optim.SGD(model.layer.parameters(), lr=0.1), model=model, algorithm="pd", period=2)
     steps(model.layer, optimizer, rank, 2)
     optimizer.consensus_()
     return len(model.seen), model.table
@@ -331,7 +341,7 @@ def test_a_buffer_may_have_another_shape_on_each_worker(caplog: pytest.LogCaptur
 def with_parameters_of_their_own(rank: int) -> str:
     model = Personal(3 + rank)
     with pytest.raises(ConfigError) as error:
-        Decentralized(torch.optim.SGD(model.layer.parameters(), lr=0.1), model=model)
+        Decentralized(torch.optim.SGD(model.layer.parameters(), lr=0.1), model=model, algorithm="onebit")
     return str(error.value)
 
 

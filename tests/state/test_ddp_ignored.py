@@ -66,7 +66,7 @@ def trained(rank: int, options: dict[str, Any]) -> tuple[list[bool], Tensor]:
     [
         {},
         {"period": 2, "momentum_sync": "average", "buffers": "average"},
-        {"algorithm": "cpd", "warmup_steps": 2, "buffers": "broadcast"},
+        {"algorithm": "cpd-paper", "warmup_steps": 2, "buffers": "broadcast"},
         {"period": 1, "overlap_steps": 1, "global_every": 2},
     ],
 )
@@ -78,7 +78,7 @@ def test_ignored_expert_trains_independently(options: dict[str, Any]) -> None:
 
 def with_another_optimizer_for_the_expert(rank: int) -> bool:
     model = Mixture(rank)
-    optimizer = Decentralized(torch.optim.SGD(model.dense.parameters(), lr=0.1), model=model, period=1)
+    optimizer = Decentralized(torch.optim.SGD(model.dense.parameters(), lr=0.1), model=model, algorithm="pd", period=1)
     plain, before = torch.optim.SGD(model.expert.parameters(), lr=0.0), own_values(model)
     for _ in range(3):
         model.eval()(torch.ones(2, 4)).sum().backward()
@@ -104,12 +104,12 @@ def test_experts_are_not_averaged_for_another_number_of_workers(tmp_path: Path) 
 
 def of_experts_alone(rank: int) -> None:
     model = Mixture(rank)
-    Decentralized(torch.optim.SGD(model.expert.parameters(), lr=0.1), model=model)
+    Decentralized(torch.optim.SGD(model.expert.parameters(), lr=0.1), model=model, algorithm="onebit")
 
 
 def without_parameters(rank: int) -> None:
     parameters = [nn.Parameter(torch.ones(2))] if rank else []
-    Decentralized(torch.optim.SGD([{"params": []}, {"params": parameters}], lr=0.1))
+    Decentralized(torch.optim.SGD([{"params": []}, {"params": parameters}], lr=0.1), algorithm="onebit")
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,9 @@ def test_nothing_to_mix_is_an_error_on_every_rank(work: Any, reason: str) -> Non
 def with_an_empty_first_group(rank: int) -> Tensor:
     model = nn.Linear(4, 1, bias=False)
     biases, matrices = ([p for p in model.parameters() if (p.ndim > 1) == wanted] for wanted in (False, True))
-    optimizer = Decentralized(torch.optim.AdamW([{"params": biases, "weight_decay": 0.0}, {"params": matrices}]))
+    optimizer = Decentralized(
+        torch.optim.AdamW([{"params": biases, "weight_decay": 0.0}, {"params": matrices}]), algorithm="onebit"
+    )
     for _ in range(3):
         model(torch.full((2, 4), float(rank))).sum().backward()
         optimizer.step()
@@ -152,7 +154,7 @@ def of_a_numbered_layer(rank: int) -> nn.Module:
 
 def stage(rank: int, make: Callable[[int], nn.Module]) -> None:
     model = make(rank)
-    Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model)
+    Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="onebit")
 
 
 @pytest.mark.parametrize("make", [of_a_named_layer, of_a_numbered_layer])

@@ -38,9 +38,9 @@ def train(optimizer: Decentralized, x: Tensor, steps: int) -> str:
 
 def own_warmup(rank: int, late: bool) -> tuple[str, str, dict[str, Any], int]:
     x = torch.nn.Parameter(torch.zeros(3))
-    optimizer = Decentralized(WarmsUp([x], 0.1, 30, late), period=2, warmup_steps=3)
+    optimizer = Decentralized(WarmsUp([x], 0.1, 30, late), algorithm="pd", period=2, warmup_steps=3)
     first = train(optimizer, x, 6)
-    resumed = Decentralized(WarmsUp([x], 0.1, 7, late), period=5)
+    resumed = Decentralized(WarmsUp([x], 0.1, 7, late), algorithm="pd", period=5)
     resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
     resumed.param_groups[0]["warmup_steps"] = 9  # theirs
     resumed.param_groups[0]["period"] = 1  # ours
@@ -72,7 +72,7 @@ def test_each_optimizer_keeps_its_own_entries() -> None:
 
 def edited(rank: int, name: str) -> tuple[str, list[Any]]:
     x = torch.nn.Parameter(torch.zeros(3))
-    optimizer = Decentralized(torch.optim.SGD([{"params": [x], "warmup_steps": 1}], lr=0.1), period=3)
+    optimizer = Decentralized(torch.optim.SGD([{"params": [x], "warmup_steps": 1}], lr=0.1), algorithm="pd", period=3)
     exchanged = train(optimizer, x, 3)
     optimizer.param_groups[0][name] = 2
     exchanged += train(optimizer, x, 3)
@@ -88,14 +88,14 @@ def older(rank: int, theirs: bool) -> tuple[str, str, Any]:
     """A state as it was when ours had the options' names only."""
     x = torch.nn.Parameter(torch.zeros(3))
     bases = [WarmsUp([x], 0.1, 4) if theirs else torch.optim.SGD([x], lr=0.1) for _ in range(2)]
-    optimizer = Decentralized(bases[0], period=3, warmup_steps=4)
+    optimizer = Decentralized(bases[0], algorithm="pd", period=3, warmup_steps=4)
     exchanged = train(optimizer, x, 2)
     state = copy.deepcopy(optimizer.state_dict())
     for group in state["param_groups"]:
         for option, entry in HYPERPARAMETERS.items():
             group[option] = group.pop(entry)
         del group[SHOWN]
-    resumed = Decentralized(bases[1], period=1)
+    resumed = Decentralized(bases[1], algorithm="pd", period=1)
     resumed.load_state_dict(state)
     exchanged += train(resumed, x, 5)
     resumed.param_groups[0]["warmup_steps"] = 100

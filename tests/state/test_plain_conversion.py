@@ -29,7 +29,7 @@ def there_and_back(rank: int, kind: str) -> tuple[bool, bool, Tensor]:
     if kind == "local":
         optimizer: Decentralized = LocalAdamW(model.parameters(), lr=0.01, warmup_steps=4, period=2, model=model)
     else:
-        optimizer = Decentralized(torch.optim.AdamW(model.parameters(), lr=0.01), period=2, model=model)
+        optimizer = Decentralized(torch.optim.AdamW(model.parameters(), lr=0.01), algorithm="pd", period=2, model=model)
     optimizer.load_state_dict(moments)
     kept = all(
         torch.equal(optimizer.state[p]["exp_avg"], moments["state"][i]["exp_avg"])
@@ -60,7 +60,7 @@ def test_from_plain_adamw_and_back(kind: str) -> None:
 
 def averages_over_time(rank: int) -> tuple[Tensor, Tensor]:
     model = model_of()
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.05), period=3, model=model)
+    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.05), algorithm="pd", period=3, model=model)
     ema = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
     swa = AveragedModel(model)
     for step in range(9):
@@ -83,7 +83,12 @@ def test_ema_and_swa_of_the_consensus_model_are_equal_on_all_ranks() -> None:
 def buffers_of(rank: int, policy: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     model = model_of()
     optimizer = Decentralized(
-        torch.optim.SGD(model.parameters(), lr=0.05), period=2, topology="complete", model=model, buffers=policy
+        torch.optim.SGD(model.parameters(), lr=0.05),
+        algorithm="pd",
+        period=2,
+        topology="complete",
+        model=model,
+        buffers=policy,
     )
     train(model, optimizer, rank, range(2))
     after_round = model[1].running_mean.clone()
@@ -110,7 +115,9 @@ def test_buffer_policies(policy: str) -> None:
 
 def same_data(rank: int, shared: bool, overlap: int) -> int:
     model = model_of()
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.05), period=2, overlap_steps=overlap)
+    optimizer = Decentralized(
+        torch.optim.SGD(model.parameters(), lr=0.05), algorithm="pd", period=2, overlap_steps=overlap
+    )
     train(model, optimizer, 0 if shared else rank, range(8))
     return optimizer.decent_round
 

@@ -77,8 +77,8 @@ def work(rank: int, options: dict[str, Any], seed: int) -> tuple[Tensor, Tensor]
     "options",
     [
         pytest.param({}, marks=pytest.mark.long),
-        {"algorithm": "cpd", "compressor": "topk:share=0.3", "period": 2, "order": "fresh"},
-        {"algorithm": "cpd", "period": 4, "parts": 2},
+        {"algorithm": "cpd-paper", "compressor": "topk:share=0.3", "period": 2, "order": "fresh"},
+        {"algorithm": "cpd-paper", "period": 4, "parts": 2},
         {"period": 1},
         {"period": 4, "parts": 2, "bucket_mb": 0.01},
         {"period": 3, "overlap_steps": 1},

@@ -57,7 +57,7 @@ def test_shared_parameter_is_mixed_by_one_optimizer(turns: str, mixed: str) -> N
         GOSSIP,
         pytest.param({}, marks=pytest.mark.long),
         {"period": 1, "overlap_steps": 1},
-        {"algorithm": "cpd", "period": 2},
+        {"algorithm": "cpd-paper", "period": 2},
     ],
 )
 @pytest.mark.parametrize("own_size", [0, 4])

@@ -71,7 +71,7 @@ def test_manual_gradient_on_one_worker_keeps_ranks_in_sync(options: dict[str, An
 
 def skipping_the_first(rank: int, dtype: torch.dtype) -> tuple[Tensor, bool]:
     x = nn.Parameter(torch.ones(3, dtype=dtype), requires_grad=False)
-    optimizer = Decentralized(torch.optim.Adam([x], lr=0.1), period=1, topology="complete")
+    optimizer = Decentralized(torch.optim.Adam([x], lr=0.1), algorithm="pd", period=1, topology="complete")
     for step in range(3):
         if step == 0 and rank == 0:
             optimizer.skip_step()
@@ -91,7 +91,7 @@ def test_worker_that_steps_manually_later_than_others(dtype: torch.dtype) -> Non
 def with_frozen_integers(rank: int) -> Tensor:
     packed = nn.Parameter(torch.tensor([rank, 7], dtype=torch.uint8), requires_grad=False)
     scale = nn.Parameter(torch.full((2,), float(rank)))
-    optimizer = Decentralized(torch.optim.AdamW([packed, scale], lr=0.0), period=1, topology="complete")
+    optimizer = Decentralized(torch.optim.AdamW([packed, scale], lr=0.0), algorithm="pd", period=1, topology="complete")
     scale.grad = torch.zeros(2)
     optimizer.step()
     return packed.detach()
@@ -105,7 +105,7 @@ def test_frozen_integers_start_identically_and_are_no_obstacle() -> None:
 def complex_moments(rank: int) -> Tensor:
     x = nn.Parameter(torch.zeros(2, dtype=torch.complex64))
     base = torch.optim.SGD([x], lr=0.1, momentum=0.9)
-    optimizer = Decentralized(base, period=1, topology="complete", momentum_sync="average")
+    optimizer = Decentralized(base, algorithm="pd", period=1, topology="complete", momentum_sync="average")
     x.grad = torch.full((2,), complex(rank, -rank))
     optimizer.step()
     moment: Tensor = base.state[x]["momentum_buffer"]
@@ -176,12 +176,12 @@ class TwoPlaces(torch.optim.SGD):
 
 def test_train_and_eval_reach_the_base() -> None:
     base = TwoPlaces([nn.Parameter(torch.zeros(1))], lr=0.1)
-    optimizer = Decentralized(base)
+    optimizer = Decentralized(base, algorithm="onebit")
     optimizer.train()
     assert base.mode == "train"
     optimizer.eval()
     assert base.mode == "eval"
-    Decentralized(torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.1)).eval()
+    Decentralized(torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.1), algorithm="onebit").eval()
 
 
 def with_a_part_that_is_used_late(rank: int, when: int, options: dict[str, Any]) -> Tensor:

@@ -53,7 +53,7 @@ STEP, WAY = 0.02, 0.07
 def train(rank: int, steps: int) -> tuple[list[int], int]:
     """Train with 20 ms steps and 70 ms to send the whole model, then resume from the state without "auto"."""
     x = nn.Parameter(torch.zeros(100_000))
-    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), period="auto")
+    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="onebit", period="auto")
     transport = optimizer.rounds.transport
     post, whole = transport.post, list[int]()
 
@@ -80,7 +80,7 @@ def train(rank: int, steps: int) -> tuple[list[int], int]:
         x.grad = x.detach() - rank
         optimizer.step()
         periods.append(optimizer.param_groups[0]["period"])
-    resumed = Decentralized(torch.optim.SGD([x], lr=0.1))
+    resumed = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="onebit")
     resumed.load_state_dict(optimizer.state_dict())
     return periods, resumed.param_groups[0]["period"]
 
@@ -94,7 +94,7 @@ def test_selects_shortest_period_that_overlaps(ranks: RankPool) -> None:
 @pytest.mark.parametrize("period", ["often", "auto:share=2", "auto:speed=1", "auto:share=x", ""])
 def test_invalid_period_string_raises(period: str) -> None:
     with pytest.raises(ConfigError, match=r'period must be an integer .* or "auto", got'):
-        DecentConfig(period=period)
+        DecentConfig(algorithm="pd", period=period)
 
 
 def advice(step: float, way: float) -> list[str]:
@@ -127,7 +127,7 @@ def on_two_hosts(rank: int, inside: list[LoopbackWorld], across: list[LoopbackWo
     x = nn.Parameter(torch.zeros(1000))
     rounds = Worker(
         torch.optim.SGD([x], lr=0.1),
-        DecentConfig(period="auto"),
+        DecentConfig(algorithm="onebit", period="auto"),
         LoopbackTransport(across[place], host),
         Monitor(),
         intra_node=LoopbackTransport(inside[host], place),

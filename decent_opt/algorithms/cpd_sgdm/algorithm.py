@@ -38,7 +38,7 @@ from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import is_cpd_preset
+from decent_opt.config.values import parts_for
 from decent_opt.monitoring import Monitor
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
@@ -47,8 +47,6 @@ from decent_opt.state.param_groups import GAMMA, OUTER, period_now
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
 from decent_opt.topology import Peers, Topology
-
-MAX_PARTS = 64  # Scripts set huge periods to pause the rounds.
 
 
 class CPDSGDMAlgorithm(Algorithm):
@@ -61,7 +59,6 @@ class CPDSGDMAlgorithm(Algorithm):
         self, replica: Replica, setup: AlgorithmSetup, monitor: Monitor, non_optimized: NonOptimizedTensors
     ) -> None:
         super().__init__(replica, setup, monitor, non_optimized)
-        self._has_preset = is_cpd_preset(setup.preset)
         self._buckets = ModelBuckets(replica, self.compressor, self.config.dense, self.bucket_bytes, self.state_keys)
         self._copies = ReferenceCopies(replica, self.config, self.transports)
         self._errors = ErrorMonitor(replica, self.config, self.compressor, has_gamma=True)
@@ -189,11 +186,10 @@ class CPDSGDMAlgorithm(Algorithm):
 
     @property
     def parts(self) -> int:
-        """The preset has one fragment per step of the period, also if the script changes that period."""
-        if not self._has_preset:
-            return super().parts
-        period = period_now(self.group)
-        return next(parts for parts in range(min(period, MAX_PARTS), 0, -1) if period % parts == 0)
+        """`parts=None` follows the period, also if the script changes it."""
+        if self.config.parts is None and not isinstance(self.config.period, str):
+            return parts_for(period_now(self.group))
+        return super().parts
 
     def neighbors(self, round: int) -> Peers:
         return self.gossip.peers

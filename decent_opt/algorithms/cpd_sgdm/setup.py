@@ -10,6 +10,8 @@ from decent_opt.algorithms.cpd_sgdm.gamma import first_gamma
 from decent_opt.algorithms.reference_copies import compressor_for
 from decent_opt.compression import Compressor, Layout
 from decent_opt.config import DecentConfig
+from decent_opt.config.presets import SIGN_GAMMA
+from decent_opt.config.values import parts_for, periods_of
 from decent_opt.errors import ConfigError
 from decent_opt.theory import choco_gamma, stale_gamma
 from decent_opt.topology import Topology
@@ -45,10 +47,16 @@ def compressor_and_gamma(
         return compressor, first_gamma(compressor)
     if config.gamma is not None:
         return compressor, config.gamma
-    if config.order == "fresh":
-        return compressor, compressor.gamma
+    periods = periods_of(config.period)
+    has_round_per_step = all(period == (config.parts or parts_for(period)) for period in periods)
+    if config.algorithm != "cpd-paper" and compressor.name == "sign":
+        gamma = SIGN_GAMMA * (1 - config.outer_momentum)  # Outer momentum acts like a larger gamma.
+        if has_round_per_step:
+            return compressor, gamma
+    else:
+        gamma = compressor.gamma
     # With copies that are a round old, a gamma of 1 is unstable where the loss is steep, even without compression.
-    return compressor, min(compressor.gamma, stale_gamma(topology))
+    return compressor, gamma if config.order == "fresh" else min(gamma, stale_gamma(topology))
 
 
 def spread_of(topology: Topology) -> float:

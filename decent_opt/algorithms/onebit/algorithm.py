@@ -77,7 +77,7 @@ from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
 from decent_opt.compression import Compressor, Sign
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import waiting_rounds
+from decent_opt.config.presets import waiting_rounds
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
 from decent_opt.native.cpu import Moments

@@ -32,7 +32,7 @@ class BucketCount:
     def __init__(self, replica: Replica, config: DecentConfig) -> None:
         optimizer = replica.optimizer
         self._replica = replica
-        self._has_size = "bucket_mb" in config.model_fields_set
+        self._has_size = config.bucket_mb is not None
         self._has_bucket_state = any(entries.keys() & OF_BUCKETS for entries in optimizer.state.values())
         self._agreed = False
         self.value: int = 0 if self._has_size else optimizer.param_groups[0].get(MAX_BUCKETS, 0)

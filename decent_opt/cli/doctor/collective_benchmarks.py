@@ -27,6 +27,7 @@ from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
 from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.collectives.state import ExchangeState
+from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
 
 LAYER_PARAMETERS = 218_103_808  # the matrices of one transformer layer of Llama 3 8B
@@ -69,7 +70,9 @@ class _Benchmark(NamedTuple):
 
 def inside_host(group: ShardGroup, config: DecentConfig, device: torch.device) -> Measurement:
     """Time the collectives among each host's ranks, on our communicators and on a plain one. Collective."""
-    plain, _ = dist.new_subgroups_by_enumeration(group.hosts, timeout=timedelta(seconds=config.timeout))
+    plain, _ = dist.new_subgroups_by_enumeration(
+        group.hosts, timeout=timedelta(seconds=config.timeout or DEFAULT_TIMEOUT)
+    )
     measurement = _measure(group, device, partial(_host_benchmark, group, plain, device))
     dist.destroy_process_group(plain)  # Not after a failed collective, when this could wait forever.
     return measurement

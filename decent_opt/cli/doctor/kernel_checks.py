@@ -19,7 +19,7 @@ from decent_opt.collectives.allreduce import intra_node
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox, public_copy
 from decent_opt.compression.fused import Fused
 from decent_opt.compression.tiles import matrix_of, tiles_of
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.native import gpu, hadamard_gpu
 
 CODEC_SHAPE = (16384, 4096)  # A smaller matrix would time the GPU's cache and the launches, not its memory.
@@ -86,7 +86,7 @@ def _time_hadamard(device: torch.device) -> str:
 
 def _time_signs(device: torch.device) -> str:
     values = gpu.random(*CODEC_SHAPE, device)
-    compressor = make_compressor(DEFAULT_EXCHANGE_WITH_ADAM["compressor"])
+    compressor = make_compressor(ONEBIT_ADAM["compressor"])
     layout = Layout.of(CODEC_SHAPE)
     key = Key(draws=PHILOX)
     message = values.new_zeros(compressor.nbytes(layout, values.dtype), dtype=torch.uint8)

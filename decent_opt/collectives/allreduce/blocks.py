@@ -214,7 +214,7 @@ class BlockAllReduce:
     def state_dict(self) -> dict[str, Any]:
         """Return the options, the step count and this rank's estimator state."""
         return {
-            "options": options_to_save(self.config.given()),
+            "options": options_to_save(self.config),
             "steps": self.steps,
             "owner": self._owner() if self._memory_steps == self.steps else None,
             "memory": {index: dict(memory) for index, memory in sorted(self.memory.items())},

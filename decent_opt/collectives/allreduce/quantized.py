@@ -165,7 +165,7 @@ class QuantizedAllReduce:
         """
         if not isinstance(ranks, tuple):
             options = partial(method_fingerprint, config)
-            ranks = connect_two_levels(ranks, host_size or config.host_size, config.explicit_timeout, options)
+            ranks = connect_two_levels(ranks, host_size or config.host_size, config.timeout, options)
         allreduce = cls(
             ranks[0], config.bits, intra_node=ranks[1], monitor=monitor, bucket_bytes=bytes_of_buckets(config)
         )

@@ -28,7 +28,7 @@ from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.communication.groups import HOST_CHANNELS
 from decent_opt.communication.hosts import consecutive_ranks, find_hosts, ranks_by_name
 from decent_opt.communication.survey import survey
-from decent_opt.communication.transport import global_rank, send_and_receive
+from decent_opt.communication.transport import DEFAULT_TIMEOUT, global_rank, send_and_receive
 from decent_opt.communication.warm_up import connect_collectives, connect_sends
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement
@@ -282,7 +282,7 @@ def shard_group(process_group: dist.ProcessGroup | None, config: DecentConfig) -
     The first call for these ranks is collective over them. Other ranks take no part, and may never build the model.
     """
     members = tuple(dist.get_process_group_ranks(process_group or dist.group.WORLD))
-    timeout = config.explicit_timeout or time_limit(process_group) or config.timeout
+    timeout = config.timeout or time_limit(process_group) or DEFAULT_TIMEOUT
     known = _groups.setdefault(dist.group.WORLD, {})
     key = members, dist.get_backend(process_group), config.host_size, timeout
     if key not in known:

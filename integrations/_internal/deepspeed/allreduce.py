@@ -53,14 +53,14 @@ class AllReduceEngine(IdenticalReplicas):
     The instance is available as `engine.decent`. Construction is collective over all ranks.
 
     Attributes:
-        requested: the user's options, without the default method that `config` may include.
+        requested: the user's options, whereas `config` may be a checkpoint's.
         masters: the tensors that the optimizer updates.
         allreduce: the exchange, between all ranks or, with ZeRO, between the ranks that hold the same shard.
     """
 
-    def __init__(self, engine: Any, masters: Masters, config: DecentConfig, requested: DecentConfig) -> None:
+    def __init__(self, engine: Any, masters: Masters, config: DecentConfig) -> None:
         super().__init__(engine, config)
-        self.requested = requested
+        self.requested = config
         self.masters = masters
         self._bucket_bytes = bytes_of_buckets(config)
         masters.clean()

@@ -34,19 +34,17 @@ from decent_opt.integrations._internal.distributed import group_size, raise_on_a
 from decent_opt.worker.base import wait_as_long_as
 
 
-def attach_engine(engine: Any, config: DecentConfig, requested: DecentConfig | None = None) -> None:
+def attach_engine(engine: Any, config: DecentConfig) -> None:
     """Attach a method to an engine before its first step. Collective.
 
     Args:
         config: The options to run with.
-        requested: The user's options, which override those of a checkpoint. Defaults to `config`.
 
     Raises:
         ConfigError, Disagreement: On every rank, if a setting is not supported or differs between ranks.
     """
-    requested = config if requested is None else requested
     if (present := vars(engine).get("decent")) is not None:
-        _adopt(present, config, requested)
+        _adopt(present, config)
         return
     settings = settings_of_engine(engine)
     with raise_on_all_ranks() as fingerprint:
@@ -56,7 +54,7 @@ def attach_engine(engine: Any, config: DecentConfig, requested: DecentConfig | N
         shards = stage_of(settings) > 0
     has_groups = engine.mpu is not None or engine.mesh_device is not None
     if keeps_own_layout(settings, engine.module, has_groups, config) and not has_shard_groups(engine.module):
-        ShardedEngine(engine, config, requested)
+        ShardedEngine(engine, config)
         return
     with raise_on_all_ranks():
         check(settings, engine.module, engine.basic_optimizer, config)
@@ -71,9 +69,9 @@ def attach_engine(engine: Any, config: DecentConfig, requested: DecentConfig | N
         wait_as_long_as(None, decent.rounds)
         Checkpoints(decent)
         return
-    replicas = AllReduceEngine(engine, masters, config, requested)
+    replicas = AllReduceEngine(engine, masters, config)
     PlainCheckpoints(replicas)
-    if "algorithm" not in requested.model_fields_set:
+    if "algorithm" not in config.model_fields_set:
         replicas.replacements.wrap(engine, "load_checkpoint", partial(_load_with_saved_method, replicas))
 
 
@@ -87,13 +85,13 @@ def setup_fingerprint(config: DecentConfig) -> dict[str, str]:
     return {name: repr(getattr(config, name)) for name in ("algorithm", "shard_group_size", "sync_init")}
 
 
-def _adopt(present: Any, config: DecentConfig, requested: DecentConfig) -> None:
+def _adopt(present: Any, config: DecentConfig) -> None:
     """Accept a second call for an engine. The launcher attaches before it knows the options of a Trainer."""
     if config == present.config:
         return
     if not (isinstance(present, ShardedEngine) and present.can_adopt(config)):
         raise ConfigError(f"config must match the engine's existing options, {present.config!r}, got {config!r}.")
-    present.requested = requested
+    present.requested = config
     present.configure(resolve_method(config))
 
 

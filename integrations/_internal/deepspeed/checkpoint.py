@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from decent_opt._upgrades import add_missing_options
 from decent_opt.checkpoint.disk_full import say_not_saved
 from decent_opt.checkpoint.disks import fetch_matching
 from decent_opt.communication import control
@@ -33,7 +34,7 @@ from decent_opt.integrations._internal.deepspeed.replicas import average_of_all,
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.state.param_groups import STEP
-from decent_opt.state.saved_options import add_missing_options, saved_method
+from decent_opt.state.saved_method import saved_method
 
 OPTIONS_FILE = "decent_options.json"  # in the checkpoints of `plain_checkpoint.py`
 
@@ -242,7 +243,7 @@ def save_options(folder: Path, config: DecentConfig) -> None:
         (folder / OPTIONS_FILE).unlink(missing_ok=True)
     else:
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / OPTIONS_FILE).write_text(json.dumps(options_to_save(config.given())), "utf-8")
+        (folder / OPTIONS_FILE).write_text(json.dumps(options_to_save(config)), "utf-8")
 
 
 def saved_method_in(folder: Any, tag: Any) -> SavedMethod | None:

@@ -76,7 +76,7 @@ def check_settings(settings: dict[str, Any], model: Any, optimizer: Any, config:
         check_buffers(config)
     for problem in _problems(settings, model, optimizer, config):
         raise ConfigError(problem)
-    if config.algorithm == "cpd":
+    if config.has_rounds and config.algorithm != "pd":
         make_compressor(config.compressor)
 
 
@@ -101,7 +101,7 @@ def check_own_layout(config: DecentConfig, accumulation_steps: int | None) -> No
 
 def check_buffers(config: DecentConfig) -> None:
     """Raise `ConfigError` if a method that averages gradients is asked to synchronize buffers."""
-    if "buffers" in config.model_fields_set and config.buffers != "local":
+    if config.buffers not in (None, "local"):
         raise ConfigError(
             f'buffers must be "local" or unset with algorithm="{config.algorithm}", because DeepSpeed does not '
             f"synchronize buffers, got {config.buffers!r}."

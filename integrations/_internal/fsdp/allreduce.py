@@ -109,7 +109,7 @@ def attach_to_all_ranks(
         FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
         _check_shard_group_size(settings, mesh.size() // replicas.size())
         fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
-    with closing(connect(replicas, settings.explicit_timeout or time_limit(replicas))) as transport:
+    with closing(connect(replicas, settings.timeout or time_limit(replicas))) as transport:
         # The outer agreement passes a mismatch on to the ranks that hold the other shards.
         with agreement(world), agreement(transport) as fingerprint:
             fingerprint.update(_describe_slices(model, groups))
@@ -163,7 +163,7 @@ def uses_own_all_reduce(model: nn.Module) -> bool:
 
 
 def _settings(config: Source, options: dict[str, Any]) -> DecentConfig:
-    settings = resolve(config, options, {"algorithm": "allreduce"})
+    settings = resolve(config, options)
     if isinstance(settings, ConfigError):
         raise settings
     if settings.has_rounds:
@@ -171,7 +171,7 @@ def _settings(config: Source, options: dict[str, Any]) -> DecentConfig:
             f'algorithm must be "allreduce" or "blocks" without an optimizer, got {settings.algorithm!r}. '
             "Use decentralize(model, optimizer) for the other algorithms."
         )
-    if "buffers" in settings.model_fields_set and settings.buffers != "local":
+    if settings.buffers not in (None, "local"):
         raise ConfigError(
             f'buffers must be "local" or unset with algorithm="{settings.algorithm}", because FSDP2 does not '
             f"synchronize buffers, got {settings.buffers!r}."

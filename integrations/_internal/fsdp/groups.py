@@ -71,7 +71,7 @@ def without_layout(options: DecentConfig, mesh: DeviceMesh) -> DecentConfig:
     """Return merged options without those that describe the layout which this HSDP mesh already has."""
     same = ("auto", "host", mesh.size(1))
     layout = {name for name in ("shard_group_size", "host_size") if getattr(options, name) in same}
-    return DecentConfig(**{name: getattr(options, name) for name in options.model_fields_set - layout}).mark_merged()
+    return DecentConfig.load(options, **dict.fromkeys(layout))
 
 
 def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:

@@ -19,7 +19,7 @@ def check_options(config: DecentConfig | None) -> None:
             f"shard_group_size must be unset with FSDP1, which keeps the script's sharding, got "
             f"{config.shard_group_size!r}. For one replica per host, use the sharding strategy HYBRID_SHARD."
         )
-    if "buffers" in config.model_fields_set and config.buffers != "local":
+    if config.buffers not in (None, "local"):
         raise ConfigError(
             f'buffers must be "local" or unset with FSDP1, which does not synchronize buffers, got {config.buffers!r}.'
         )

@@ -36,6 +36,7 @@ class MethodCompression:
     """The base class. Like Horovod's own compressions, a subclass also works without being instantiated."""
 
     algorithm: str
+    variants: tuple[str, ...] = ()  # other names that the option `algorithm` may have
 
     def __init__(
         self, model: nn.Module | None = None, *, sinks: Iterable[Callable[[RoundRecord], object]] = (), **options: Any
@@ -43,7 +44,7 @@ class MethodCompression:
         name = type(self).__name__
         if model is not None and not isinstance(model, nn.Module):
             raise ConfigError(f"model must be None or a torch module in {name}, got {type(model).__name__}.")
-        if options.setdefault("algorithm", self.algorithm) != self.algorithm:
+        if str(options.setdefault("algorithm", self.algorithm)).lower() not in (self.algorithm, *self.variants):
             raise ConfigError(f'algorithm must be "{self.algorithm}" or unset in {name}, got {options["algorithm"]!r}.')
         self.model = model
         self.sinks = sinks
@@ -93,6 +94,7 @@ class CPDSGDMCompression(MethodCompression):
     """Like `PDSGDMCompression`, but send compressed differences (CPD-SGDM). The default `compressor` is "sign"."""
 
     algorithm = "cpd"
+    variants = ("cpd-paper",)
 
 
 class LocalStepsOptimizer(Decentralized):
@@ -164,7 +166,7 @@ def _method_of(compression: object) -> MethodCompression | None:
 
 def _make_sparse(optimizer: Any, method: SparseCompression) -> None:
     config = DecentConfig(**method.options)
-    warn_of_unused_command("SparseCompression", config.given() | method.options)
+    warn_of_unused_command("SparseCompression", config.to_dict(with_preset=True))
     check_optimizer(optimizer, "SparseCompression")
     method.monitor = Monitor(method.sinks)
     method.monitor.report.usage = Usage.HOROVOD
@@ -178,7 +180,7 @@ def _with_local_steps(base: torch.optim.Optimizer, method: MethodCompression, gi
         raise ConfigError(f"op must be hvd.Average with {name}, which reduces no gradients, got another one.")
     if os.environ.get("HOROVOD_ELASTIC") == "1":
         raise ConfigError(f"The workers must be fixed with {name}, got an elastic run. Use SparseCompression.")
-    timeout = getattr(resolve(None, method.options), "explicit_timeout", None) or TIMEOUT
+    timeout = getattr(resolve(None, method.options), "timeout", None) or TIMEOUT
     transport = HorovodTransport(given["process_set"], timeout)
     optimizer = LocalStepsOptimizer(base, model=method.model, transport=transport, sinks=method.sinks, **method.options)
     optimizer.backward_passes_per_step = given["backward_passes_per_step"]

@@ -63,10 +63,10 @@ class Reducer:
         self.config = config
         # With m/n blocks, the ranks of a host may make different calls, which `Subgroup` cannot carry.
         self.host_size: int | str = 1 if config.has_random_blocks else config.host_size or "auto"
-        self.timeout = config.explicit_timeout or TIMEOUT
+        self.timeout = config.timeout or TIMEOUT
         self.monitor = monitor
         self.bucket_bytes = bytes_of_buckets(config)
-        self.sparse = Sparse(config) if config.is_sparse else None
+        self.sparse = Sparse(config) if config.has_schedule else None
         self._thread = MessageThread()
         self._futures: list[Future[None]] = []
         self._steps = 0

@@ -33,13 +33,8 @@ from decent_opt.monitoring.job_times import timed_save
 from decent_opt.monitoring.optimizer_steps import trains
 
 
-def prepare_allreduce(
-    accelerator: Accelerator, objects: tuple[Any, ...], config: DecentConfig, requested: DecentConfig
-) -> Any:
+def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config: DecentConfig) -> Any:
     """Return `accelerator.prepare(*objects)` with the quantized all-reduce on each model that an optimizer trains.
-
-    Args:
-        requested: The user's options, which override those of a checkpoint.
 
     Raises:
         ConfigError: If there is no optimizer, or if one trains none of the models.
@@ -58,7 +53,6 @@ def prepare_allreduce(
     for model in prepared:
         if isinstance(model, nn.Module) and (own := [base for base in bases if trains(base, model)]):
             attached = attach_allreduce(accelerator, model, own, config)
-            attached.requested = requested
             _RunState(accelerator, attached)
     compress_other_models(accelerator, prepared, config)
     return prepared

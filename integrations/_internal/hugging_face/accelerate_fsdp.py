@@ -16,6 +16,7 @@ from torch import nn
 
 from decent_opt.config import Source
 from decent_opt.config.merge import merge
+from decent_opt.config.method import with_local_steps
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
 from decent_opt.optim import Decentralized
@@ -61,9 +62,9 @@ def decentralize_shards(
     from decent_opt.integrations.fsdp import decentralize
 
     mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
-    others = without_layout(merge(config), mesh)
+    others = without_layout(with_local_steps(merge(config)), mesh)
     base: torch.optim.Optimizer = optimizer.optimizer
-    inner = decentralize(model, base, mesh=mesh, default_algorithm="cpd", config=others)
+    inner = decentralize(model, base, mesh=mesh, config=others)
     optimizer.optimizer = inner
     return inner
 

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import Source
+from decent_opt.config.method import with_local_steps
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import attached_models
@@ -64,7 +65,7 @@ def prepare_local_steps(accelerator: Accelerator, objects: tuple[Any, ...], conf
 
 def attach_local_steps(accelerator: Accelerator, engine: Any, source: Source) -> None:
     """Attach local steps to an engine that Accelerate has built. Collective."""
-    attach_engine(engine, load_options(source, accelerator.state.deepspeed_plugin))
+    attach_engine(engine, with_local_steps(load_options(source, accelerator.state.deepspeed_plugin)))
 
 
 def only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimizer]:

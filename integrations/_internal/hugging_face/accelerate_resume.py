@@ -33,7 +33,7 @@ from decent_opt.integrations._internal.hugging_face.layout import keeps_sharding
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.monitoring.optimizer_steps import trains
-from decent_opt.state.saved_options import saved_method as saved_method_of_group
+from decent_opt.state.saved_method import saved_method as saved_method_of_group
 
 _CALLS = "_decent_prepare_calls"  # The attribute of an accelerator that lists its `_Call`s.
 

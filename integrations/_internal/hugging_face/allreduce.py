@@ -56,7 +56,7 @@ class AttachedModel:
 
     Attributes:
         config: The options in force.
-        requested: The user's options, without the default method that `config` may include.
+        requested: The user's options, whereas `config` may be a checkpoint's.
         before_resume: Called when a wrapper is about to load a state. It may replace the all-reduce with local steps.
     """
 
@@ -201,7 +201,7 @@ def wrapper_of(optimizer: Optimizer) -> Decentralized | None:
 def _attach_to_ddp(ddp: DistributedDataParallel, optimizers: Sequence[Optimizer], config: DecentConfig) -> Attachment:
     attachment = attach_to_ddp(ddp, config)
     allreduce = attachment.allreduce
-    ranks = connect(ddp.process_group, config.explicit_timeout or time_limit(ddp.process_group), cpu_only=True)
+    ranks = connect(ddp.process_group, config.timeout or time_limit(ddp.process_group), cpu_only=True)
     with closing(ranks), agreement(ranks, PIPELINE_HINT) as fingerprint:
         fingerprint.update(replica_fingerprint(optimizers, config, ddp.module, fresh=True))
     if config.sync_init and allreduce.size > 1:

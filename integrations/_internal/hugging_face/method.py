@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from decent_opt.communication import agreement, control
 from decent_opt.config import DecentConfig, Source
-from decent_opt.config.method import EntryPoint, SavedMethod, options_to_save, resolve_method
+from decent_opt.config.method import SavedMethod, options_to_save, resolve_method
 from decent_opt.config.method_rules import GENERAL_OPTIONS
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp1.options import check_options
@@ -70,7 +70,7 @@ def _chosen_config(
     elif is_decentralized(optimizer):
         return None
     plugin = accelerator.state.deepspeed_plugin
-    config = resolve_method(load_options(source, plugin), EntryPoint.LAUNCHER, saved=saved).config
+    config = resolve_method(load_options(source, plugin), saved=saved).config
     return None if config.has_rounds else config
 
 
@@ -108,5 +108,5 @@ def agree_on_config(
 def spell_method(config: DecentConfig) -> str:
     """Return the options of a method that averages gradients, for messages."""
     is_quantized = config.algorithm == ALLREDUCE and not config.lossless
-    options = options_to_save(config.given()) | ({"bits": config.bits} if is_quantized else {})
+    options = options_to_save(config) | ({"bits": config.bits} if is_quantized else {})
     return " and ".join(f"{name}={json.dumps(value)}" for name, value in options.items())

@@ -23,7 +23,6 @@ from decent_opt.checkpoint.parts import save_together
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.optim import Decentralized
-from decent_opt.state.param_groups import ask_again
 
 logger = logging.getLogger(__name__)
 
@@ -146,9 +145,6 @@ class RankParts:
         if not extra.get("in_files"):
             checkpoint.load(path, model=self.model, optimizer=self.optimizer)
         rounds = self.optimizer.local_worker
-        for name, (loaded, asked) in ask_again(self.optimizer.param_groups, rounds.requested).items():
-            logger.warning("%s is now %r, as set for this run. The checkpoint was saved with %r.", name, asked, loaded)
-        rounds.enter_hyperparameters()
         self.metrics.load_state_dict(extra["metrics"])
         if (host := rounds.copies) is not None and not rounds.hosts.is_active:  # DDP averages scaled gradients.
             # The ranks of this host may have been separate workers in the saved run, each with its own scale.

@@ -31,7 +31,7 @@ from decent_opt.checkpoint.manifest import MANIFEST, Manifest, file_checksums, r
 from decent_opt.communication import Transport, agreement, control, gather_results
 from decent_opt.communication.connect import disconnecting_on_error
 from decent_opt.communication.hosts import find_hosts
-from decent_opt.config.method import SavedMethod, resolve_method
+from decent_opt.config.method import SavedMethod, method_to_save, resolve_method
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.hugging_face.layout import has_own_parallelism, is_fsdp1, load_options
 from decent_opt.integrations._internal.hugging_face.recovery_copy import (
@@ -55,7 +55,6 @@ from decent_opt.integrations._internal.hugging_face.same_job import RECORD
 from decent_opt.integrations._internal.hugging_face.saving import Saving
 from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.process import process
-from decent_opt.state.saved_options import saved_method
 
 
 class _Usable(NamedTuple):
@@ -197,7 +196,7 @@ class Recovery:
         # Local steps otherwise find their options in the optimizer's state.
         if resumed.plan.uses_copy and resumed.manifest.options:
             requested = load_options(hooks.config, self._trainer.accelerator.state.deepspeed_plugin)
-            hooks.config = resolve_method(requested, saved=SavedMethod(resumed.manifest.options)).config
+            hooks.config = resolve_method(requested, saved=SavedMethod.read(resumed.manifest.options)).config
         return str(resumed.folder)
 
     def _load_state(
@@ -309,8 +308,7 @@ class Recovery:
             return time.time(), [(list(sharing), checksums)] if transport.rank == sharing[0] else []
 
         times, disks = zip(*gather_results(transport, own_disk), strict=True)
-        method = saved_method(hooks.rounds.group) if hooks.apart else None
-        options = {} if method is None else dict(method.options)
+        options = method_to_save(hooks.rounds.method.config) if hooks.apart else {}
         run = self._trainer.state.stateful_callbacks[RECORD]["run"]
         return Manifest(run=run, time=times[0], options=options, disks=list(chain(*disks)))
 

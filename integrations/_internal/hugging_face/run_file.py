@@ -41,7 +41,7 @@ def write_run_file(
     if dist.is_initialized() and dist.get_world_size() > 1:  # All hosts get the same ID without a collective.
         content["launch"] = session_in(dist.PrefixStore("decent_opt", dist.distributed_c10d._get_default_store()))
     if configs:
-        content |= {"allreduce_bits": configs[0].bits, "options": [options_to_save(one.given()) for one in configs]}
+        content |= {"allreduce_bits": configs[0].bits, "options": [options_to_save(one) for one in configs]}
     (folder / RUN_FILE).write_text(json.dumps(content), "utf-8")
 
 

@@ -22,7 +22,6 @@ from decent_opt._patching import after_import, on_revert, patch, replaced
 from decent_opt._private_api import ACCELERATE_DEEPSPEED, ACCELERATE_FSDP
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
-from decent_opt.config.method import EntryPoint, resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.deepspeed.init import has_shard_groups
@@ -53,7 +52,7 @@ _is_preparing = ContextVar("is_preparing", default=False)
 
 def options_for_shard_groups(source: Source, model: object = None) -> DecentConfig | None:
     """Return the options of a new run if it needs one replica per shard group, and None if it keeps its sharding."""
-    config = resolve_method(merge(source), EntryPoint.LAUNCHER).config
+    config = merge(source)
     is_asked = _process.within_hosts and not config.is_sparse
     return config if is_asked or not config.keeps_sharding or has_shard_groups(model) else None
 

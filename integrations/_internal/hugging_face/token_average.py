@@ -11,7 +11,6 @@ import logging
 from typing import TYPE_CHECKING
 
 from decent_opt.config import DecentConfig, Source, resolve
-from decent_opt.config.default_exchange import has_exchange_options
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.hugging_face.run_file import saved_without_token_average
 
@@ -28,7 +27,7 @@ def settle_token_average_early(args: TrainingArguments, source: Source) -> None:
     """
     plugin = getattr(args, "deepspeed_plugin", None)
     config = resolve(with_block(source, {} if plugin is None else plugin.deepspeed_config), {})
-    if isinstance(config, DecentConfig) and (has_exchange_options(config) or "period" in config.model_fields_set):
+    if isinstance(config, DecentConfig) and config.has_rounds:
         settle_token_average(args, config, None)
 
 

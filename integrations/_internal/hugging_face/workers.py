@@ -15,6 +15,7 @@ from decent_opt._private_api import DDP_HOSTS
 from decent_opt.checkpoint.layout import bare
 from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig, Source, resolve
+from decent_opt.config.method import with_local_steps
 from decent_opt.integrations._internal.ddp.hosts import (
     DriftGuard,
     average_inside,
@@ -40,18 +41,16 @@ class Workers:
     def __init__(self, model: nn.Module, base: Optimizer, config: Source) -> None:
         size = None
         if not isinstance(base, Decentralized) and isinstance(merged := resolve(config, {}), DecentConfig):
-            config = merged  # Otherwise `--config` would override the options of `choose_hosts`.
+            config = with_local_steps(merged)  # Otherwise `--config` would override the options of `choose_hosts`.
             size = merged.host_size
         self.hosts, options = choose_hosts(model, base, size)
         self._guard: DriftGuard | None = None
         if self.hosts is None:
-            self.optimizer: Decentralized = decentralize(model, base, default_algorithm="cpd", config=config, **options)
+            self.optimizer: Decentralized = decentralize(model, base, config=config, **options)
             if self.optimizer is not base:
                 suggest_hosts(model, self.optimizer.local_worker)
         else:
-            self.optimizer = decentralize(
-                bare(model), base, default_algorithm="cpd", config=config, process_group=self.hosts
-            )
+            self.optimizer = decentralize(bare(model), base, config=config, process_group=self.hosts)
             self.optimizer.join = lambda: refuse(size, JOIN)  # type: ignore[method-assign]
             self.optimizer.register_step_pre_hook(lambda *_: self._guard.before_step() if self._guard else None)
 

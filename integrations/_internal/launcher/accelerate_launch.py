@@ -56,14 +56,14 @@ def load_without_key(file: str) -> tuple[Any, bool]:
 
 def _export(layer: Layer) -> None:
     # Only a file with the key pays for these imports.
+    from decent_opt.config.merge import merge
     from decent_opt.integrations._internal.launcher.environment import NO_FLAGS, export_flags, portable_layers, turn_off
-    from decent_opt.integrations._internal.launcher.options import launcher_options
 
     others = [other for other in process_layers() if other.priority is not layer.priority]
     if layer.source != OFF:
         try:
             export_layers(portable_layers([*others, layer]))
-            export_flags(NO_FLAGS, launcher_options())  # `--compare` does not suit every method.
+            export_flags(NO_FLAGS, merge())  # `--compare` does not suit every method.
         except ConfigError as error:
             raise ConfigError(f"{str(error).removesuffix('.')} (with {layer.name})") from None
     elif higher := next((other for other in others if other.priority < layer.priority), None):

@@ -29,7 +29,7 @@ from decent_opt._patching import after_import, patch
 from decent_opt.buckets.collectives import average_
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.config.merge import merge
 from decent_opt.integrations._internal.launcher.rendezvous import BARRIERS, Point, Rendezvous
 from decent_opt.integrations._internal.launcher.skips import end_open_steps, reach, skip_tracker
 from decent_opt.integrations._internal.launcher_state import script
@@ -301,7 +301,7 @@ def _average_shards(named: dict[str, Any]) -> None:
         shards = {name: value.to_local() for name, value in on_mesh.items() if value.placements[0].is_replicate()}
         shared = set(shards).intersection(*transport.gather(list(shards)))  # A script may save others per rank.
         names = differing(transport, {name: shards[name] for name in sorted(shared)})
-        average_(transport, [shards[name] for name in names], bytes_of_buckets(launcher_options()))
+        average_(transport, [shards[name] for name in names], bytes_of_buckets(merge()))
 
 
 def _named_leaves(value: object, name: str = "") -> Iterator[tuple[str, object]]:

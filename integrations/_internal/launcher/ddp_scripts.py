@@ -51,13 +51,12 @@ from decent_opt.integrations._internal.launcher.messages import (
     print_rank0,
     tell_if_state_is_unsaved,
 )
-from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.monitoring.optimizer_steps import trains, watch_ddp
 from decent_opt.monitoring.process import process
 from decent_opt.state.param_groups import STEP
-from decent_opt.state.saved_options import saved_method
+from decent_opt.state.saved_method import saved_method
 
 
 def patch_ddp(parallel: Any) -> None:
@@ -75,7 +74,7 @@ def patch_ddp(parallel: Any) -> None:
         if not (is_in_integration() or is_left_plain(self)) and self.process_group.size() > 1:
             with plain_if_unsupported(self):
                 LAUNCHER_DDP.check(self)
-                if uses_allreduce():
+                if not merge().has_rounds:
                     check_reducer(self)
                     _connect(self)
         script.ddp_models.add(self)
@@ -157,7 +156,7 @@ def takes_local_steps(optimizer: Optimizer) -> bool:
 
 def _connect(model: DistributedDataParallel) -> None:
     """Connect a new model's ranks, unless their network is fast. Collective."""
-    config = launcher_options()
+    config = merge()
     state = QuantizedState.around(QuantizedAllReduce.from_config(config, model.process_group), config)
     adapter = DDPAdapter(model, state)
     # Decided now, because one rank may run the first forward pass alone.
@@ -204,7 +203,7 @@ def _register_hook(model: DistributedDataParallel) -> None:
     script.hooked_models.add(model)
     announce(attachment, type(model.module).__name__)
     tell_if_state_is_unsaved(state.allreduce)
-    if "buffers" in attachment.config.model_fields_set:
+    if attachment.config.buffers is not None:
         print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")
 
 
@@ -213,7 +212,7 @@ def _record_first_gradients(model: DistributedDataParallel) -> None:
     if model._comm_hooks or model.process_group.size() == 1 or is_grad_sync_disabled(model):
         return
     resumed = next((optimizer for optimizer in script.resumed_optimizers if trains(optimizer, model)), None)
-    if model in script.first_gradients or (resumed is None and uses_allreduce()):
+    if model in script.first_gradients or (resumed is None and not merge().has_rounds):
         return
     first = FirstGradients(model.module)
     script.first_gradients[model] = first

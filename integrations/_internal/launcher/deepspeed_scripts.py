@@ -43,14 +43,13 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.job_times import timed_save
 
 
 def patch_deepspeed(deepspeed: Any) -> None:
     """Patch `deepspeed.initialize` and `zero.Init`."""
-    shard_by_host(lambda: options_for_shard_groups(launcher_options().for_shards()))
+    shard_by_host(lambda: options_for_shard_groups(merge().for_shards()))
     skip_equal_broadcasts()
     original = deepspeed.initialize
 
@@ -63,7 +62,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
         settings = settings_in(given)
         has_block(settings)  # It reports misspelled blocks.
         block = with_block(None, settings)
-        config = launcher_options(block)
+        config = merge(block)
         if call_keeps_layout(given, config):
             record_active()
             init_distributed_for(given)
@@ -79,7 +78,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
         if engine.basic_optimizer is None:
             return result
         with plain_if_unsupported(engine, block):
-            attach_engine(engine, config, merge(block))
+            attach_engine(engine, config)
             _follow(engine, block)
         return result
 
@@ -104,7 +103,7 @@ def _is_supported(given: dict[str, Any]) -> bool:
 
 def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announces: bool) -> None:
     """Replace the collectives of an ordinary engine. The Trainer and Accelerate announce their engines themselves."""
-    attach_engine(engine, config, merge(block))
+    attach_engine(engine, config)
     if announces and engine.basic_optimizer is not None and (attachment := attachment_of(engine)) is not None:
         stage = int(engine.zero_optimization_stage())
         how = f", sharded by ZeRO-{stage}" if stage else " with DeepSpeed"

@@ -56,7 +56,7 @@ def portable_layers(layers: list[Layer]) -> list[Layer]:
     Raises:
         ConfigError: If the options are invalid, or cannot be passed to other processes.
     """
-    config = merge_layers(layers, {})
+    config = merge_layers(layers)
     if "topology" in config.model_fields_set:
         from decent_opt.topology.factory import check_names
 
@@ -76,9 +76,8 @@ def portable_layers(layers: list[Layer]) -> list[Layer]:
 
 def _encode(options: dict[str, Any], source: object) -> str:
     """Return the options of a source as JSON text, or the source's path if that would be too long."""
-    plain = DecentConfig(**options).to_dict()
-    # What the options imply is left out, because it would override the explicit options of a lower source.
-    values = {name: options[name] if name == "algorithm" else plain[name] for name in options}
+    plain = DecentConfig.model_construct(**options).to_dict()  # A source need not be valid without the others.
+    values = {name: plain[name] for name in options}
     text = json.dumps(values, default=_refuse_object)
     if len(text) <= _LONGEST_OPTIONS:
         return text

@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from decent_opt._patching import after_import, patch
 from decent_opt._private_api import TESTED, TRL_EXPORT, VERL_EXPORT
 from decent_opt.collectives.attachment import attachment_of
+from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank
@@ -69,7 +69,7 @@ def _begin_export(
 
 
 def _choose(framework: str, obstacle: Callable[[], str | None]) -> list[str] | ExportAdvice | None:
-    option = launcher_options().cached_export
+    option = merge().cached_export
     if option is False:  # The model is not inspected, so that a job without the option runs as before.
         return ExportAdvice(framework)
     if reason := _reason(obstacle):
@@ -183,7 +183,7 @@ def _verl_weights(verl: Any, engine: Any, patterns: list[str]) -> Weights:
 
 def _patch_trl(module: Any) -> None:
     if not TRL_EXPORT.is_available():
-        if launcher_options().cached_export is not False:
+        if merge().cached_export is not False:
             _say_once(f"cached_export does not apply to this version of TRL; it was tested with {TESTED['trl'][-1]}")
         return
     original = module.VLLMGeneration._iter_fsdp_params

@@ -61,7 +61,7 @@ class FirstHook:
             future = self._successor.function(self._successor.state, bucket)
             return future
         if self._allreduce is None:  # Not earlier, because one rank may run the first forward pass alone.
-            across, inside = connect_two_levels(self._group, self._config.host_size, self._config.explicit_timeout)
+            across, inside = connect_two_levels(self._group, self._config.host_size, self._config.timeout)
             self._allreduce = QuantizedAllReduce(across, intra_node=inside, state=ExchangeState())
         buffer = bucket.buffer()
         self._allreduce.average_([buffer] if buffer.is_sparse else bucket.gradients())

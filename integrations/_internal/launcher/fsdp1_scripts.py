@@ -15,6 +15,7 @@ from decent_opt._compile import untraced
 from decent_opt._patching import patch
 from decent_opt._private_api import FSDP1_SHARDS, LAUNCHER_FSDP1
 from decent_opt.collectives.attachment import attach, attachment_of
+from decent_opt.config.merge import merge
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.fsdp1.options import check_options
 from decent_opt.integrations._internal.launcher.decision import (
@@ -24,7 +25,6 @@ from decent_opt.integrations._internal.launcher.messages import (
     announce,
     print_rank0,
 )
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.process import process
@@ -70,7 +70,7 @@ def _connect(root: Any, trains: bool) -> None:
 
     name = type(root.module).__name__
     earlier = attachment_of(root)
-    config = launcher_options() if earlier is None else earlier.config
+    config = merge() if earlier is None else earlier.config
     if trains:
         config = config.for_shards()
         check_options(config)

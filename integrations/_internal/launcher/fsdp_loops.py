@@ -40,7 +40,6 @@ from decent_opt.integrations._internal.launcher.averaging import (
 )
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.skips import count_pass, follow_skips
 from decent_opt.integrations._internal.launcher.stages import Loop, choose_members, holds_any
 from decent_opt.integrations._internal.launcher_state import script
@@ -56,7 +55,7 @@ class PendingLoop:
     def __init__(self, model: nn.Module, mesh: DeviceMesh) -> None:
         self._mesh = mesh
         self._has_told = False
-        config = launcher_options()
+        config = merge()
         if config.sync_init:  # The script has built one model, even if it never trains it and its ranks' seeds differ.
             with closing(connect(mesh.get_group(0), config.timeout)) as transport:
                 broadcast_differing_(transport, _shards_on(mesh, model), bytes_of_buckets(config))
@@ -137,9 +136,9 @@ class ShardedLoop(Loop):
         config = without_layout(merge(), mesh)
         with torch.no_grad():
             if len(bases) == 1:
-                wrappers = [decentralize(model, bases[0], default_algorithm="cpd", config=config)]
+                wrappers = [decentralize(model, bases[0], config=config)]
             else:
-                wrappers = decentralize(model, bases, default_algorithm="cpd", config=config)
+                wrappers = decentralize(model, bases, config=config)
         self._wrappers = dict(zip(self.members, wrappers, strict=True))
         self.rounds = wrappers[-1].local_worker
         vars(wrappers[-1])["counts_steps"] = False  # The script may step the members in any order.
@@ -256,7 +255,7 @@ def _average_module(module: nn.Module) -> None:
         if (shards := _shards_on(mesh, module)) and average_for_saving():
             # Weights that the script has derived from its replica, such as a moving average, still differ.
             names = differing(transport, shards)
-            average_(transport, [shards[name] for name in names], bytes_of_buckets(launcher_options()))
+            average_(transport, [shards[name] for name in names], bytes_of_buckets(merge()))
 
 
 def _shards_on(mesh: DeviceMesh, module: nn.Module) -> dict[str, torch.Tensor]:

@@ -23,6 +23,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from decent_opt._patching import patch
 from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.collectives.attachment import attachment_of
+from decent_opt.config.merge import merge
 from decent_opt.config.switches import MEET
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.distributed import (
@@ -44,7 +45,6 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_one_shard_group,
     tell_replaced,
 )
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.process import process
@@ -66,7 +66,7 @@ def patch_fully_shard(fsdp: Any) -> None:
         if caller == "decent_opt" or is_preparing_by_host() or MEET in os.environ:
             return original(module, mesh=mesh, **kwargs)
         has_mesh_dims = kwargs.get("dp_mesh_dims") is not None
-        if launcher_options().keeps_sharding and (caller or has_mesh_dims or not _has_replicas(mesh)):
+        if merge().keeps_sharding and (caller or has_mesh_dims or not _has_replicas(mesh)):
             return shard(partial(_connect_as_sharded, announces=caller is None), module, mesh=mesh, **kwargs)
         if caller or has_mesh_dims:
             return original(module, mesh=mesh, **kwargs)
@@ -132,7 +132,7 @@ def _default_mesh() -> DeviceMesh:
 def _mesh_of_hosts(device_type: str) -> DeviceMesh | None:
     """Return the mesh with one row per shard group, or None if there is only one. The first call is collective."""
     meshes = _meshes.setdefault(dist.group.WORLD, {})
-    size = group_size(launcher_options())
+    size = group_size(merge())
     if (device_type, size) not in meshes:
         groups = shard_ranks(size)
         mesh = mesh_of_shard_groups(device_type, groups, ("replicate", "shard")) if len(groups) > 1 else None
@@ -174,7 +174,7 @@ def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded"
     from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 
     if attachment_of(model) is None:
-        attachment = compress_as_sharded(model, launcher_options().for_shards())
+        attachment = compress_as_sharded(model, merge().for_shards())
         if announces and not process.served_optimizers:
             announce(attachment, type(model).__name__, f", {verb} by FSDP2")
 
@@ -187,7 +187,7 @@ def _connect_replicated(model: nn.Module) -> None:
     """
     from decent_opt.integrations._internal.fsdp.allreduce import uses_own_all_reduce
 
-    config = launcher_options().for_shards()
+    config = merge().for_shards()
     if config.keeps_sharding:
         _connect_as_sharded(model, announces=True, verb="replicated")
     elif any(parameter.requires_grad for parameter in model.parameters()) and uses_own_all_reduce(model):
@@ -211,7 +211,7 @@ def _connect(model: nn.Module, mesh: DeviceMesh) -> None:
         return
     if attachment_of(model) is not None or not uses_own_all_reduce(model):
         return
-    config = launcher_options()
+    config = merge()
     if config.keeps_sharding and len(groups_by_replicas(model)) > 1:  # Experts may have replicas of their own.
         _connect_as_sharded(model, announces=True)
     elif not config.has_rounds:

@@ -17,10 +17,10 @@ from decent_opt._private_api import ALLREDUCE
 from decent_opt.collectives.attachment import EngineAdapter, attach
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
+from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import leave_children_alone
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.activity import MARKER, record_active, report_as_first_rank
@@ -116,7 +116,7 @@ def _start_first_gradient(
 
 def _options() -> DecentConfig:
     """Return the launcher's options, or raise `ConfigError` if Horovod's optimizer cannot run them."""
-    config = launcher_options()
+    config = merge()
     if config.has_rounds:
         raise ConfigError(
             'algorithm must be "allreduce", "sparse" or "blocks" for an unmodified Horovod script, which needs '

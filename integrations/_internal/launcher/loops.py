@@ -22,7 +22,6 @@ from decent_opt._compile import untraced
 from decent_opt._patching import once, patch_everywhere
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import merge
-from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
 from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
@@ -41,7 +40,6 @@ from decent_opt.monitoring.optimizer_events import Order, is_container, subscrib
 from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.optim.multi import CombinedOptimizer
 from decent_opt.state.optimizer_state import remove_own_entries
-from decent_opt.state.saved_options import saved_method
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker import clip_grad
 from decent_opt.worker.local_step import is_state_probe
@@ -100,7 +98,7 @@ class LauncherGossipState(Loop, GossipState):
 
     def _detach(self) -> None:
         # A checkpoint may have selected the method.
-        self._config = resolve_method(self.rounds.requested, saved=saved_method(self.rounds.group)).config
+        self._config = self.rounds.method.config
         for handle in self._handles:
             handle.remove()
         for member in self.members:

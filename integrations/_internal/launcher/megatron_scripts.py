@@ -7,12 +7,12 @@ from typing import Any
 
 from decent_opt._patching import is_in_integration, patch
 from decent_opt.collectives.attachment import attach
+from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher.decision import (
     plain_if_unsupported,
 )
 from decent_opt.integrations._internal.launcher.messages import announce
-from decent_opt.integrations._internal.launcher.options import launcher_options
 
 MODULE = "megatron.core.distributed.distributed_data_parallel"
 
@@ -39,7 +39,7 @@ def _connect(model: Any) -> None:
     """
     from decent_opt.integrations._internal.megatron.adapter import MegatronAdapter
 
-    config = launcher_options().for_shards()
+    config = merge().for_shards()
     if not config.keeps_sharding:
         raise ConfigError(
             'algorithm must be "allreduce" or "sparse" without shard_group_size for Megatron, got '

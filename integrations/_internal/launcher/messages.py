@@ -12,11 +12,9 @@ from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.attachment import Attachment
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
-from decent_opt.config.method import LAUNCHER_DEFAULT, EntryPoint, resolve_method, running_name
-from decent_opt.config.method_rules import SPARSE
+from decent_opt.config.method import resolve_method
+from decent_opt.config.presets import PRESETS
 from decent_opt.config.switches import Switch
-from decent_opt.integrations._internal.fallback import is_default_method
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import is_first_rank, is_ray_worker, record_active
 
@@ -26,6 +24,7 @@ _ACTIONS = {
     "blocks": "average their gradients with m/n blocks",
     "onebit": "exchange parameter updates with the 1-bit sync",
     "cpd": "exchange compressed parameter updates (CPD-SGDM)",
+    "cpd-paper": "exchange compressed parameter updates (CPD-SGDM with the paper's settings)",
     "pd": "exchange uncompressed parameters (PD-SGDM)",
 }
 
@@ -94,12 +93,11 @@ def tell_replaced(
     if among == 1:
         print_rank0(f"{what} trains unchanged, because there is only one process. Start several, as torchrun does.")
         return
-    config = launcher_options() if config is None else config
+    config = merge() if config is None else config
     rest = [f"left alone: {', '.join(left_alone)}"] if left_alone else []
-    name = resolve_method(config).name if running is None else running_name(running)
-    default = resolve_method(merge(source), EntryPoint.LAUNCHER)
-    reason = LAUNCHER_DEFAULT if is_default_method(source) else default.reason
-    announcements.introduced_by_launcher(reason if default.name == name == "allreduce" else None, name)
+    name = "sparse" if config.is_sparse else (running or config).algorithm
+    requested = resolve_method(merge(source))
+    announcements.introduced_by_launcher(requested.reason if requested.name == name == "allreduce" else None, name)
     if is_first_rank():
         line = announcements.with_details(f"{what}: {among} ranks {describe_method(name, config)}", *rest)
         is_printed = config.report and announcements.is_enabled()
@@ -113,7 +111,7 @@ def describe_method(method: str, config: DecentConfig) -> str:
     action = _ACTIONS[method].format(bits=config.bits)
     if config.lossless:
         action = "average their gradients without quantization"
-    described = set(SPARSE) if config.estimator == "cyclic" else set()  # by the report, in the same message
+    described = set(PRESETS["sparse"]) if config.estimator == "cyclic" else set()  # by the report, in the same message
     names = sorted(config.model_fields_set - {"algorithm", "bits", "lossless", "report", *described})
     options = ", ".join(f"{name}={getattr(config, name)}" for name in names)
     return announcements.with_details(action, f"options: {options}") if options else action

@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decent_opt._patching import is_in_integration
+from decent_opt.config.merge import merge
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
@@ -21,7 +22,6 @@ from decent_opt.integrations._internal.launcher.ddp_scripts import (
     takes_local_steps,
 )
 from decent_opt.integrations._internal.launcher.messages import print_rank0, workers
-from decent_opt.integrations._internal.launcher.options import uses_allreduce
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import is_active
 from decent_opt.monitoring.optimizer_events import Order, members_of, subscribe
@@ -81,7 +81,7 @@ def _before_step(optimizer: Optimizer, has_closure: bool) -> None:
     if model is None:
         _report_unserved(optimizer)
         return
-    if uses_allreduce() and not (optimizer in script.resumed_optimizers or _has_local_steps(model)):
+    if not merge().has_rounds and not (optimizer in script.resumed_optimizers or _has_local_steps(model)):
         return
     from decent_opt.integrations._internal.launcher import loops
 

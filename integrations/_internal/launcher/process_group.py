@@ -24,11 +24,11 @@ from decent_opt._private_api import PROCESS_GROUPS, TESTED
 from decent_opt._version import __version__
 from decent_opt.communication.distributed import time_limit
 from decent_opt.communication.keepalive import keep_connections_alive
+from decent_opt.config.merge import merge
 from decent_opt.config.switches import Switch
 from decent_opt.errors import Disagreement, Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.decision import current_job
-from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.integrations._internal.launcher.slurm import complete_variables
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import MARKER, record_missing_ranks, report_as_first_rank
@@ -87,10 +87,10 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
         Disagreement: If a rank does not, or if it has another version, another kind of method or other flags.
     """
     keys = [f"decent_opt/launcher/{rank}" for rank in range(dist.get_world_size())]
-    own = "the quantized all-reduce" if uses_allreduce() else "a method with local steps"
+    own = "a method with local steps" if merge().has_rounds else "the quantized all-reduce"
     if flags := [switch.flag for switch in (Switch.COMPARE, Switch.REQUIRE) if switch.is_on]:
         own += f" with {' and '.join(flags)}"
-    if (export := launcher_options().cached_export) is not False:  # The first export precedes any attachment.
+    if (export := merge().cached_export) is not False:  # The first export precedes any attachment.
         own += f" and cached_export={export}"
     versions = {package: _version_of(package) for package in TESTED}
     store.set(keys[dist.get_rank()], f"{own}{_VERSION}{__version__}\n{json.dumps(versions)}")

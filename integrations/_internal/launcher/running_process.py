@@ -24,7 +24,7 @@ import torch.distributed as dist
 from decent_opt._patching import TARGETS
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.layers import Layer, Priority, export_layers, process_layers, spell_source
-from decent_opt.config.merge import merge_layers
+from decent_opt.config.merge import merge, merge_layers
 from decent_opt.config.sources import OFF
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
@@ -32,7 +32,6 @@ from decent_opt.integrations._internal.launcher import environment
 from decent_opt.integrations._internal.launcher.environment import NO_FLAGS, export_flags
 from decent_opt.integrations._internal.launcher.install import is_installed
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_off
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import join_ranks
 from decent_opt.monitoring.activity import ENABLED, MARKER, create_marker, is_ray_worker
 from decent_opt.monitoring.announcements import say
@@ -64,11 +63,11 @@ def enable_here(config: Source) -> None:
         layers.append(Layer(Priority.ENABLE, f"decent_opt.enable({spell_source(config)})", config))
     layers = environment.portable_layers(layers)
     is_first = not is_installed()
-    options = launcher_options(merge_layers(layers, {}))
+    options = merge_layers(layers)
     if is_first:
         _require_no_wrapper("decent_opt.enable() must be called")
     else:
-        _check_change(launcher_options(), options)
+        _check_change(merge(), options)
 
     export_flags(NO_FLAGS, options)
     export_layers(layers)
@@ -101,7 +100,7 @@ def _switch_off() -> None:
 
 def _check_change(old: DecentConfig, new: DecentConfig) -> None:
     """Raise `ConfigError` if existing models could end up with a mixture of two methods, or with none."""
-    if new.to_dict() == old.to_dict():
+    if new == old:
         return
     if not (old.keeps_sharding and new.keeps_sharding):
         _require_no_wrapper("The config of decent_opt.enable() can only change")

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from decent_opt.config.merge import merge
 from decent_opt.config.sources import OFF
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
@@ -25,7 +26,6 @@ from decent_opt.integrations._internal.launcher.environment import (
     export_options,
     turn_off,
 )
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.slurm import export_srun
 from decent_opt.monitoring.activity import MARKER, create_marker, is_first_rank, mark_active
 
@@ -130,7 +130,7 @@ def _export_settings(config: str | None, flags: Flags) -> bool:
         setting = None  # `--config` overrides DECENT_OPT_CONFIG=off.
     if setting is None:
         export_options(config)
-        export_flags(flags, launcher_options())
+        export_flags(flags, merge())
     else:
         turn_off(setting)
     return setting is None

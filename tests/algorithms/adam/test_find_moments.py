@@ -17,7 +17,7 @@ from decent_opt.testing import run_ranks
 
 BETA1, BETA2 = 0.8, 0.95
 SIZE = 6
-OWN = {"algorithm": "cpd", "period": 1, "averaged_moment": True}  # each worker corrects its own second moment
+OWN = {"algorithm": "cpd-paper", "period": 1, "averaged_moment": True}  # each worker corrects its own second moment
 
 
 class Theirs(torch.optim.Optimizer):
@@ -184,7 +184,7 @@ class In8Bits(Theirs):
 
 def said_by(rank: int, kind: type[torch.optim.Optimizer]) -> None:
     x = torch.nn.Parameter(torch.ones(SIZE))
-    optimizer = Decentralized(kind([x], lr=1e-3))
+    optimizer = Decentralized(kind([x], lr=1e-3), algorithm="onebit")
     for _ in range(4):
         x.grad = torch.ones(SIZE)
         optimizer.step()

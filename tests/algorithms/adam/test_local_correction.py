@@ -110,7 +110,7 @@ def refused(rank: int) -> list[str]:
     x = torch.nn.Parameter(torch.ones(2))
     sentences = []
     for make in (
-        lambda: Decentralized(torch.optim.SGD([x], lr=0.1), averaged_moment=True),
+        lambda: Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="onebit", averaged_moment=True),
         lambda: LocalAdamW([x], warmup_steps=3, averaged_moment=True),
     ):
         with pytest.raises(ConfigError) as error:

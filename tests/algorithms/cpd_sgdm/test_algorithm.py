@@ -139,10 +139,10 @@ def any_base(rank: int, kind: str, dtype: torch.dtype) -> tuple[float, float]:
     optimizer: Decentralized
     if kind == "local":
         options = {"warmup_steps": 5, "second_moment": "trend"}
-        optimizer = LocalAdamW(model.parameters(), lr=0.01, period=2, algorithm="cpd", **options)  # type: ignore[arg-type]
+        optimizer = LocalAdamW(model.parameters(), lr=0.01, period=2, algorithm="cpd-paper", **options)  # type: ignore[arg-type]
     else:
         base = torch.optim.AdamW(model.parameters(), lr=0.01)
-        optimizer = Decentralized(base, algorithm="cpd", compressor="sign", period=2, dense=["*1 of group 0"])
+        optimizer = Decentralized(base, algorithm="cpd-paper", compressor="sign", period=2, dense=["*1 of group 0"])
     train(model, optimizer, rank, range(60))
     distance = optimizer.consensus_distance()
     optimizer.consensus_()
@@ -423,7 +423,7 @@ def loaded_on_rank_0(rank: int, warmup: int) -> tuple[float, Tensor]:
     """Weights that one worker alone loads after the optimizer was made."""
     model = model_of()
     optimizer = Decentralized(
-        torch.optim.SGD(model.parameters(), lr=0.01), model=model, warmup_steps=warmup, timeout=20
+        torch.optim.SGD(model.parameters(), lr=0.01), model=model, algorithm="onebit", warmup_steps=warmup, timeout=20
     )
     if rank == 0:
         with torch.no_grad():
@@ -442,10 +442,10 @@ def test_different_initial_weights_are_averaged_with_warning(warmup: int, caplog
 
 def loaded_by_rank_0_alone(rank: int) -> None:
     model = model_of()
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.01), model=model, timeout=20)
+    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.01), model=model, algorithm="onebit", timeout=20)
     train(model, optimizer, rank, range(5))
     saved = copy.deepcopy(optimizer.state_dict())
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.01), model=model, timeout=20)
+    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.01), model=model, algorithm="onebit", timeout=20)
     if rank == 0:
         optimizer.load_state_dict(saved)
     train(model, optimizer, rank, range(5))

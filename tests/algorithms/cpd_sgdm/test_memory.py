@@ -54,7 +54,7 @@ def growth_mb(rank: int, topology: str, size: int, spec: str) -> float:
     """By how much wrapping SGD with momentum, and three rounds, raise this process's peak of resident memory."""
 
     def three_rounds(base: torch.optim.Optimizer) -> None:  # the third would show what grows from round to round
-        how = {"algorithm": "cpd", "compressor": spec, "topology": topology, "period": 1, "bucket_mb": BUCKET_MB}
+        how = {"algorithm": "cpd-paper", "compressor": spec, "topology": topology, "period": 1, "bucket_mb": BUCKET_MB}
         optimizer = Decentralized(base, transport=Echo(size), **how)
         for _ in range(3):
             optimizer.step()

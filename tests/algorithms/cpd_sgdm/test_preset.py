@@ -1,4 +1,4 @@
-"""The name `cpd` alone selects a preset. Explicit options, the class `CPDSGDM` and saved runs do not."""
+"""The name `cpd` selects a preset. `cpd-paper`, the class `CPDSGDM` and the runs that they saved do not."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import torch
 from torch import nn
 
 from decent_opt import CPDSGDM, Decentralized
-from decent_opt.config.default_exchange import CPD_EXCHANGE
 from decent_opt.state.param_groups import GAMMA
 from decent_opt.testing import run_ranks
 
-PAPER = {"algorithm": "cpd", "period": 8, "topology": "ring", "compressor": "sign", "gamma": 0.4}
+PAPER = {"period": 8, "parts": 1, "topology": "ring", "gamma": 0.4}
+PRESET = {"period": 8, "parts": 8, "topology": "auto", "gamma": 0.8}
 
 
 def wrapped(**options):
@@ -46,20 +46,18 @@ def replicas(make, resume_with=None, periods=()):
     return torch.stack(run_ranks(train, 4, "loopback", (make, resume_with, periods)))
 
 
-def test_only_the_bare_name_selects_the_preset():
-    preset = replicas(wrapped(**CPD_EXCHANGE))
-    paper = replicas(wrapped(**PAPER))
+def test_each_name_has_its_documented_settings():
+    preset = replicas(wrapped(algorithm="cpd"))
+    paper = replicas(by_class)
     assert not torch.equal(preset, paper)
-    for options in ({}, {"report": False, "timeout": 60}):
-        assert torch.equal(replicas(wrapped(algorithm="cpd", **options)), preset)
-    for options in ({"order": "paper"}, {"period": 8}, {"parts": 1}, {"compressor": "sign"}):
-        assert torch.equal(replicas(wrapped(algorithm="cpd", **options)), paper)
-    assert torch.equal(replicas(by_class), paper)
+    assert torch.equal(replicas(wrapped(algorithm="cpd-paper", **PRESET)), preset)
+    assert torch.equal(replicas(wrapped(algorithm="cpd-paper", **PAPER)), paper)
+    assert torch.equal(replicas(wrapped(algorithm="cpd-paper")), paper)
 
 
-@pytest.mark.parametrize("make", [by_class, wrapped(algorithm="cpd")], ids=["as-in-0.5.0", "preset"])
+@pytest.mark.parametrize("make", [by_class, wrapped(algorithm="cpd")], ids=["paper", "preset"])
 def test_a_saved_run_keeps_its_method(make):
-    for resume_with in (wrapped(algorithm="cpd"), wrapped(), by_class):
+    for resume_with in (wrapped(algorithm="cpd"), wrapped(), make):
         assert torch.equal(replicas(make, resume_with), replicas(make))
 
 
@@ -71,8 +69,21 @@ def test_a_script_may_change_the_period_of_the_preset(period):
     assert (mixed.var(0).mean(1) < 0.8 * unmixed.var(0).mean(1)).all()
 
 
-@pytest.mark.parametrize("option", [{"period": 16}, {"topology": "ring"}, {"compressor": "topk"}])
-def test_a_resume_with_other_options_drops_the_gamma_of_the_preset(option):
+@pytest.mark.parametrize(
+    ("option", "gamma"),
+    [
+        ({"seed": 1}, 0.8),
+        ({"warmup_steps": 10}, 0.8),
+        ({"period": 16}, 0.8),
+        ({"topology": "ring"}, 0.8),
+        ({"order": "fresh", "parts": 1}, 0.8),
+        ({"outer_momentum": 0.5}, 0.4),
+        ({"parts": 1}, 0.5),  # the limit for copies that are a whole period old
+        ({"compressor": "topk"}, 0.03),
+    ],
+    ids=str,
+)
+def test_gamma_changes_only_where_it_would_be_unstable(option, gamma):
     def gammas(rank):
         weight = nn.Parameter(torch.ones(32, 64))
         weight.grad = torch.full_like(weight, rank)
@@ -80,11 +91,10 @@ def test_a_resume_with_other_options_drops_the_gamma_of_the_preset(option):
         optimizer.step()
         saved = copy.deepcopy(optimizer.state_dict())
         optimizer.close()
-        optimizer = wrapped(algorithm="cpd", **option)([weight])
+        optimizer = wrapped(algorithm="cpd-paper", **option)([weight])
         of_new_run = optimizer.param_groups[0][GAMMA]
         optimizer.load_state_dict(saved)
         optimizer.close()
         return of_new_run, optimizer.param_groups[0][GAMMA]
 
-    of_new_run, resumed = run_ranks(gammas, 4, "loopback")[0]
-    assert resumed == of_new_run < CPD_EXCHANGE["gamma"]
+    assert run_ranks(gammas, 4, "loopback")[0] == pytest.approx((gamma, gamma))

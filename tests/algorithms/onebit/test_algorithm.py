@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.config.default_exchange import waiting_rounds
+from decent_opt.config.presets import waiting_rounds
 from decent_opt.errors import ConfigError
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
 from tests.helpers.combinations import quick
 
-COMMON = {"algorithm": "cpd", "compressor": "sign:chunk=64,gain=1.75", "topology": "common", "period": 1}
+COMMON = {"algorithm": "cpd-paper", "compressor": "sign:chunk=64,gain=1.75", "topology": "common", "period": 1}
 COMMON["waiting_rounds"] = 5  # most rounds of these short runs send their messages during the next step
 
 
@@ -169,7 +169,7 @@ def test_the_average_has_every_step_of_every_worker(options: dict[str, Any]) -> 
 def grown(rank: int) -> Tensor:
     """Train with the default preset while an embedding table and its moments gain rows."""
     table = nn.Parameter(torch.zeros(100, 8))
-    optimizer = Decentralized(torch.optim.Adam([table], lr=0.05), waiting_rounds=5)
+    optimizer = Decentralized(torch.optim.Adam([table], lr=0.05), algorithm="onebit", waiting_rounds=5)
     for step in range(80):
         if step == 20:
             new, entries = nn.Parameter(torch.cat([table.detach(), torch.zeros(50, 8)])), optimizer.state.pop(table)
@@ -238,7 +238,7 @@ def test_many_workers_with_shared_moments_block_longer() -> None:
 
 def test_waiting_rounds_without_global_model_warns(caplog: pytest.LogCaptureFixture) -> None:
     def begin(_: int) -> None:
-        Decentralized(torch.optim.SGD([nn.Parameter(torch.zeros(3))]), waiting_rounds=0).close()
+        Decentralized(torch.optim.SGD([nn.Parameter(torch.zeros(3))]), algorithm="onebit", waiting_rounds=0).close()
 
     run_ranks(begin, 2, "loopback")
     assert [message.partition(".")[0] for message in caplog.messages] == ["waiting_rounds=0 has no effect here"]
@@ -255,7 +255,7 @@ def test_compiled_step_keeps_second_moment_estimate() -> None:
 
     def steps(rank: int) -> None:
         x = nn.Parameter(torch.zeros(50, dtype=torch.float64))  # which C would not take
-        optimizer, x.grad = Decentralized(torch.optim.AdamW([x])), torch.full_like(x, rank - 0.5)
+        optimizer, x.grad = Decentralized(torch.optim.AdamW([x]), algorithm="onebit"), torch.full_like(x, rank - 0.5)
         step = optimizer.step if rank else torch.compile(optimizer.step, backend=backend)
         step(), step()
         optimizer.close()
@@ -275,7 +275,7 @@ def after_loading_cpd(rank: int, saved_gamma: float) -> tuple[Tensor, float]:
             x.grad = torch.randn(64, generator=noise).bfloat16()
             optimizer.step()
 
-    options: dict[str, Any] = {"algorithm": "cpd", "period": 1}
+    options: dict[str, Any] = {"algorithm": "cpd-paper", "period": 1}
     first = Decentralized(torch.optim.SGD([x], lr=0.1), **options)
     train(first)
     state = first.state_dict()

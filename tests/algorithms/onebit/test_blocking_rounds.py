@@ -35,7 +35,7 @@ def test_auto_blocks_when_within_communication_share(signs, latency, options, ex
 
 
 def test_a_fixed_period_overlaps_even_on_a_fast_link():
-    options = {"period": 1, "algorithm": "cpd", "topology": "common", "waiting_rounds": 0}
+    options = {"period": 1, "algorithm": "cpd-paper", "topology": "common", "waiting_rounds": 0}
     found = run_ranks(lambda r: waits(r, make(**options)[1], range(10), 0.0), WORKERS, "loopback")
     assert found == [False] * WORKERS
 
@@ -65,7 +65,7 @@ def test_blocks_on_fast_link_also_after_resume():
 def with_another_order(rank):
     """Two steps that hide their messages, then one that waits, and does not move."""
     x = nn.Parameter(torch.zeros(3000, dtype=torch.float64))
-    options = {"algorithm": "cpd", "topology": "common", "period": 1, "waiting_rounds": 0}
+    options = {"algorithm": "cpd-paper", "topology": "common", "period": 1, "waiting_rounds": 0}
     optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **options)
     x.grad = gradient = torch.randn(3000, dtype=x.dtype, generator=torch.Generator().manual_seed(rank))
     optimizer.step()

@@ -53,7 +53,7 @@ def test_moments_converge_and_keep_their_mean(dtype):
 
 
 def test_periods_may_follow_a_schedule():
-    common = {"algorithm": "cpd", "topology": "common", "averaged_moment": True, "momentum_pull": 0.4}
+    common = {"algorithm": "cpd-paper", "topology": "common", "averaged_moment": True, "momentum_pull": 0.4}
     assert torch.equal(moments(20, **common, period=[(0, 2), (50, 4)]), moments(20, **common, period=2))
 
 
@@ -79,7 +79,13 @@ def test_gradients_may_be_cleared_before_the_round():
 
 @pytest.mark.long
 def test_native_correction_matches_torch():
-    common = {"algorithm": "cpd", "topology": "common", "period": 1, "averaged_moment": True, "momentum_pull": 0.4}
+    common = {
+        "algorithm": "cpd-paper",
+        "topology": "common",
+        "period": 1,
+        "averaged_moment": True,
+        "momentum_pull": 0.4,
+    }
     compiled = moments(**common, dense=["*"])
     with in_torch():
         # A second moment may be rounded to the next of its 8-bit codes.
@@ -148,7 +154,7 @@ def beside_untrained(rank, beta1):
     """How far x ends from its optimum, which moves, with ten times the gradient, at step 100."""
     drawn = torch.Generator().manual_seed(0)
     x, trained = torch.nn.Parameter(torch.randn(1024, generator=drawn)), torch.rand(1024, generator=drawn) < 0.2
-    optimizer = Decentralized(torch.optim.AdamW([x], 0.02, (beta1, 0.999), weight_decay=0))
+    optimizer = Decentralized(torch.optim.AdamW([x], 0.02, (beta1, 0.999), weight_decay=0), algorithm="onebit")
     for step in range(300):
         noise = torch.randn(1024, generator=torch.Generator().manual_seed(WORKERS * step + rank)) / 5
         x.grad = trained * (x.detach() - 1 + noise if step < 100 else 10 * (x.detach() - 3 + noise))

@@ -17,7 +17,10 @@ MASK = torch.rand(40, 50, generator=torch.Generator().manual_seed(0)) < 0.7
 def pruned(rank, kind, dtype):
     """Where the average is 0, in `averaged` and after `consensus_`."""
     x = torch.nn.Parameter(torch.ones(50, 40, dtype=dtype).t())
-    optimizer, generator = Decentralized(kind([x], lr=0.01), waiting_rounds=0), torch.Generator().manual_seed(rank)
+    optimizer, generator = (
+        Decentralized(kind([x], lr=0.01), algorithm="onebit", waiting_rounds=0),
+        torch.Generator().manual_seed(rank),
+    )
     for _ in range(6):
         x.grad = torch.empty_like(x).normal_(generator=generator)
         optimizer.step()

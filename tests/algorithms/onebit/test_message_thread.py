@@ -15,7 +15,7 @@ from decent_opt import Decentralized
 from decent_opt.algorithms.onebit.exchange import OneBitExchange
 from decent_opt.buckets.fused_ops import CpuSignOps
 from decent_opt.communication.message_thread import MessageThread
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
+from decent_opt.config.presets import ONEBIT_GOSSIP
 from decent_opt.native.cpu import available
 from decent_opt.testing import RankPool, seeded
 
@@ -57,7 +57,7 @@ def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
 
 
 @pytest.mark.skipif(not available(), reason="no compiled code on this machine")
-@pytest.mark.parametrize("rule", [{}, dict(DEFAULT_EXCHANGE)], ids=["a common model", "neighbours"])
+@pytest.mark.parametrize("rule", [{}, dict(ONEBIT_GOSSIP)], ids=["a common model", "neighbours"])
 def test_slow_encoder_is_bit_exact(ranks: RankPool, rule: dict[str, Any]) -> None:
     for slow, fast in zip(ranks.run(train, N, (True, rule)), ranks.run(train, N, (False, rule)), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))
@@ -77,7 +77,7 @@ def train_adam(rank: int, slowly: bool, inference: bool = False) -> list[Tensor]
         with seeded(0):
             model = nn.Linear(40, 30)
         base = torch.optim.AdamW(model.parameters(), lr=0.01)
-        optimizer = Decentralized(base, model=model, waiting_rounds=1)
+        optimizer = Decentralized(base, model=model, algorithm="onebit", waiting_rounds=1)
         data, found = torch.Generator().manual_seed(rank), []
         for step in range(10):  # second moments are sent in the 4th and the 8th
             optimizer.zero_grad()

@@ -31,7 +31,7 @@ def gradient(rank: int, step: int, rows: Rows = random_rows) -> Tensor:
 
 def make(values: Tensor) -> tuple[Tensor, Decentralized]:
     table = nn.Parameter(values.detach().clone())
-    return table, Decentralized(torch.optim.AdamW([table], LR, weight_decay=0), waiting_rounds=20)
+    return table, Decentralized(torch.optim.AdamW([table], LR, weight_decay=0), algorithm="onebit", waiting_rounds=20)
 
 
 def train(rank: int, steps: int, rows: Rows = random_rows, saved_at: int = 0) -> tuple[Tensor, str | None]:

@@ -21,7 +21,7 @@ from tests.native.in_torch import in_torch
 SIZE, WORKERS, STEPS = 3000, 8, 70
 STARTED = 32  # steps, after which the start is over
 COMMON = {
-    "algorithm": "cpd",
+    "algorithm": "cpd-paper",
     "compressor": "sign:chunk=64,gain=1.35",
     "topology": "common",
     "period": 1,
@@ -98,12 +98,12 @@ def test_matches_ddp_after_warmup(warmup: int) -> None:
 def first_steps(rank: int, rates: list[float], alike: bool, saved_at: int | None = None) -> Tensor:
     """v of gradients that are noise, without the bias of its start; `alike`: the first is the same on all workers."""
     x, gradient = torch.nn.Parameter(torch.zeros(SIZE)), gradients(0.0, rank)
-    optimizer = Decentralized(torch.optim.AdamW([x]))
+    optimizer = Decentralized(torch.optim.AdamW([x]), algorithm="onebit")
     for step, lr in enumerate(rates):
         if step == saved_at:
             state, own = deepcopy(optimizer.state_dict()), x.detach().clone()
             x = torch.nn.Parameter(torch.zeros(SIZE))
-            optimizer = Decentralized(torch.optim.AdamW([x]))
+            optimizer = Decentralized(torch.optim.AdamW([x]), algorithm="onebit")
             x.data.copy_(own)
             optimizer.load_state_dict(state)
         optimizer.param_groups[0]["lr"], x.grad = lr, gradients(0.0, 9)() if alike and not step else gradient()
@@ -192,7 +192,7 @@ def test_stable_with_rare_gradients_and_manual_edits(how: str, options: dict[str
 def second_moment_after(rank: int, steps: int, size: Any, dtype: torch.dtype = torch.float32) -> Tensor:
     """v, without the bias of its start, after noise of this size."""
     x, noise = torch.nn.Parameter(torch.zeros(SIZE, dtype=dtype)), gradients(0.0, rank)
-    optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3))
+    optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3), algorithm="onebit")
     for step in range(steps):
         x.grad = (size(rank, step) * noise()).to(dtype)
         optimizer.step()
@@ -267,8 +267,8 @@ def with_late_gradients(rank: int, how: str, by_hooks: bool) -> Tensor:
     x, adamw = model.weight, torch.optim.AdamW(model.parameters())
     if by_hooks:
         model = torch.nn.parallel.DistributedDataParallel(model)
-        model.register_comm_hook(ours := GossipState(adamw, ddp=model), gossip_hook)
-    optimizer = adamw if by_hooks else (ours := Decentralized(adamw))
+        model.register_comm_hook(ours := GossipState(adamw, ddp=model, algorithm="onebit"), gossip_hook)
+    optimizer = adamw if by_hooks else (ours := Decentralized(adamw, algorithm="onebit"))
 
     def closure() -> float:
         adamw.zero_grad()
@@ -347,7 +347,7 @@ def test_other_update_rules_keep_their_second_moment(rule: str, saved_at) -> Non
 def test_an_optimizer_that_clips_keeps_its_own_squares(caplog) -> None:
     def train(rank: int) -> float:
         x, noise = torch.nn.Parameter(torch.zeros(SIZE)), gradients(0.0, rank)
-        optimizer = Decentralized(Clipping([{"params": [x], "max_grad_norm": 1.0}]))
+        optimizer = Decentralized(Clipping([{"params": [x], "max_grad_norm": 1.0}]), algorithm="onebit")
         for _ in range(6):
             x.grad = noise()
             optimizer.step()

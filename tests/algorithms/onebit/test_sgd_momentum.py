@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from decent_opt import Decentralized
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_SGD
+from decent_opt.config.presets import ONEBIT_GOSSIP, ONEBIT_SGD
 from decent_opt.state.optimizer_state import COPY, DRIFT
 from decent_opt.state.param_groups import PRESET
 from decent_opt.testing import run_ranks
@@ -97,7 +97,7 @@ def resumed(rank, rule):
     return torch.stack(parameters).detach(), torch.stack(others).detach(), again.rounds.config.topology
 
 
-@pytest.mark.parametrize(("rule", "topology"), [({}, "common"), (dict(DEFAULT_EXCHANGE), "auto")])
+@pytest.mark.parametrize(("rule", "topology"), [({}, "common"), (dict(ONEBIT_GOSSIP), "auto")])
 def test_resume_bit_exact_including_from_gossip(rule, topology):
     for first, second, found in run_ranks(resumed, 3, "loopback", (rule,)):
         assert torch.equal(first, second) and found == topology
@@ -138,7 +138,7 @@ def test_stable_with_learning_rate_near_zero():
 
 
 def test_no_warnings(caplog):
-    on_all(2, 2), on_all(2, 2, order="fresh"), on_all(2, 2, **DEFAULT_EXCHANGE_WITH_SGD)
+    on_all(2, 2), on_all(2, 2, order="fresh"), on_all(2, 2, **ONEBIT_SGD)
     assert not caplog.records
 
 

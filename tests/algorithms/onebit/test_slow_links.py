@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from decent_opt import ConfigError, DecentConfig, Decentralized
-from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
+from decent_opt.config.presets import ONEBIT_ARGMAX, slow_exchange
 from decent_opt.state.optimizer_state import COPY
 from decent_opt.testing import run_ranks
 from tests.algorithms.onebit.simulated_link import WORKERS, clock, make, steps
@@ -120,9 +120,9 @@ def test_recovers_from_one_slow_measurement():
 @pytest.mark.usefixtures("link")
 def test_resume_keeps_sparse_messages():
     def train(rank):
-        (_, optimizer), (_, again) = make(**SPARSE_EXCHANGE), make(period="auto")
+        (_, optimizer), (_, again) = make(**ONEBIT_ARGMAX), make(period="auto")
         steps(rank, optimizer, range(3), 13.6)
-        optimizer.param_groups[0]["decent_rule"] = json.dumps(dict(SPARSE_EXCHANGE))
+        optimizer.param_groups[0]["decent_rule"] = json.dumps(dict(ONEBIT_ARGMAX))
         del optimizer.param_groups[0]["decent_options"]  # In earlier releases these options came from the preset.
         again.load_state_dict(optimizer.state_dict())
         return steps(rank, again, range(18), 13.6), steps(rank, again, range(18, 66), 0.5)
@@ -168,7 +168,7 @@ def test_untrained_elements_stay_zero(options):
 def moved(rank, rate):
     """One step, then rounds alone, while the period changes."""
     x = nn.Parameter(torch.zeros(3000, dtype=torch.float64))
-    options = {**SPARSE_EXCHANGE, "period": "auto", "outer_rate": rate}
+    options = {**ONEBIT_ARGMAX, "period": "auto", "outer_rate": rate}
     optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **options)
     x.grad = first = torch.randn(3000, dtype=x.dtype, generator=torch.Generator().manual_seed(rank))
     for clock.now in range(135):
@@ -200,7 +200,7 @@ def masked(rank, options):
 @pytest.mark.long
 @pytest.mark.parametrize(
     "options",
-    [SPARSE_EXCHANGE, *({**slow_exchange(64, period), "period": 2, "parts": 2} for period in (15, 60))],
+    [ONEBIT_ARGMAX, *({**slow_exchange(64, period), "period": 2, "parts": 2} for period in (15, 60))],
     ids=["rate", "momentum", "both"],
 )
 def test_stable_with_manually_set_weights(options):
@@ -229,8 +229,8 @@ def test_stable_with_manually_reset_rows():
     ("options", "sentence"),
     [
         ({"outer_rate": 2}, 'outer_rate must be 1 unless algorithm="cpd" and topology="common", got 2'),
-        ({**SPARSE_EXCHANGE, "momentum_pull": 0.4}, "momentum_pull must be 0 with an outer_rate above 1, got 0.4"),
-        ({**SPARSE_EXCHANGE, "outer_momentum": 0.5}, "outer_momentum must be 0 with an outer_rate above 1"),
+        ({**ONEBIT_ARGMAX, "momentum_pull": 0.4}, "momentum_pull must be 0 with an outer_rate above 1, got 0.4"),
+        ({**ONEBIT_ARGMAX, "outer_momentum": 0.5}, "outer_momentum must be 0 with an outer_rate above 1"),
         ({"owner_momentum": 0.5}, 'owner_momentum must be 0 unless algorithm="cpd" and topology="common", got 0.5'),
         ({**slow_exchange(4, 8), "momentum_pull": 0.4}, "momentum_pull must be 0 with owner_momentum, got 0.4"),
     ],

@@ -17,7 +17,7 @@ from decent_opt import Decentralized
 from decent_opt.algorithms.onebit import weight_jumps
 from decent_opt.algorithms.onebit.exchange import OneBitExchange
 from decent_opt.communication.hosts import host_groups
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.native.cpu import available
 from decent_opt.state.optimizer_state import COPY
@@ -39,7 +39,7 @@ NEW = drawn(1000)
 def make(dtype: torch.dtype = torch.float32, sgd: bool = False, **options: Any) -> tuple[list[Tensor], Decentralized]:
     parameters = [nn.Parameter(drawn(seed).to(dtype)) for seed in (1001, 1002)]
     base = torch.optim.SGD(parameters, LR / 10, momentum=0.9) if sgd else torch.optim.AdamW(parameters, LR)
-    preset = {} if sgd else DEFAULT_EXCHANGE_WITH_ADAM
+    preset = {} if sgd else ONEBIT_ADAM
     return parameters, Decentralized(base, **{**preset, "waiting_rounds": 2, **options})
 
 
@@ -227,7 +227,9 @@ def on_hosts(rank: int, shard_state: bool) -> Tensor:
     model = nn.ParameterList([nn.Parameter(drawn(seed)) for seed in (1001, 1002)])
     wrapped = DistributedDataParallel(model, process_group=hosts.intra_node)
     base = torch.optim.AdamW(model.parameters(), LR)
-    optimizer = decentralize(wrapped, base, hosts=hosts, waiting_rounds=2, shard_state=shard_state, timeout=30)
+    optimizer = decentralize(
+        wrapped, base, hosts=hosts, algorithm="onebit", waiting_rounds=2, shard_state=shard_state, timeout=30
+    )
     for step in range(STEPS):
         step_(rank // 2, step, list(model), optimizer)
         if step == AT and (shard_state or rank == 3):

@@ -58,7 +58,7 @@ def silent(rank: int, folder: str, variant: dict[str, Any]) -> int:
     """Rank 1 begins only after rank 0 has done all that comes before the round: any hidden wait would be a deadlock."""
     ddp = DistributedDataParallel(net(**variant.get("net", {})), **variant.get("ddp", {}))
     model = torch.compile(ddp, backend="aot_eager") if variant.get("compile") else ddp
-    optimizer = decentralize(model, torch.optim.SGD(ddp.parameters(), lr=0.1), period=4, timeout=60)
+    optimizer = decentralize(model, torch.optim.SGD(ddp.parameters(), lr=0.1), algorithm="pd", period=4, timeout=60)
     for round in range(2):
         done = Path(folder) / f"round{round}"
         if rank == 1:
@@ -147,7 +147,7 @@ def buffers(rank: int) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     with torch.no_grad():
         network.norm.running_mean.fill_(float(rank))
     model = DistributedDataParallel(network)
-    optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=2, timeout=60)
+    optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm="pd", period=2, timeout=60)
     at_start = network.norm.running_mean.clone()
     for step in range(3):
         model(batch(rank, step)).square().mean().backward()
@@ -174,7 +174,7 @@ def as_bucket_view(rank: int) -> tuple[bool, Tensor, Tensor]:
     for view in (False, True):
         ddp = DistributedDataParallel(net(), gradient_as_bucket_view=view)
         ddp(batch(rank, 0)).sum().backward()  # gradients are views of the buckets from here on
-        optimizer = decentralize(ddp, torch.optim.SGD(ddp.parameters(), lr=0.1), period=2, timeout=60)
+        optimizer = decentralize(ddp, torch.optim.SGD(ddp.parameters(), lr=0.1), algorithm="pd", period=2, timeout=60)
         for step in range(4):
             optimizer.zero_grad()
             ddp(batch(rank, step)).square().mean().backward()
@@ -194,12 +194,12 @@ def refusals(rank: int) -> list[str]:
     network = net()
     texts = []
     optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
-    ours = Decentralized(torch.optim.SGD(network.parameters(), lr=0.1))
+    ours = Decentralized(torch.optim.SGD(network.parameters(), lr=0.1), algorithm="onebit")
     unused = DistributedDataParallel(net(), find_unused_parameters=True)
     for attempt in (
-        lambda: GossipState(ours),
-        lambda: GossipState(optimizer, ddp=unused),
-        lambda: decentralize(network, ours, period=3),
+        lambda: GossipState(ours, algorithm="onebit"),
+        lambda: GossipState(optimizer, ddp=unused, algorithm="onebit"),
+        lambda: decentralize(network, ours, algorithm="pd", period=3),
         lambda: decentralize(network, optimizer, periods=3),
     ):
         with pytest.raises(ConfigError) as error:
@@ -223,7 +223,9 @@ def accumulate(rank: int) -> Tensor:
     """Four micro-batches are one optimizer step, and the period counts steps."""
     network = net(norm=False)
     model = DistributedDataParallel(network)
-    optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=2, topology="complete")
+    optimizer = decentralize(
+        model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm="pd", period=2, topology="complete"
+    )
     for step in range(4):
         for micro in range(4):
             with model.no_sync() if micro < 3 else contextlib.nullcontext():
@@ -245,7 +247,7 @@ def loaded_under_another_graph(rank: int) -> list[str]:
     for topology in ("ring", "complete"):
         network = net(norm=False)
         optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
-        state = GossipState(optimizer, algorithm="cpd", period=1, topology=topology)
+        state = GossipState(optimizer, algorithm="cpd-paper", period=1, topology=topology)
         if saved:
             optimizer.load_state_dict(saved)
         for step in range(3):

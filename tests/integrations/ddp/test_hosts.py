@@ -124,7 +124,7 @@ def signs(rank: int, kind: type[torch.optim.Optimizer], options: dict[str, Any],
     [
         pytest.param(torch.optim.AdamW, {"algorithm": "onebit"}, marks=pytest.mark.long),
         pytest.param(torch.optim.SGD, {"algorithm": "onebit"}, marks=pytest.mark.long),
-        (torch.optim.SGD, {"algorithm": "cpd", "compressor": "int8", "topology": "complete", "period": 2}),
+        (torch.optim.SGD, {"algorithm": "cpd-paper", "compressor": "int8", "topology": "complete", "period": 2}),
     ],
     ids=["AdamW", "SGD", "int8"],
 )
@@ -148,6 +148,7 @@ def bad_uses(rank: int) -> list[str]:
             DistributedDataParallel(net(), process_group=hosts.intra_node),
             torch.optim.SGD(net().parameters(), lr=0.1),
             hosts=hosts,
+            algorithm="pd",
             overlap_steps=2,
         ),
     ):

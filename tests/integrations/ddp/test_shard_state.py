@@ -378,7 +378,7 @@ def refusals(rank: int) -> list[str]:
         lambda: make(1, shard_state=True),
         lambda: make(kind=torch.optim.LBFGS, shard_state=True),
         lambda: make(shard_state=True, exact_checkpoints=False),
-        lambda: GossipState(ADAMW(network.parameters()), shard_state=True),
+        lambda: GossipState(ADAMW(network.parameters()), algorithm="onebit", shard_state=True),
         optimizer.plain_state_dict,
         lambda: make()[1].load_state_dict(first),
         lambda: make(kind=partial(loaded, first), shard_state=True),

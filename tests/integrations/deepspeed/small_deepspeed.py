@@ -81,7 +81,7 @@ def block_of(cell: Cell, **more: Any) -> dict[str, Any]:
     if cell.stage:
         found.setdefault("shard_group_size", 2)
     if cell.algorithm == "cpd":
-        found |= {"algorithm": "cpd", "compressor": "sign", "order": "fresh"}
+        found |= {"algorithm": "cpd-paper", "compressor": "sign", "order": "fresh"}
     return found
 
 

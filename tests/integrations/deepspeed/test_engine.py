@@ -234,7 +234,7 @@ REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [  # block, settings
     (PD, {"fp16": {"enabled": True}}, "fp16 must be disabled with ZeRO stage 0, "),
     ({"on_peer_loss": "continue"}, {}, 'on_peer_loss must be "raise" with DeepSpeed'),
     (
-        {"algorithm": "cpd", "dense": ["*bias"], "shard_group_size": 2},
+        {"algorithm": "cpd-paper", "dense": ["*bias"], "shard_group_size": 2},
         zero(1),
         "dense must be unset with ZeRO stage 1",
     ),

@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.config.presets import ONEBIT_ADAM, ONEBIT_GOSSIP
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.native.build import cache_folder
 from decent_opt.state.param_groups import PRESET
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.timeout(400)
 STEPS, SAVED = 72, 68  # moments are pulled after 32 steps, and rounds no longer wait after 64
 COMPILE_SECONDS = 1200  # on a busy machine, compiling takes longer than the pool allows for a call
 ONEBIT = {"algorithm": "onebit"}
-UNCOMPRESSED = {**DEFAULT_EXCHANGE_WITH_ADAM, "compressor": "identity"}
+UNCOMPRESSED = {**ONEBIT_ADAM, "compressor": "identity"}
 
 
 def adamw(model: nn.Module, kind: Any = torch.optim.AdamW) -> tuple[Any, Any]:
@@ -122,7 +122,7 @@ def resumed(rank: int, cell: Cell, offload: bool, folder: str) -> None:
     train(engine, range(SAVED))
     engine.save_checkpoint(folder)
     expected = train(engine, range(SAVED, STEPS))
-    assert json.loads(engine.decent.rounds.group[PRESET]) == DEFAULT_EXCHANGE_WITH_ADAM
+    assert json.loads(engine.decent.rounds.group[PRESET]) == ONEBIT_ADAM
     assert engine.skipped_steps == (3 if cell.dtype == "fp16" and rank < 2 else 0)
     estimator = engine.decent.rounds.algorithm.second_moment
     assert sum(estimator._v_of(p) is not None for p in estimator._parameters()) == len(engine.decent.carrier.state)
@@ -149,7 +149,7 @@ def test_resume_bit_exact(deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell,
 
 
 def saved_with_neighbours(rank: int, folder: str) -> None:
-    cell, rule = Cell(), json.dumps({**DEFAULT_EXCHANGE, "averaged_moment": True})
+    cell, rule = Cell(), json.dumps({**ONEBIT_GOSSIP, "averaged_moment": True})
     with mock.patch("decent_opt.algorithms.presets.default_preset", return_value=rule) as default_preset:
         engine = engine_of(cell, ONEBIT)
     default_preset.assert_called()

@@ -98,7 +98,7 @@ BAD: list[tuple[object, str]] = [
     ({"period": "often"}, "period must be an integer from 1"),
     ({"topology": "rings"}, "topology must be a known name, got 'rings'"),
     ({"topology": "torus:3x3"}, "topology torus must have "),
-    ({"algorithm": "cpd", "compressor": "sing"}, "compressor must be one of argmax, identity, "),
+    ({"algorithm": "cpd-paper", "compressor": "sing"}, "compressor must be one of argmax, identity, "),
     ({"shard_group_size": True}, 'shard_group_size must be None, "host" or an integer from 1'),
     ({1: 2}, "unknown option 1"),
 ]

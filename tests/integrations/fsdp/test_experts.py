@@ -51,7 +51,10 @@ def over_all_ranks(rank: int) -> bool:
     """The dense layer stands still, so that both train the experts alike."""
     mesh, world = two_by_two(), init_device_mesh("cpu", (4,))
     model, plain = mixture(mesh, world), mixture(mesh, world)
-    optimizer, alone = decentralize(model, optimizer_of(model), mesh=mesh, period=1), optimizer_of(plain)
+    optimizer, alone = (
+        decentralize(model, optimizer_of(model), mesh=mesh, algorithm="pd", period=1),
+        optimizer_of(plain),
+    )
     for number in range(4):
         step(model, optimizer, rank, number)
         step(plain, alone, rank, number)
@@ -70,7 +73,9 @@ def on_its_own_rank(rank: int) -> tuple[Tensor, Tensor]:
     mesh = two_by_two()
     single = init_device_mesh("cpu", (4, 1), mesh_dim_names=("ranks", "one"))["one"]
     model = mixture(mesh, single, seed=rank)
-    optimizer = decentralize(model, optimizer_of(model, dense=0.1), mesh=mesh, period=1, topology="complete")
+    optimizer = decentralize(
+        model, optimizer_of(model, dense=0.1), mesh=mesh, algorithm="pd", period=1, topology="complete"
+    )
     for number in range(3):
         step(model, optimizer, rank, number)
     return shard(model[0].weight), shard(model[1].weight)  # type: ignore[index]
@@ -93,7 +98,7 @@ def over_both_dimensions(rank: int, named: bool, blocks: bool) -> str:
         if blocks:
             ShardedBlocks(model, mesh)
         else:
-            optimizer = decentralize(model, optimizer_of(model), mesh=mesh, period=1)
+            optimizer = decentralize(model, optimizer_of(model), mesh=mesh, algorithm="pd", period=1)
             optimizer.consensus_()
     except DecentError as error:
         return str(error)

@@ -46,8 +46,8 @@ CELLS: dict[str, tuple[str, dict[str, Any]]] = {
     "momentum_sync": ("sgdm", {"period": 2, "momentum_sync": "average"}),
     "overlap": ("sgdm", {"period": 3, "overlap_steps": 1}),
     "adamw": ("adamw", {"period": 2, "warmup_steps": 3}),
-    "cpd, identity": ("sgdm", {"period": 2, "algorithm": "cpd", "compressor": "identity", "gamma": 0.7}),
-    "cpd, fresh": ("adamw", {"period": 3, "algorithm": "cpd", "compressor": "identity", "order": "fresh"}),
+    "cpd, identity": ("sgdm", {"period": 2, "algorithm": "cpd-paper", "compressor": "identity", "gamma": 0.7}),
+    "cpd, fresh": ("adamw", {"period": 3, "algorithm": "cpd-paper", "compressor": "identity", "order": "fresh"}),
 }
 
 
@@ -120,7 +120,7 @@ def test_sharded_replicas_equal_whole_ones(ranks: RankPool, cell: str, clip: flo
 
 def distances(rank: int, spec: str) -> tuple[float, float, int, list[float]]:
     net, mesh = sharded()
-    optimizer = make(net, mesh, "sgdm", period=2, algorithm="cpd", compressor=spec, timeout=60)
+    optimizer = make(net, mesh, "sgdm", period=2, algorithm="cpd-paper", compressor=spec, timeout=60)
     losses = []
     for step in range(60):
         optimizer.zero_grad()
@@ -191,7 +191,7 @@ def test_evaluation_sees_the_average_and_leaves_no_trace(ranks: RankPool) -> Non
 
 RESUMED: dict[str, dict[str, Any]] = {
     "pd, in flight": {"period": 3, "overlap_steps": 2, "outer_momentum": 0.5},
-    "cpd": {"period": 2, "algorithm": "cpd", "compressor": "sign"},
+    "cpd": {"period": 2, "algorithm": "cpd-paper", "compressor": "sign"},
 }
 
 
@@ -272,7 +272,7 @@ def resume_elsewhere(rank: int, folder: str, hosts: int, per_host: int, saves: b
     mesh = init_device_mesh("cpu", (hosts, per_host), mesh_dim_names=("replicate", "shard"))
     net = Net(0)
     fully_shard(net, mesh=mesh["shard"])
-    optimizer = make(net, mesh, "adamw", timeout=60, period=2, algorithm="cpd", compressor="sign")
+    optimizer = make(net, mesh, "adamw", timeout=60, period=2, algorithm="cpd-paper", compressor="sign")
     if saves is None:
         checkpoint.load(folder, model=net, optimizer=optimizer)
     found = whole(net)
@@ -291,7 +291,7 @@ def resume_elsewhere(rank: int, folder: str, hosts: int, per_host: int, saves: b
 def resume_whole(rank: int, folder: str) -> Tensor:
     """The same checkpoint in a model that nobody shards."""
     net = Net(0)
-    optimizer = Decentralized(optimizer_of("adamw", net.parameters()), model=net, period=2)
+    optimizer = Decentralized(optimizer_of("adamw", net.parameters()), model=net, algorithm="pd", period=2)
     checkpoint.load(folder, model=net, optimizer=optimizer)
     optimizer.close()
     return torch.cat([p.detach().flatten() for p in net.parameters()])
@@ -609,7 +609,7 @@ def kinds(rank: int, compiled: bool) -> tuple[bool, bool, bool]:
     net.second.weight.requires_grad_(False)
     model: Any = torch.compile(net, backend="eager") if compiled else net
     trained = [p for p in model.parameters() if p.requires_grad]
-    optimizer = decentralize(model, torch.optim.AdamW(trained, lr=0.1), mesh=mesh, period=1, timeout=60)
+    optimizer = decentralize(model, torch.optim.AdamW(trained, lr=0.1), mesh=mesh, algorithm="pd", period=1, timeout=60)
     start = whole(net)
     for step in range(2):
         loss_of(model, rows(rank, step)).backward()

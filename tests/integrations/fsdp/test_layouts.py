@@ -66,7 +66,7 @@ def tensor_parallel(rank: int, hybrid: bool, folder: str | None = None) -> list[
 
     def optimizer_for(model: Mlp) -> Decentralized:
         sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        return decentralize(model, sgd, mesh=mesh, period=2, topology="complete", timeout=60)
+        return decentralize(model, sgd, mesh=mesh, algorithm="pd", period=2, topology="complete", timeout=60)
 
     optimizer, path = optimizer_for(model), []
     for step in range(STEPS):
@@ -87,7 +87,7 @@ def tensor_parallel(rank: int, hybrid: bool, folder: str | None = None) -> list[
 def whole_replicas(rank: int) -> list[Tensor]:
     model = Mlp()
     sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    optimizer, path = Decentralized(sgd, model=model, period=2, topology="complete"), []
+    optimizer, path = Decentralized(sgd, model=model, algorithm="pd", period=2, topology="complete"), []
     for step in range(STEPS):
         optimizer.zero_grad()
         (sum(loss(model, rank, place, step) for place in range(2)) / 2).backward()  # type: ignore[union-attr]
@@ -138,7 +138,11 @@ def refused(rank: int, case: str) -> str:
         fully_shard(model, mesh=init_device_mesh("cpu", (8,)))
     with mock.patch.dict(os.environ, LOCAL_WORLD_SIZE="4"), pytest.raises(ConfigError) as error:
         decentralize(
-            model, torch.optim.SGD(model.parameters(), lr=0.1), mesh=mesh if case != "no mesh" else None, period=2
+            model,
+            torch.optim.SGD(model.parameters(), lr=0.1),
+            mesh=mesh if case != "no mesh" else None,
+            algorithm="pd",
+            period=2,
         )
     return str(error.value)
 

@@ -75,7 +75,10 @@ def test_shards_train_as_whole_replicas(ranks: RankPool, hybrid: bool, of_muon: 
 
 def cut_twice(rank: int) -> None:
     (model, mesh), reference_model = in_three_dimensions(hybrid=True), Mlp()
-    muon, draw = decentralize(model, both(model)[0], mesh=mesh, period=2), torch.Generator().manual_seed(rank // 4)
+    muon, draw = (
+        decentralize(model, both(model)[0], mesh=mesh, algorithm="pd", period=2),
+        torch.Generator().manual_seed(rank // 4),
+    )
     for cut, p in zip(model.parameters(), reference_model.parameters(), strict=True):
         p.grad = torch.randn(p.shape, generator=draw)
         cut.grad = distribute_tensor(p.grad, cut.device_mesh, cut.placements, src_data_rank=None)
@@ -112,7 +115,7 @@ def test_the_1_bit_sync_resumes_bit_exactly(ranks: RankPool, tmp_path: Path) -> 
 
 def one_rank_recovers(rank: int) -> bool:
     model, _ = sharded(hybrid=True)
-    muon, adamw = decentralize(model, both(model), period=2, timeout=60)
+    muon, adamw = decentralize(model, both(model), algorithm="pd", period=2, timeout=60)
     muon.rounds.algorithm.recovery.is_recovering = lambda: rank == 0
     before = model.first.weight.to_local().clone()
     train(model, [muon, adamw], rank, range(1))

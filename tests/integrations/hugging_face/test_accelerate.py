@@ -76,7 +76,7 @@ CELLS: dict[str, dict[str, Any]] = {
     "clipped": {"clip": 0.05},
     "scaler": {"scaler": True},
     "warm-up": {"warmup_steps": 5},
-    "compressed": {"algorithm": "cpd", "compressor": "topk:share=0.25"},
+    "compressed": {"algorithm": "cpd-paper", "compressor": "topk:share=0.25"},
 }
 
 
@@ -269,7 +269,7 @@ def saved_and_resumed(rank: int, folder: str, config: dict[str, Any], cut: int) 
     [
         pytest.param(2, 6, {}, marks=pytest.mark.long),
         (4, 5, {"overlap_steps": 2, "outer_momentum": 0.5}),
-        pytest.param(4, 6, {"algorithm": "cpd", "compressor": "sign"}, marks=pytest.mark.long),
+        pytest.param(4, 6, {"algorithm": "cpd-paper", "compressor": "sign"}, marks=pytest.mark.long),
     ],
 )
 def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, n: int, cut: int, config: dict[str, Any]) -> None:

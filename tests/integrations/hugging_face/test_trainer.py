@@ -53,7 +53,7 @@ def trained(rank: int, folder: str, options: dict[str, Any]) -> tuple[Tensor, li
 def by_hand(rank: int, batches: list[list[dict[str, Tensor]]], accumulate: int) -> Tensor:
     """The same on threads, without any framework: linear decay, clipped to norm 1, a step's tokens averaged."""
     model = gpt2()
-    optimizer = Decentralized(SGDM[0](model.parameters(), **SGDM[1]), model=model, period=PERIOD)
+    optimizer = Decentralized(SGDM[0](model.parameters(), **SGDM[1]), model=model, algorithm="pd", period=PERIOD)
     for step in range(STEPS):
         for group in optimizer.param_groups:
             group["lr"] = SGDM[1]["lr"] * (STEPS - step) / STEPS
@@ -235,9 +235,9 @@ def whole_and_resumed(rank: int, folder: str, options: dict[str, Any], lora: boo
 RESUMED: dict[str, tuple[int, dict[str, Any], bool]] = {
     "AdamW": (2, {"optim": "adamw_torch"}, False),
     "accumulation, overlap": (2, {"gradient_accumulation_steps": 2, "decent_opt": {"overlap_steps": 2}}, False),
-    "compressed": (4, {"optim": "adafactor", "decent_opt": {"algorithm": "cpd", "compressor": "sign"}}, False),
+    "compressed": (4, {"optim": "adafactor", "decent_opt": {"algorithm": "cpd-paper", "compressor": "sign"}}, False),
     "outer momentum, bfloat16": (2, {"bf16": True, "decent_opt": {"outer_momentum": 0.5}}, False),
-    "LoRA": (2, {"decent_opt": {"algorithm": "cpd", "compressor": "topk:share=0.3"}}, True),
+    "LoRA": (2, {"decent_opt": {"algorithm": "cpd-paper", "compressor": "topk:share=0.3"}}, True),
 }
 
 

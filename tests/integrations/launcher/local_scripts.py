@@ -21,7 +21,7 @@ METHODS = {
     "onebit": {"algorithm": "onebit", "waiting_rounds": 2},
     "pd": {"algorithm": "pd", "period": 2},
     "overlapped pd": {"algorithm": "pd", "period": 2, "overlap_steps": 1},
-    "cpd": {"algorithm": "cpd", "period": 2},
+    "cpd": {"algorithm": "cpd-paper", "period": 2},
     "bare cpd": {"algorithm": "cpd"},
     "saved": {},
 }

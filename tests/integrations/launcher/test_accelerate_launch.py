@@ -46,7 +46,7 @@ def load(text: str) -> None:
         ("decent_opt:", {}),
         ("decent_opt: on", {}),
         ("decent_opt: pd\nnum_processes: 2", {"algorithm": "pd"}),
-        ("decent_opt:\n  algorithm: cpd\n  gamma: 4e-1", {"algorithm": "cpd", "gamma": 0.4}),
+        ("decent_opt:\n  algorithm: cpd\n  gamma: 4e-1", {"algorithm": "cpd-paper", "gamma": 0.4}),
         ('"decent_opt": {"period": 4}', {"period": 4}),
     ],
 )

@@ -60,7 +60,7 @@ def first_step(rank, method, kind):
         assert 0.01 < (probed - mean).norm() / mean.norm() < 0.15  # 4 bits leave an error of about a tenth.
         assert not copy.deepcopy(model)._comm_hooks
         if kind == "own hook":
-            state = GossipState(optimizer, ddp=model)
+            state = GossipState(optimizer, ddp=model, algorithm="onebit")
             model.register_comm_hook(state, gossip_hook)
             train(model, optimizer, range(2))
             state.rounds.close()

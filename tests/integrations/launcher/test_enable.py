@@ -24,9 +24,9 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from decent_opt import ConfigError, DecentConfig, Disagreement, enable
+from decent_opt.config.merge import merge
 from decent_opt.integrations._internal.launcher import process_group
 from decent_opt.integrations._internal.launcher.install import is_installed
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.testing import RankPool
 from tests.helpers.ports import reserve_port
@@ -129,14 +129,14 @@ def repeated(rank: int, file: Path) -> None:
 
     for config, bits in ((file, 2), (None, 2), ({}, 4), ('{"bits": 3}', 3), (str(file), 2), (DecentConfig(bits=3), 3)):
         enable(config)
-        assert launcher_options().bits == bits
+        assert merge().bits == bits
     assert launcher_usage().spell(bits=2) == """decent_opt.enable('{"algorithm": "allreduce", "bits": 2}')"""
     model = DDP(net())
     enable()
     enable({"bits": 3})
     with pytest.raises(ConfigError, match=r"can only change .* a DistributedDataParallel model already exists"):
         enable("onebit")
-    assert launcher_options().bits == 3
+    assert merge().bits == 3
     with redirect_stderr(StringIO()) as messages:
         enable("lossless")
     assert ("may keep the earlier one" in messages.getvalue()) == (rank == 0)

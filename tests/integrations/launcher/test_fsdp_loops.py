@@ -31,7 +31,7 @@ from tests.integrations.fsdp.small_fsdp import Net, loss_of, rows, whole
 pytestmark = pytest.mark.timeout(300)
 long = pytest.mark.long
 PD = {"algorithm": "pd", "period": 3}
-CPD = {"algorithm": "cpd", "period": 2}
+CPD = {"algorithm": "cpd-paper", "period": 2}
 ONEBIT = {"algorithm": "onebit", "waiting_rounds": 2}
 
 

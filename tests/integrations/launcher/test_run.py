@@ -19,9 +19,9 @@ import torch
 import torch.distributed as dist
 
 from decent_opt.config import VARIABLE
+from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.launcher.messages import describe_method
-from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher_state import script as launcher_state
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
@@ -446,14 +446,14 @@ def test_a_script_that_trains_nothing_is_reported_once(ranks: RankPool, tmp_path
         ({"period": 8}, "exchange uncompressed parameters (PD-SGDM)\n  options: period=8"),
         ({"algorithm": "cpd"}, "exchange compressed parameter updates (CPD-SGDM)"),
         (
-            {"algorithm": "cpd", "topology": "common"},
+            {"algorithm": "cpd-paper", "topology": "common"},
             "exchange parameter updates with the 1-bit sync\n  options: topology=common",
         ),
     ],
 )
 def test_the_options_select_the_method(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, json.dumps(config))
-    options = launcher_options()
+    options = merge()
     assert describe_method(resolve_method(options).name, options) == said
 
 

@@ -103,10 +103,10 @@ def other_methods(rank: int) -> None:
         after_import("torch.distributed.fsdp", patch_fully_shard)
         model = fsdp.fully_shard(Model())
         with pytest.raises(ConfigError, match="builds that mesh if its --config names"):
-            decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=8)
+            decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm="pd", period=8)
         with configured("pd"):
             model = fsdp.fully_shard(Model())
-        optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=8)
+        optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm="pd", period=8)
         model(rank, 0).backward()
         optimizer.step()
         assert optimizer.consensus_distance() > 0  # the script's own choice stands
@@ -122,7 +122,9 @@ def mix_unlike_shards(rank: int) -> None:
     rows = DeviceMesh("cpu", [[0, 1], [2, 3]], mesh_dim_names=names)
     crossed = DeviceMesh("cpu", [[0, 1], [3, 2]], mesh_dim_names=names)  # pairs the first shard with the second
     for start in (
-        lambda model: decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), mesh=crossed, period=2),
+        lambda model: decentralize(
+            model, torch.optim.SGD(model.parameters(), lr=0.1), mesh=crossed, algorithm="pd", period=2
+        ),
         lambda model: ShardedBlocks(model, crossed, tau=0.5),
     ):
         with pytest.raises(Disagreement, match="slice of weight"):

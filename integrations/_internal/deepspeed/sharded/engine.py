@@ -20,16 +20,16 @@ class ShardedEngine(IdenticalReplicas):
     """Attaches `ZeROAdapter` to an engine. Construction is collective.
 
     Attributes:
-        requested: The user's options, without the default method that `config` may include.
+        requested: The user's options, whereas `config` may be a checkpoint's.
 
     Raises:
         ConfigError, Disagreement: On every rank, if an option is invalid or differs between ranks.
     """
 
-    def __init__(self, engine: Any, config: DecentConfig, requested: DecentConfig) -> None:
+    def __init__(self, engine: Any, config: DecentConfig) -> None:
         ZERO_ACROSS_HOSTS.check(engine)
         super().__init__(engine, config)
-        self.requested = requested
+        self.requested = config
         self._attachment = attach(ZeROAdapter(engine, config), config, self.monitor)
         check_own_layout(config, None if engine.basic_optimizer is None else engine.gradient_accumulation_steps())
         if self._attachment.sharded.active:

@@ -1,34 +1,47 @@
-"""The presets that apply when the user sets no communication options.
+"""The preset of each method: the options in which it differs from the defaults in `schema.py`.
 
-A config that does not replace the default preset (see `method_rules.py`) gets `DEFAULT_EXCHANGE_WITH_ADAM` with Adam,
-`DEFAULT_EXCHANGE_WITH_SGD` with momentum SGD, and `DEFAULT_EXCHANGE` otherwise. Of all measured settings, these came
-closest to the loss of plain DDP in the shortest time.
+The preset of "onebit" also depends on the optimizer, so `algorithms/presets.py` completes it from the `ONEBIT` rows. Of
+all measured settings, these came closest to the loss of plain DDP in the shortest time.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
-from decent_opt.config.fields import DecentConfig
-from decent_opt.config.method_rules import SIGN_WITH_OUTER_RATE, SIGN_WITH_OWNER_MOMENTUM, replaces_default
+PRESETS: Mapping[str, Mapping[str, Any]] = {
+    "allreduce": {},
+    # Every step sends an eighth of the model, which is mixed one step later instead of a whole period later.
+    "cpd": {"topology": "auto", "parts": None},
+    "sparse": {"estimator": "cyclic", "tau": 0.5, "bits": 2, "weight_share": 0.1},
+    "onebit": {"period": 1, "topology": "common"},
+    "pd": {},
+    "cpd-paper": {},
+    "blocks": {},
+}
 
-DEFAULT_EXCHANGE: Mapping[str, Any] = {
-    "algorithm": "cpd",
+SIGN_GAMMA = 0.8
+"""The default gamma of the presets with the sign compressor. "cpd-paper" uses the compressor's own, which is 0.4.
+
+In all four benchmark tasks, the final loss was higher with 0.4, and barely lower with 1, the largest stable value for
+messages that are one step old (`theory.stale_gamma`).
+"""
+
+# The 1-bit compressors that suit `owner_momentum` and an `outer_rate` above 1. `slow_exchange` gives the reasons.
+SIGN_WITH_OWNER_MOMENTUM = "sign:chunk=256,gain=1.2"
+SIGN_WITH_OUTER_RATE = "sign:chunk=256"
+
+ONEBIT_GOSSIP: Mapping[str, Any] = {
+    "algorithm": "cpd-paper",
     "compressor": "sign",
-    "gamma": 0.8,
+    "gamma": SIGN_GAMMA,
     "period": 1,
     "topology": "auto",
 }
-"""1-bit gossip at every step, overlapped with the next step's compute.
+"""1-bit gossip at every step, overlapped with the next step's compute, for all other optimizers."""
 
-In all four benchmark tasks, the final loss was higher with gamma 0.4, the sign compressor's usual default, and barely
-lower with 1, the largest stable value for this order (`theory.stale_gamma`).
-"""
-
-DEFAULT_EXCHANGE_WITH_ADAM: Mapping[str, Any] = {
-    "algorithm": "cpd",
+ONEBIT_ADAM: Mapping[str, Any] = {
+    "algorithm": "onebit",
     "compressor": "sign:chunk=256,gain=1.35",
     "gamma": 1.0,
     "period": 1,
@@ -42,8 +55,8 @@ Values of `momentum_pull` from 0.3 to 0.6 gave similar losses. With 0.9 the mome
 one round late.
 """
 
-DEFAULT_EXCHANGE_WITH_SGD: Mapping[str, Any] = {
-    "algorithm": "cpd",
+ONEBIT_SGD: Mapping[str, Any] = {
+    "algorithm": "onebit",
     "compressor": "sign:chunk=256,gain=1.25",
     "gamma": 1.0,
     "period": 1,
@@ -54,22 +67,8 @@ DEFAULT_EXCHANGE_WITH_SGD: Mapping[str, Any] = {
 """1-bit sync with the momentum correction of `algorithms/onebit/sgd_momentum.py`. Blocking in the first rounds did
 not lower the loss."""
 
-CPD_EXCHANGE: Mapping[str, Any] = {
-    "algorithm": "cpd",
-    "compressor": "sign",
-    "gamma": 0.8,
-    "period": 8,
-    "parts": 8,
-    "topology": "auto",
-}
-"""CPD-SGDM for a run that gives only its name: every step sends an eighth of the model.
-
-A fragment is mixed one step after it was sent, and not a whole period later, which allows the gamma of
-`DEFAULT_EXCHANGE`.
-"""
-
-SPARSE_EXCHANGE: Mapping[str, Any] = {
-    "algorithm": "cpd",
+ONEBIT_ARGMAX: Mapping[str, Any] = {
+    "algorithm": "onebit",
     "compressor": "argmax",
     "gamma": 1.0,
     "period": 1,
@@ -113,29 +112,9 @@ def slow_exchange(workers: int, period: int) -> dict[str, Any]:
     oscillate indefinitely.
     """
     momentum = min(0.75, 1 - workers**-0.6) * period / (period + 1)
-    common = {"algorithm": "cpd", "compressor": SIGN_WITH_OWNER_MOMENTUM, "gamma": 1.0, "period": 1}
+    common = {"algorithm": "onebit", "compressor": SIGN_WITH_OWNER_MOMENTUM, "gamma": 1.0, "period": 1}
     common["topology"] = "common"
     if period >= LONG_PERIOD:
         common |= {"compressor": SIGN_WITH_OUTER_RATE, "outer_rate": LONG_RATE}
         momentum = max(0.0, min(1 - LONG_RATE * (1 - momentum), 1 - period / MEMORY))
     return {**common, "owner_momentum": round(momentum, 2)}
-
-
-def has_exchange_options(config: DecentConfig) -> bool:
-    """Return whether the config replaces the default preset."""
-    return config.algorithm != "onebit" and replaces_default(config.active_options(), config.period)
-
-
-def is_cpd_preset(preset: str | None) -> bool:
-    """Return whether a stored preset is that of `algorithm="cpd"`, the only one that has fragments."""
-    return preset is not None and "parts" in json.loads(preset)
-
-
-def with_preset(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:
-    """Return the config merged with a preset. Its explicitly set options take precedence."""
-    own = config.given()
-    if config.algorithm == "onebit":  # It stands for the preset's algorithm.
-        del own["algorithm"]
-        if own.get("compressor") == "sign" and "compressor" in rule:  # The preset has the chunk size and gain for it.
-            del own["compressor"]
-    return DecentConfig(**{**rule, **own}).mark_merged()
