@@ -29,7 +29,7 @@ RECIPES = {"text": "decent_opt.recipes.text_classification", "images": "decent_o
 METHODS: dict[str, dict[str, Any]] = {
     "DDP": {"method": "ddp"},
     "PD, ring, p=8": {"method": "pd"},
-    "CPD sign, ring, p=8": {"method": "cpd", "period": 8},
+    "CPD sign, ring, p=8": {"method": "cpd-paper", "order": "fresh"},
     "one worker alone": {"method": "ddp"},
 }
 

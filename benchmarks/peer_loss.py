@@ -54,7 +54,7 @@ def train(
     optimizer = Decentralized(
         torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9),
         model=model,
-        **{"period": 2, "timeout": TIMEOUT, **options},
+        **{"algorithm": "pd", "period": 2, "timeout": TIMEOUT, **options},
     )
     longest = 0.0
     for step in range(STEPS):

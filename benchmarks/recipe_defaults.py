@@ -1,4 +1,4 @@
-"""Measure the recipes with PD-SGDM and CPD-SGDM, changing one option at a time, and with the library's default.
+"""Measure the recipes with PD-SGDM and CPD-SGDM, changing one option at a time, and with the 1-bit sync.
 
     python benchmarks/recipe_defaults.py seq2seq lora                          # skips the runs that are already stored
     python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --defaults     # DDP, pd and cpd, three seeds
@@ -57,7 +57,7 @@ class Task(NamedTuple):
 
 PD: list[Change] = [{"period": 4}, {"period": 16}, {"topology": "one-peer-exponential"}, {"topology": "complete"}]
 CPD: list[Change] = [{"compressor": "int8"}, {"compressor": "topk:share=0.05"}, {"gamma": 0.2}, {"gamma": 0.8}]
-# The library's default presets: the general one, the one for Adam, and the one for SGD.
+# The presets of `onebit`: the general one, the one for Adam, and the one for SGD.
 UNASKED: Change = {"order": "paper", **{name: ONEBIT_GOSSIP[name] for name in ("gamma", "period", "topology")}}
 UNASKED_ADAM: Change = {"order": "paper", **{k: v for k, v in ONEBIT_ADAM.items() if k != "algorithm"}}
 UNASKED_SGD: Change = {"order": "paper", **{k: v for k, v in ONEBIT_SGD.items() if k != "algorithm"}}
@@ -110,7 +110,7 @@ def run_one(rank: int, task: str, method: str, change: Change, seed: int) -> Run
 
 def plain_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
     """Run the recipe plain_loop. It has no flags for the options and the seed, so both are patched in."""
-    given = {"period": 8, "topology": "ring", "config": None} | (SIGNS if method == "cpd" else {}) | change
+    given = {} if method == "ddp" else {"algorithm": "pd"} | (SIGNS if method == "cpd" else {}) | change
     reported: list[Run] = []
     draw, seeded = recipe.batch, torch.manual_seed
     with (
@@ -119,7 +119,7 @@ def plain_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
         mock.patch.object(recipe, "decentralize", lambda *args, **own: decentralize(*args, **own | given)),
         mock.patch.object(recipe, "report", lambda runs, folder: reported.extend(runs)),
     ):
-        recipe.main(recipe.Settings(method="ddp" if method == "ddp" else "pd"))
+        recipe.main(recipe.Settings(method="ddp" if method == "ddp" else "auto"))
     return reported[0] if reported else Run("", "", WORKERS, 0, 0)  # only rank 0 reports
 
 
@@ -144,12 +144,13 @@ def with_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
     if change.get("averaged_moment") and getattr(recipe, "LocalAdamW", None) is LocalAdamW:
         with mock.patch.object(recipe, "LocalAdamW", around_adamw):
             return with_loop(recipe, method, change, seed)
+    if method == "cpd":
+        method = SIGNS["algorithm"]
+        change = {"order": SIGNS["order"], **change}
     known = {field.name for field in fields(recipe.Settings)}
     flags = {name: value for name, value in change.items() if name in known}
-    if method == "cpd":
-        flags.setdefault("period", 8)  # The name alone would select the preset.
     others = {name: change[name] for name in change.keys() - known}
-    os.environ["DECENT_OPT_CONFIG"] = json.dumps({"algorithm": "cpd" if method == "cpd" else "pd", **others})
+    os.environ["DECENT_OPT_CONFIG"] = json.dumps(others)
     settings = replace(recipe.Settings(), method=method, seed=seed, eval_every=0, device="cpu", **flags)
     try:
         if recipe.__name__.endswith("causal_lm"):

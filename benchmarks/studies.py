@@ -82,7 +82,7 @@ SIZES = {"causal_lm": 426_624, "workers": 416_000, "adam_gap": 240_000}
 def method_of(options: dict[str, Any]) -> tuple[str, int] | None:
     """Return the planner's method and period for options of `decentralize`, or None if it has no such method."""
     period, parts = options.get("period", 8), options.get("parts", 1)
-    if options.get("algorithm") == "cpd":
+    if options.get("algorithm") in ("cpd-paper", "onebit"):
         usual = options.get("gamma", ONEBIT_GOSSIP["gamma"]) == ONEBIT_GOSSIP["gamma"] and parts == period
         if options.get("topology") == "common":
             kind = "sparse" if options.get("compressor") == "argmax" else "common"
@@ -104,7 +104,7 @@ def recipes() -> Iterator[Run]:
         known = names.get(row["method"])
         if method.function is averager:
             known = "average", method.options["period"]
-        elif method.options.get("algorithm") in ("pd", "cpd"):
+        elif method.options.get("algorithm") in ("pd", "cpd-paper"):
             known = method_of(method.options)
         if known:
             steps, loss = row["curve"][-1]

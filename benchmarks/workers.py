@@ -1,7 +1,7 @@
 """Measure loss and traffic against the number of workers, by running the package on virtual workers on this machine.
 
     python -m benchmarks.workers --workers 4 8 --steps 400 --seeds 0 1 2    the 1-bit sync and DDP
-    python -m benchmarks.workers --options '{"period": 8}'                  other options of `Decentralized`
+    python -m benchmarks.workers --options '{"algorithm": "pd"}'            other options of `Decentralized`
     python -m benchmarks.workers --options allreduce:bits=4                 the quantized all-reduce
     python -m benchmarks.workers --model tiny --workers 4 16                the cheaper task of tiny_gpt.py
     python -m benchmarks.workers table

@@ -137,9 +137,7 @@ def cpu_seconds(shapes: Shapes, setup: Setup, counts: Counts) -> tuple[float, fl
         buckets = setup.workers * max(1, counts.last_step.received_messages // (2 * (setup.workers - 1)))
         setup = _with_buckets_of(numel / (buckets - 0.5), setup)
     elif setup.method == "cpd":
-        bucket_numel = (
-            bytes_of_buckets(DecentConfig(algorithm="cpd-paper", **dict(setup.options))) / setup.dtype.itemsize
-        )
+        bucket_numel = bytes_of_buckets(DecentConfig(algorithm="cpd", **dict(setup.options))) / setup.dtype.itemsize
         setup = _with_buckets_of(bucket_numel * numel / counts.parameters, setup)
     with simulated_rank(shapes, setup, TimingDevice()) as rank:
         _run_until_steady(rank, setup, EARLY_ROUNDS)

@@ -92,7 +92,8 @@ def check(
 
 def _main_options(config: DecentConfig) -> dict[str, Any]:
     """Return the options that are set and those that define the method. They are a configuration of the same run."""
-    names = config.model_fields_set | (set() if config.lossless else _MAIN_OPTIONS[config.algorithm])
+    main = _MAIN_OPTIONS["sparse" if config.is_sparse else config.algorithm]
+    names = config.model_fields_set | (set() if config.lossless else main)
     return {"algorithm": config.algorithm, **config.model_dump(mode="json", include=names, exclude_none=True)}
 
 

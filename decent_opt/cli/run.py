@@ -59,6 +59,7 @@ def run(
     onebit     1-bit parameter updates, sent while the next step computes
     pd         PD-SGDM: local steps, then averaging with neighbors (gossip)
     cpd        CPD-SGDM: like pd, with compressed messages
+    cpd-paper  CPD-SGDM with the paper's settings instead of the preset
     blocks     m/n blocks: each worker sends only some blocks of its gradient
     off        no method: the job runs unchanged
 

@@ -59,7 +59,7 @@ def layer_in(file: str) -> Layer:
         )
     name = f'"{KEY}" in {file}'
     try:
-        DecentConfig(**DecentConfig.options_in(value, KEY))
+        DecentConfig.options_in(value, KEY)
     except ConfigError as error:
         raise ConfigError(f"{as_written(str(error)).removesuffix('.')} (under {name})") from None
     return Layer(Priority.ACCELERATE, name, value)

@@ -15,6 +15,7 @@ from decent_opt.compression import registry
 
 runner = CliRunner(env={"COLUMNS": "120", "NO_COLOR": "1", "TERM": "dumb"})
 SHIPPED = Path(__file__).parents[2] / "recipes" / "configs"
+PD = {"algorithm": "pd"}
 CPD = {"algorithm": "cpd"}
 
 
@@ -30,16 +31,16 @@ def checked(folder: Path, options: dict[str, Any], *more: str) -> Result:
         (CPD | {"compressor": "sing"}, [], "compressor must be one of argmax, identity, "),
         (CPD | {"compressor": "topk:shar=3"}, [], "compressor topk has no option 'shar'"),
         (CPD | {"compressor": "topk:block=70000"}, [], "compressor option block of topk must be "),
-        ({"topology": "nosuch"}, [], "topology must be a known name, got 'nosuch'"),
-        ({"topology": ["ring", "torus:4y"]}, [], "topology option shape of torus must be "),
-        ({"topology": "hierarchical:group=2,outer=nosuch"}, [], "topology must be a known name, got 'nosuch'"),
+        (PD | {"topology": "nosuch"}, [], "topology must be a known name, got 'nosuch'"),
+        (PD | {"topology": ["ring", "torus:4y"]}, [], "topology option shape of torus must be "),
+        (PD | {"topology": "hierarchical:group=2,outer=nosuch"}, [], "topology must be a known name, got 'nosuch'"),
         (
-            {"topology": [[0.5, 0.4], [0.5, 0.5]]},
+            PD | {"topology": [[0.5, 0.4], [0.5, 0.5]]},
             [],
             "topology weights must sum to 1 within 1e-08 in every row and column, got 0.9 in row 0 of W",
         ),
         (
-            {"topology": ["ring", [[1, 0], [0, 0.5]]]},
+            PD | {"topology": ["ring", [[1, 0], [0, 0.5]]]},
             [],
             "topology weights must sum to 1 within 1e-08 in every row and column, got 0.5 in row 1 of W of round 1",
         ),
@@ -59,9 +60,9 @@ def test_invalid_config_is_rejected(options: dict[str, Any], more: list[str], se
     ("options", "told"),
     [
         (CPD | {"compressor": "topk:share=0.1", "topology": "common", "gamma": 1.0}, "--size N"),
-        ({"topology": "hierarchical:group=2,outer=base:k=1"}, "--size N"),
-        ({"topology": [[0.5, 0.5], [0.5, 0.5]]}, ""),
-        ({"topology": ["complete", [[0.5, 0.5], [0.5, 0.5]]]}, ""),
+        (PD | {"topology": "hierarchical:group=2,outer=base:k=1"}, "--size N"),
+        (PD | {"topology": [[0.5, 0.5], [0.5, 0.5]]}, ""),
+        (PD | {"topology": ["complete", [[0.5, 0.5], [0.5, 0.5]]]}, ""),
         (CPD | {"dense": ["*.bias"], "topology": [[0.5, 0.5], [0.5, 0.5]]}, "Name patterns are matched"),
     ],
 )
@@ -129,7 +130,7 @@ def checked_deepspeed(folder: Path, rest: str) -> Result:
         ('"decent_opt": "lossless"}', ("lossless", True), "all-reduce"),
         ('"decent_opt_blocks": {"tau": 0.5}}', ("tau", 0.5), "m/n blocks"),
         ('"seed": 1}', ("bits", 4), "it is the default"),
-        ('"decent_opt": "blocks", "zero_optimization": {"stage": 3}}', ("weight_share", 1), "sparse exchange"),
+        ('"decent_opt": "blocks", "zero_optimization": {"stage": 3}}', ("weight_share", 1), "m/n blocks"),
         ('"decent_opt": "pd", "zero_optimization": {"stage": 3, "mics_shard_size": 2}}', ("period", 8), "per host"),
     ],
 )
@@ -151,7 +152,10 @@ def test_deepspeed_files_are_read_as_deepspeed_does(rest: str, option: tuple, to
         ('"decent_opt": {"bits": 2, "bits": 3}}', "'bits' appears 2 times"),
         ('"decent_opt_blocks": {}, "zero_optimization": {"stage": 2}}', "stage must be 0"),
         ('"decent_opt": {"bits": 2}', "must be valid JSON"),
-        ('"decent_opt": {"estimator": "unbiased"}, "zero_optimization": {"stage": 3}}', 'must be "cyclic"'),
+        (
+            '"decent_opt": {"algorithm": "blocks", "estimator": "unbiased"}, "zero_optimization": {"stage": 3}}',
+            'must be "cyclic"',
+        ),
         ('"decent_opt": "pd", "fp16": {"enabled": true}}', "fp16 must be disabled"),
         ("/* open", "must be valid JSON"),
     ],
@@ -184,14 +188,14 @@ FSDP2 = "FSDP\nfsdp_config: {fsdp_version: 2}"
     [
         ("MULTI_GPU", "pd", 0, "Layout: DDP, one replica per rank"),
         ("MULTI_GPU", "off", 0, "Method: none"),
-        ("MULTI_GPU", "{topology: hypercube}", 2, "topology hypercube must"),
+        ("MULTI_GPU", "{algorithm: pd, topology: hypercube}", 2, "topology hypercube must"),
         ("MULTI_GPU\nnum_proceses: 2", "pd", 2, "num_proceses"),
         ("NO", "pd", 0, "a single process"),
         ("MEGATRON_LM", "", 0, "Method: none"),
         ("MEGATRON_LM", "pd", 2, "distributed_type must be"),
-        ("FSDP", "blocks", 0, "Method: sparse exchange"),
+        ("FSDP", "blocks", 0, "Method: m/n blocks"),
         ("FSDP", "pd", 2, "with FSDP1"),
-        (FSDP2, "{topology: hypercube}", 0, "Layout: FSDP2, one replica per host"),
+        (FSDP2, "{algorithm: pd, topology: hypercube}", 0, "Layout: FSDP2, one replica per host"),
         (FSDP2, "{shard_group_size: 4}", 2, "divisor of the 6 ranks"),
         (FSDP2 + "\nmixed_precision: fp16", "pd", 2, "mixed_precision must be"),
         (FSDP2 + "\nparallelism_config: {parallelism_config_tp_size: 2}", "pd", 2, "only data parallelism"),

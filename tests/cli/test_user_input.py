@@ -33,6 +33,6 @@ def test_an_ipv6_address_is_not_markup(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_graphs_have_a_size_limit(tmp_path: Path) -> None:
     answer = CliRunner().invoke(app, ["topology", "show", "ring", "-n", "1025"])
     assert answer.exit_code == 2 and "--size must be at most 1024" in answer.output
-    (tmp_path / "config.json").write_text('{"topology": "ring"}')
+    (tmp_path / "config.json").write_text('{"algorithm": "pd"}')
     answer = CliRunner().invoke(app, ["config", "check", str(tmp_path / "config.json"), "-n", "1000000"])
     assert answer.exit_code == 2 and "size must be at most 8192 workers" in answer.output

@@ -45,7 +45,7 @@ _METHODS = {
     "allreduce": _Method({"micro_batches": MICRO_BATCHES}, sgd, 0.1),
     "sparse": _Method({"micro_batches": MICRO_BATCHES}, sgd, 0.35),
     # In a ring, the error would grow with the number of ranks.
-    "cpd": _Method({"period": 1, "topology": "complete"}, sgd, 0.35),
+    "cpd": _Method({"period": 1}, sgd, 0.35),
     # The remaining rounds overlap their messages with compute.
     "onebit": _Method({"waiting_rounds": 4}, adamw, 0.6),
 }

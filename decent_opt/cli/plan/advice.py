@@ -68,7 +68,7 @@ def command(method: Method, job: Job, compare: bool = False, always: bool = Fals
 
 
 def launcher_options(method: Method) -> dict[str, Any]:
-    """Return a method's options for `decent-opt run`. With local steps, only the preset of `cpd` detects hosts."""
+    """Return a method's options for `decent-opt run`. With local steps, only `cpd` detects hosts."""
     needs_hosts = method.local_steps and method.mixes == "hosts" and method.key != CPD
     return method.options | ({"host_size": "auto"} if needs_hosts else {})
 
@@ -76,9 +76,7 @@ def launcher_options(method: Method) -> dict[str, Any]:
 def _config_flag(method: Method, always: bool) -> str:
     """Return the shortest `--config` that selects a method, followed by a space; nothing for the default."""
     if method.quantized:  # the launcher's default, which detects hosts itself
-        implied: dict[str, object] = {"algorithm": "allreduce", "host_size": "auto"}
-        if method.mixes != "shards":  # `shard_group_size` alone names no method
-            implied["bits"] = DEFAULT_BITS
+        implied: dict[str, object] = {"algorithm": "allreduce", "bits": DEFAULT_BITS, "host_size": "auto"}
         needed = {name: value for name, value in method.options.items() if implied.get(name) != value}
         options = {"algorithm": "allreduce"} | needed if always else needed
     else:
