@@ -96,11 +96,15 @@ class QuantizedState:
         state = cls.__new__(cls)
         state.config = config
         state._is_subgroup = config is None or allreduce.size < dist.get_world_size()
-        state._allreduce = allreduce
-        state.bits = allreduce.bits
-        state.monitor = allreduce.monitor
-        state.monitor.report.info = DDP
+        state.use(allreduce)
         return state
+
+    def use(self, allreduce: QuantizedAllReduce) -> None:
+        """Average the gradients with another all-reduce from now on."""
+        self._allreduce = allreduce
+        self.bits = allreduce.bits
+        self.monitor = allreduce.monitor
+        self.monitor.report.info = DDP
 
     @property
     def allreduce(self) -> QuantizedAllReduce:

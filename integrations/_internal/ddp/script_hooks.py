@@ -322,7 +322,8 @@ def attach_to_ddp(
     if inside_hosts and (ddp.find_unused_parameters or ddp.static_graph):
         raise ConfigError(
             f'hosts must be None with algorithm="{algorithm}" and find_unused_parameters or static_graph. '
-            "Build DistributedDataParallel on all ranks; hosts are then detected automatically."
+            "Build DistributedDataParallel on all ranks; hosts are then detected automatically. For local steps, "
+            'name their method, such as algorithm="onebit".'
         )
     connect = connect or (lambda config, monitor: QuantizedAllReduce.from_config(config, ddp.process_group, monitor))
     if (hook := _hook_that_stays(ddp)) is not None:
