@@ -293,7 +293,7 @@ def resumed_all_reduce(rank, folder):
     checkpoint.save(folder, model=saved_model, optimizer=saved)
     train(saved_model, saved, rank, range(3, 6))
     model = net()
-    optimizer = Decentralized(optim.RMSprop(model.parameters(), 0.01), model=model, algorithm="onebit")
+    optimizer = Decentralized(optim.RMSprop(model.parameters(), 0.01), model=model)
     checkpoint.load(folder, model=model, optimizer=optimizer)
     train(model, optimizer, rank, range(3, 6))
     assert torch.equal(flat(model), flat(saved_model))
