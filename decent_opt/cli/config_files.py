@@ -180,6 +180,7 @@ def _accelerate_job(file: str) -> Job | PlainJob:
     settings, sources = _read_accelerate(file)
     if sources.items and sources.items[0].source == OFF:
         return PlainJob(f"decent-opt is turned off by {sources.items[0].name}")
+    merge_layers(sources.items)  # The launcher checks the key before it knows the engine.
     job = _engine_job(settings, sources)
     if isinstance(job, PlainJob):
         return job

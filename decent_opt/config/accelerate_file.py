@@ -42,7 +42,7 @@ def has_key(settings: Mapping[Any, Any], file: str) -> bool:
 
 
 def layer_in(file: str) -> Layer:
-    """Return the validated options of a file that has the key. The layer's source may be `OFF`.
+    """Return the options of a file that has the key, each validated on its own. The layer's source may be `OFF`.
 
     Raises:
         ConfigError: If they are invalid. The message names the file and the key.
@@ -59,7 +59,7 @@ def layer_in(file: str) -> Layer:
         )
     name = f'"{KEY}" in {file}'
     try:
-        DecentConfig.options_in(value, KEY)
+        DecentConfig.options_in(value, KEY)  # Another source may name their method.
     except ConfigError as error:
         raise ConfigError(f"{as_written(str(error)).removesuffix('.')} (under {name})") from None
     return Layer(Priority.ACCELERATE, name, value)

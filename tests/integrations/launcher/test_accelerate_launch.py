@@ -46,8 +46,8 @@ def load(text: str) -> None:
         ("decent_opt:", {}),
         ("decent_opt: on", {}),
         ("decent_opt: pd\nnum_processes: 2", {"algorithm": "pd"}),
-        ("decent_opt:\n  algorithm: cpd\n  gamma: 4e-1", {"algorithm": "cpd-paper", "gamma": 0.4}),
-        ('"decent_opt": {"period": 4}', {"period": 4}),
+        ("decent_opt:\n  algorithm: cpd\n  gamma: 4e-1", {"algorithm": "cpd", "gamma": 0.4}),
+        ('"decent_opt": {"bits": 2}', {"bits": 2}),
     ],
 )
 def test_options_are_exported(text: str, options: dict[str, Any]) -> None:
@@ -62,7 +62,8 @@ def test_options_are_exported(text: str, options: dict[str, Any]) -> None:
         ("decent_opt: pdd", "decent_opt must be one of allreduce, "),
         ("decent_opt: 0", "decent_opt must be one of allreduce, "),
         ("decent_opt: {perod: 4}", "unknown option perod (did you mean period?)"),
-        ("decent_opt: {topology: rign}", "got 'rign'"),
+        ("decent_opt: {algorithm: pd, topology: rign}", "got 'rign'"),
+        ("decent_opt: {period: 4}", 'add algorithm="cpd"'),
         ("decent-opt: pd", "got 'decent-opt'"),
         ("decent_opt:\nperiod: 4", "period must be nested"),
         ("fsdp_config:\n  decent_opt: pd", "must be a top-level key"),
@@ -80,10 +81,10 @@ def test_mistakes_name_the_file(text: str, sentence: str, capsys: pytest.Capture
 
 def test_order_of_sources() -> None:
     os.environ["DECENT_OPT_CONFIG"] = '{"bucket_mb": 4, "timeout": 4}'
-    export_options('{"period": 1}')
+    export_options('{"algorithm": "pd", "period": 1}')
     load("decent_opt: {period: 2, warmup_steps: 2}")
     config = merge(with_block(None, {"decent_opt": {"warmup_steps": 3, "bucket_mb": 3}}))
-    assert config.given() == {"period": 1, "warmup_steps": 2, "bucket_mb": 3, "timeout": 4}
+    assert config.given() == {"algorithm": "pd", "period": 1, "warmup_steps": 2, "bucket_mb": 3, "timeout": 4}
 
 
 @pytest.mark.parametrize("word", ["off", "'off'", "false"])
