@@ -69,7 +69,7 @@ class Settings:
     outer_momentum: float = flag(0.0, "pd, cpd: momentum across syncs, from 0 to 1")
     compressor: str | None = compressor_flag()
     order: str | None = order_flag()
-    gamma: float = flag(0.0, "cpd: consensus step size; 0: the compressor's default")
+    gamma: float = flag(0.0, "cpd: consensus step size; 0: the method's default")
     tau: float = flag(0.0, "blocks, sparse: fraction of the gradient that is sent; 0: 1 / workers, 0.5 for sparse")
     estimator: str = flag(
         "error_feedback", "blocks: the estimator", choices=["unbiased", "error_feedback", "control_variate"]

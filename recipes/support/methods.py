@@ -80,7 +80,8 @@ def method_of(settings: Any) -> str:
     """
     if settings.method is None and default_method():
         for name, value in _given_options(settings).items():
-            raise ConfigError(f"--algorithm must be cpd, pd or onebit with --{name} {value}, got none.")
+            given = f"--{name.replace('_', '-')} {value}"
+            raise ConfigError(f"--algorithm must be cpd, pd or onebit with {given}, got none.")
     return str(settings.method or default_method() or "auto").removesuffix("-paper")
 
 
