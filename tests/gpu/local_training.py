@@ -116,7 +116,7 @@ def train_vector(
 ) -> dict[str, Any]:
     """Train one parameter with random gradients and 1-bit sync. The results of all ranks can be passed as `saved`."""
     x = nn.Parameter(torch.ones(VECTOR_SIZE, device=device))
-    optimizer = Decentralized(base([x]), **options)
+    optimizer = Decentralized(base([x]), **{"algorithm": "onebit", **options})
     result: dict[str, Any] = {"initial group": dict(optimizer.param_groups[0], params=None), "syncs": [], "seen": []}
     if saved is not None:
         x.detach().copy_(saved[rank]["x"])

@@ -35,7 +35,7 @@ BACKENDS = ["nccl", "default", "cpu:gloo,cuda:nccl", "cuda:nccl,cpu:gloo", "devi
 @pytest.mark.long
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_every_backend_matches_cpu(ranks: RankPool, run_with: RunWith, backend: str) -> None:
-    options = {"warmup_steps": 2, "bucket_mb": 1}
+    options = {"algorithm": "onebit", "warmup_steps": 2, "bucket_mb": 1}
     expected = ranks.run(train, 3, ("cpu", options))
     for on_gpu, on_cpu in zip(run_with(backend, train, 3, "cuda", options), expected, strict=True):
         assert sum(on_gpu.rounds) >= 3
@@ -57,7 +57,7 @@ def kill_rank_1(rank: int, folder: Path, on_peer_loss: str, at: int) -> None:
     start(rank, 3, "nccl", str(folder / "store"))
     options = {"timeout": 5, "on_peer_loss": on_peer_loss, "before_step": before_step, "after_step": after_step}
     try:
-        run = train(rank, "cuda", options)
+        run = train(rank, "cuda", {"algorithm": "onebit", **options})
         groups = len(dist.distributed_c10d._world.pg_names)
         outcome = f"{sum(run.rounds)} rounds, finite: {bool(run.parameters.isfinite().all())}, {groups} group"
     except PeerLost as error:

@@ -26,20 +26,22 @@ from tests.helpers.combinations import quick
 
 pytestmark = pytest.mark.gpu
 SIGN = {"algorithm": "cpd-paper", "compressor": "sign"}
-OVERLAP = {"period": 2, "overlap_steps": 1}
+ONEBIT = {"algorithm": "onebit"}
+PD = {"algorithm": "pd", "period": 2}
+OVERLAP = {**PD, "overlap_steps": 1}
 METHODS: dict[str, dict[str, Any]] = {
-    "1-bit": {},
-    "1-bit, AdamW": {"base": "AdamW", "waiting_rounds": 1},
+    "1-bit": ONEBIT,
+    "1-bit, AdamW": {"base": "AdamW", **ONEBIT, "waiting_rounds": 1},
     "neighbors": {**ONEBIT_GOSSIP},
     "neighbors, AdamW": {"base": "AdamW", **ONEBIT_GOSSIP},
-    "dense": {"period": 2},
+    "dense": PD,
     "overlap": OVERLAP,
     "overlap, AdamW": {"base": "AdamW", **OVERLAP},
-    "16 bits": {"period": 2, "message_dtype": "bfloat16"},
-    "outer momentum": {"period": 2, "outer_momentum": 0.4, "global_every": 2},
-    "warm-up": {"base": "AdamW", "period": 2, "warmup_steps": 2, "outer_momentum": 0.5},
-    "capturable": {"base": "capturable AdamW", "period": 2},
-    "fused": {"base": "fused AdamW", "period": 2},
+    "16 bits": {**PD, "message_dtype": "bfloat16"},
+    "outer momentum": {**PD, "outer_momentum": 0.4, "global_every": 2},
+    "warm-up": {"base": "AdamW", **PD, "warmup_steps": 2, "outer_momentum": 0.5},
+    "capturable": {"base": "capturable AdamW", **PD},
+    "fused": {"base": "fused AdamW", **PD},
     "LocalAdamW": {"base": "LocalAdamW", "period": 2, "warmup_steps": 2, "second_moment": "trend"},
     "fresh": {"period": 2, "order": "fresh", **SIGN},
     "auto": {"period": 1, "gamma": "auto", **SIGN},
@@ -100,15 +102,15 @@ BUDGETS: dict[str, tuple[dict[str, Any], int, int]] = {
     "auto": ({"period": 1, "gamma": "auto", "steps": 11, **SIGN}, 0, 60),
     "capturable": ({"base": "capturable AdamW", "period": 1, "averaged_moment": True, **SIGN}, 0, 60),
     # Reducers also decode and encode, and with Adam they send second moments.
-    "1-bit": ({}, 0, 76),
-    "1-bit, buffers": ({"buffers": "average"}, 0, 76),
-    "1-bit, 16 bits": ({"dtype": torch.bfloat16}, 0, 87),
-    "1-bit, capturable": ({"base": "capturable AdamW", "waiting_rounds": 0}, 0, 100),
+    "1-bit": (ONEBIT, 0, 76),
+    "1-bit, buffers": ({**ONEBIT, "buffers": "average"}, 0, 76),
+    "1-bit, 16 bits": ({**ONEBIT, "dtype": torch.bfloat16}, 0, 87),
+    "1-bit, capturable": ({"base": "capturable AdamW", **ONEBIT, "waiting_rounds": 0}, 0, 100),
     "overlap": (OVERLAP, 0, 40),
-    "dense": ({"period": 2}, 1, 40),
-    "dense, buffers": ({"period": 2, "buffers": "average"}, 1, 40),
-    "exact": ({"period": 2, "global_every": 1}, 1, 40),
-    "warm-up": ({"warmup_steps": 9}, 0, 40),
+    "dense": (PD, 1, 40),
+    "dense, buffers": ({**PD, "buffers": "average"}, 1, 40),
+    "exact": ({**PD, "global_every": 1}, 1, 40),
+    "warm-up": ({**ONEBIT, "warmup_steps": 9}, 0, 40),
 }
 
 
@@ -134,16 +136,16 @@ def forbid_syncs(rank: int, step: int, optimizer: Decentralized) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [{}, OVERLAP], ids=["blocking 1-bit", "overlap"])
+@pytest.mark.parametrize("options", [ONEBIT, OVERLAP], ids=["blocking 1-bit", "overlap"])
 def test_no_stream_sync_over_gloo(ranks: RankPool, options: dict[str, Any]) -> None:
     ranks.run(train, 2, ("cuda", {**options, "base": "AdamW", "steps": 11, "after_step": forbid_syncs}))
 
 
 NONFINITE = {
-    "1-bit": {},
-    "dense": {"period": 2},
+    "1-bit": ONEBIT,
+    "dense": PD,
     "overlap": OVERLAP,
-    "saved in the last round": {"after_step": save, "period": 4, "overlap_steps": 1},
+    "saved in the last round": {"after_step": save, **OVERLAP, "period": 4},
 }
 
 

@@ -90,7 +90,7 @@ def train(rank: int, case: Case, device: str) -> Result:
     gradients = [gradient(case, rank, step).to(device, case.dtype) for step in range(case.steps)]
     mask, jump = MASK.to(device), (randn(1002) * MASK).to(device)
     x = nn.Parameter((0.1 * randn(1000) * MASK).to(device, case.dtype))
-    options = {"waiting_rounds": 2, **case.options}
+    options = {"algorithm": "onebit", "waiting_rounds": 2, **case.options}
     if case.optimizer == "sgd":
         base: torch.optim.Optimizer = torch.optim.SGD([x], LR, momentum=0.9)
     else:

@@ -130,7 +130,7 @@ def special_parameters(rank: int, over_horovod: bool) -> tuple[torch.Tensor, boo
     model = torch.nn.ModuleList([net(skip=True).half(), Words()])
     options: dict[str, Any] = {"transport": HorovodTransport()} if over_horovod else {}
     base = torch.optim.SGD(model.parameters(), lr=0.1)
-    optimizer = Decentralized(base, model=model, period=2, topology="ring", **options)
+    optimizer = Decentralized(base, model=model, algorithm="pd", period=2, topology="ring", **options)
     for step in range(5):
         optimizer.zero_grad()
         for i in range(2):

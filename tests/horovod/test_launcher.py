@@ -199,7 +199,9 @@ def test_a_script_trains_as_without_us(worlds: Worlds, arguments: dict[str, Any]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [{"lossless": True}, {"lossless": True, "host_size": 2}, {"tau": 1.0}])
+@pytest.mark.parametrize(
+    "options", [{"lossless": True}, {"lossless": True, "host_size": 2}, {"algorithm": "blocks", "tau": 1.0}]
+)
 def test_exact_methods_match_horovod(worlds: Worlds, options: dict[str, Any]) -> None:
     updates, errors, _ = zip(*worlds[4].run(compared, options | {"bucket_mb": 0.002}, {}), strict=True)
     common(updates)
@@ -208,7 +210,9 @@ def test_exact_methods_match_horovod(worlds: Worlds, options: dict[str, Any]) ->
 
 @pytest.mark.long
 def test_blocks_keep_the_replicas_identical(worlds: Worlds) -> None:
-    updates, errors, messages = zip(*worlds[4].run(compared, {"tau": 0.25, "bucket_mb": 0.002}, {}), strict=True)
+    updates, errors, messages = zip(
+        *worlds[4].run(compared, {"algorithm": "blocks", "tau": 0.25, "bucket_mb": 0.002}, {}), strict=True
+    )
     common(updates)
     assert 0.01 < errors[0] < 1
     assert "omit the state of m/n blocks" in messages[0]
@@ -348,7 +352,7 @@ def refusals(rank: int) -> None:
             horovod_optimizer(net(), type("Custom", (hvd.Compression.fp16,), {}))
     for options, message in (
         ({"algorithm": "onebit"}, "import decentralize"),
-        ({"tau": 0.5, "host_size": 2}, "host_size"),
+        ({"algorithm": "blocks", "tau": 0.5, "host_size": 2}, "host_size"),
     ):
         model = net()
         with under_launcher(**options), pytest.raises(ConfigError, match=message):

@@ -85,7 +85,7 @@ def test_configs_are_valid() -> None:
     plain = DecentConfig.load(HERE / "configs" / "decent.yaml")
     signs = DecentConfig.load(HERE / "configs" / "decent_sign.yaml")
     assert (plain.algorithm, plain.period, plain.topology) == ("pd", 8, "ring")
-    assert (signs.algorithm, signs.compressor, signs.warmup_steps) == ("cpd", "sign", plain.warmup_steps)
+    assert (signs.algorithm, signs.compressor, signs.warmup_steps) == ("cpd-paper", "sign", plain.warmup_steps)
 
 
 def test_the_manual_lists_every_recipe() -> None:

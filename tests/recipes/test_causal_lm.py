@@ -19,7 +19,7 @@ from tests.recipes.toys import check_language_model, saved, start, write_text
 
 TOY = Settings(
     layers=1, width=32, heads=2, context=16, batch=2, vocabulary=300, steps=12, period=4, lr=0.3, eval_every=4,
-    eval_sample=256, eval_tokens=2048, device="cpu",
+    eval_sample=256, eval_tokens=2048, device="cpu", method="pd",
 )  # fmt: skip
 
 

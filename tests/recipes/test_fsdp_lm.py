@@ -37,7 +37,7 @@ def run(rank: int, settings: Settings, cache: Path) -> Run:
     return train(settings, load_corpus(settings.data, 300, cache=cache), progress=False)
 
 
-@pytest.mark.parametrize("method", quick(["pd"], ["pd", "cpd", "hsdp"]))
+@pytest.mark.parametrize("method", quick(["pd"], ["pd", "cpd-paper", "hsdp"]))
 def test_learns_and_saves_average(ranks: RankPool, tmp_path: Path, file: str, method: str) -> None:
     corpus = load_corpus([file], 300, cache=tmp_path / "cache")
     settings = Settings(method=method, data=(file,), device="cpu", output=str(tmp_path / "out"), **TOY)
@@ -66,7 +66,7 @@ def test_copied_recipe_runs_with_its_launch_flags(tmp_path: Path, file: str) -> 
 def test_continues_from_saved_model(ranks: RankPool, tmp_path: Path, file: str) -> None:
     first = write_language_model(tmp_path / "first", file, tmp_path / "cache")
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in {**TOY, "steps": 2, "lr": 0.0}.items()]
-    more = ["--device=cpu", "--model", first, "--data", file, "--output", str(tmp_path / "second")]
+    more = ["--algorithm=pd", "--device=cpu", "--model", first, "--data", file, "--output", str(tmp_path / "second")]
     ranks.run(start, 2, ("fsdp_lm", [*flags, *more]))
     before, after = (AutoModelForCausalLM.from_pretrained(tmp_path / name) for name in ("first", "second"))
     assert all(torch.equal(a, b) for a, b in zip(before.parameters(), after.parameters(), strict=True))
@@ -74,7 +74,7 @@ def test_continues_from_saved_model(ranks: RankPool, tmp_path: Path, file: str) 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("method", "name"), [("auto", "1-bit sync"), ("allreduce", "4-bit all-reduce")])
+@pytest.mark.parametrize(("method", "name"), [("onebit", "1-bit sync"), (None, "4-bit all-reduce")])
 def test_methods_by_name(ranks: RankPool, tmp_path: Path, file: str, method: str, name: str) -> None:
     load_corpus([file], 300, cache=tmp_path / "cache")
     settings = Settings(method=method, data=(file,), device="cpu", **{**TOY, "period": None, "steps": 12})

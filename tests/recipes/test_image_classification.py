@@ -28,7 +28,8 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def flags(images: str, **changes: Any) -> list[str]:
     run = {"data": images, "steps": 40, "period": 4, "lr": 0.01, "batch": 8, "eval_every": 20, "device": "cpu"}
-    return [f"--{name.replace('_', '-')}={value}" for name, value in {**SIZES, **run, **changes}.items()]
+    given = {**SIZES, "method": "pd", **run, **changes}
+    return [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
 
 
 def learnt(images: str, folder: Path, precision: float = 1e-4) -> dict[str, Any]:
@@ -51,8 +52,8 @@ def learnt(images: str, folder: Path, precision: float = 1e-4) -> dict[str, Any]
     ("method", "workers", "name"),
     # The loop is that of text_classification.
     quick(
-        [("cpd", 2, "CPD sign, ring, p=4")],
-        [("pd", 4, "PD, ring, p=4"), ("cpd", 2, "CPD sign, ring, p=4"), ("ddp", 2, "DDP all-reduce")],
+        [("cpd-paper", 2, "CPD sign, ring, p=4")],
+        [("pd", 4, "PD, ring, p=4"), ("cpd-paper", 2, "CPD sign, ring, p=4"), ("ddp", 2, "DDP all-reduce")],
     ),
 )
 def test_learns_and_saves_average(
@@ -69,8 +70,7 @@ def test_learns_and_saves_average(
     ("launcher", "workers"), [("accelerate launch", 2), pytest.param("torchrun", 4, marks=pytest.mark.long)]
 )
 def test_copied_recipe_runs_under_its_launchers(launcher: str, workers: int, images: str, tmp_path: Path) -> None:
-    given = [*flags(images), "--algorithm=pd"]
-    printed = launch(tmp_path, "image_classification", launcher, given, workers, fork=launcher == "torchrun")
+    printed = launch(tmp_path, "image_classification", launcher, flags(images), workers, fork=launcher == "torchrun")
     assert "PD, ring, p=4" in printed
     # The config of `accelerate launch` has bf16, but what is saved was measured in full precision.
     assert learnt(images, tmp_path / "runs" / "images", 1e-4 if launcher == "torchrun" else 1e-2)["workers"] == workers
@@ -79,7 +79,7 @@ def test_copied_recipe_runs_under_its_launchers(launcher: str, workers: int, ima
 @pytest.mark.long
 @pytest.mark.parametrize(("more", "name"), [([], "4-bit all-reduce"), (["--algorithm=onebit"], "1-bit sync")])
 def test_methods_by_name(more: list[str], name: str, ranks: RankPool, images: str, tmp_path: Path) -> None:
-    given = [flag for flag in flags(images, output=tmp_path) if not flag.startswith("--period")]
+    given = [flag for flag in flags(images, output=tmp_path) if not flag.startswith(("--method", "--period"))]
     ranks.run(start, 2, ("image_classification", [*given, *more]))
     numbers = learnt(images, tmp_path)
     assert (numbers["name"], numbers["warmup_steps"]) == (name, 0)

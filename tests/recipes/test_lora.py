@@ -17,7 +17,7 @@ from tests.recipes.toys import frequencies, saved, score, start, texts, write_cs
 TRAIN, TEST = texts(320, 1), texts(64, 2)
 NAMES = sorted({label for _, label in TRAIN})
 CLASSES: dict[str, Any] = {"num_labels": len(NAMES), "ignore_mismatched_sizes": True}
-GOSSIP = {"period": 4, "topology": "ring", "warmup_steps": 8}
+GOSSIP = {"algorithm": "pd", "period": 4, "topology": "ring", "warmup_steps": 8}
 
 
 @pytest.fixture(scope="module")

@@ -40,7 +40,7 @@ def test_pretrained_model_gets_suitable_lr_and_optimizer() -> None:
 
     assert suited() == ("sgd", 0.5, 0)
     assert suited(model="gpt2", steps=100) == ("adamw", 5e-5, 0)  # the library's default has no warm-up
-    assert suited(model="gpt2", steps=100, period=8) == ("adamw", 5e-5, 20)
+    assert suited(model="gpt2", steps=100, method="cpd-paper") == ("adamw", 5e-5, 20)
     assert suited(model="gpt2", lora=8, steps=100, method="pd") == ("adamw", 5e-4, 20)
     assert suited(model="runs/lm", lr=0.1) == ("sgd", 0.1, 0)  # as it always was
     assert suited(model="gpt2", optimizer="sgd") == ("sgd", 0.05, 0)

@@ -181,7 +181,7 @@ def test_a_job_with_cpd_survives_a_lost_host(run, tmp_path, recipe, flags):
 
 @pytest.mark.long
 def test_the_compression_ratio_after_a_lost_host_counts_only_the_new_steps(run, tmp_path):
-    flags = '--decent_opt {"algorithm":"cpd","period":2,"recovery":true} --save_steps 4 --logging_steps 4'
+    flags = '--decent_opt {"algorithm":"cpd-paper","period":2,"recovery":true} --save_steps 4 --logging_steps 4'
     run("AB", f"{flags} --max_steps 4")
     assert "Resuming after step 4 of 8" in run("CB", f"{flags} --max_steps 8")
     before, after = (last_log(tmp_path / host / "out", "decent/compression_ratio") for host in "AC")

@@ -16,7 +16,7 @@ from tests.recipes.launching import launch
 from tests.recipes.toys import frequencies, pairs, saved, start, write_csv
 
 TRAIN, TEST = pairs(320, 1), pairs(64, 2)
-GOSSIP = {"period": 4, "topology": "ring", "warmup_steps": 12}
+GOSSIP = {"algorithm": "pd", "period": 4, "topology": "ring", "warmup_steps": 12}
 BATCH = 16  # of the evaluation: 4 ranks have one each
 
 

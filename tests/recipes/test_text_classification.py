@@ -29,7 +29,8 @@ def toy(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 def flags(toy: dict[str, str], **changes: Any) -> list[str]:
     sizes = {"steps": 30, "period": 4, "lr": 0.02, "batch": 8, "length": 16, "eval_every": 10, "device": "cpu"}
-    return [f"--{name.replace('_', '-')}={value}" for name, value in {**toy, **sizes, **changes}.items()]
+    given = {**toy, "method": "pd", **sizes, **changes}
+    return [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
 
 
 def score_of(folder: Path | str, **options: Any) -> tuple[float, float]:
@@ -60,7 +61,7 @@ def learnt(toy: dict[str, str], folder: Path) -> dict[str, Any]:
     ("method", "workers", "name"),
     quick(
         [("ddp", 2, "DDP all-reduce")],  # the others: test_image_classification.py
-        [("pd", 4, "PD, ring, p=4"), ("cpd", 2, "CPD sign, ring, p=4"), ("ddp", 2, "DDP all-reduce")],
+        [("pd", 4, "PD, ring, p=4"), ("cpd-paper", 2, "CPD sign, ring, p=4"), ("ddp", 2, "DDP all-reduce")],
     ),
 )
 def test_learns_and_saves_average(
@@ -88,7 +89,7 @@ def test_workers_without_evaluation_data_do_not_affect_loss(
 
 @pytest.mark.long
 def test_copied_recipe_runs_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
-    printed = launch(tmp_path, "text_classification", "torchrun", [*flags(toy), "--algorithm=pd"])
+    printed = launch(tmp_path, "text_classification", "torchrun", flags(toy))
     assert "PD, ring, p=4" in printed
     assert learnt(toy, tmp_path / "runs" / "topics")["workers"] == 4
 

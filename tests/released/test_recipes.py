@@ -13,7 +13,7 @@ from pkgutil import resolve_name
 import pytest
 import yaml
 
-from decent_opt import DecentConfig
+from decent_opt import ConfigError, DecentConfig
 from decent_opt.testing import RankPool
 from tests.helpers.forking import can_fork
 from tests.helpers.ports import reserve_port
@@ -53,14 +53,14 @@ def test_keys_of_copied_job_files_are_accepted(file: Path) -> None:
     assert DecentConfig.load(given.decent_opt) == DecentConfig.load(yaml.safe_load(file.read_bytes())["decent_opt"])
 
 
-def plain_loop(rank: int, file: Path, images: str, output: str) -> None:
+def plain_loop(rank: int, file: Path, images: str, output: str, given: dict[str, str]) -> None:
     """What `torchrun plain_loop.py` does, in a rank that has imported torch and transformers before."""
     spec = importlib.util.spec_from_file_location("copied_plain_loop", file)
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     with redirect_stdout(io.StringIO()):
-        module.main(module.Settings(steps=9, data=images, output=output))
+        module.main(module.Settings(steps=9, data=images, output=output, **given))
 
 
 def copies_of(*names: str) -> pytest.MarkDecorator:
@@ -69,10 +69,23 @@ def copies_of(*names: str) -> pytest.MarkDecorator:
 
 
 @copies_of("plain_loop")
-def test_a_copy_of_the_plain_loop_trains(file: Path, ranks: RankPool, tmp_path: Path) -> None:
-    ranks.run(plain_loop, 2, (file, write_images(tmp_path / "images"), str(tmp_path / "out")))
-    assert saved(tmp_path / "out")["steps"] == 9
-    assert saved(tmp_path / "out")["rounds"] == 0  # The recipe uses `allreduce`.
+@pytest.mark.parametrize(
+    ("given", "rounds", "ratio"), [({}, 0, 6.2), ({"algorithm": "pd"}, 1, 9), ({"method": "ddp"}, 0, 1)], ids=str
+)
+def test_a_copy_of_the_plain_loop_trains(
+    file: Path, given: dict[str, str], rounds: int, ratio: float, ranks: RankPool, tmp_path: Path
+) -> None:
+    ranks.run(plain_loop, 2, (file, write_images(tmp_path / "images"), str(tmp_path / "out"), given))
+    numbers = saved(tmp_path / "out")
+    assert (numbers["steps"], numbers["rounds"]) == (9, rounds)
+    assert numbers["all_reduce_ratio"] == pytest.approx(ratio, rel=0.05)
+
+
+def test_a_copied_option_file_without_a_method_is_told_to_name_one() -> None:
+    file = Path(__file__).with_name("format_1_0.6.0") / "recipes/configs/decent.yaml"
+    with pytest.raises(ConfigError, match=r'algorithm must be .*"pd".* with period.*add algorithm.*decent\.yaml'):
+        DecentConfig.load(file)
+    assert DecentConfig.load(file, algorithm="pd").period == 8
 
 
 def flags(recipe: str, folder: Path) -> list[str]:
@@ -88,7 +101,7 @@ def flags(recipe: str, folder: Path) -> list[str]:
     else:
         given = {"data": write_images(folder / "images")}
     if recipe in ("lora", "seq2seq"):  # with the flags of a Trainer
-        given |= {"max_steps": 4, "eval_steps": 2, "decent_opt": "configs/decent.yaml", "output_dir": "out"}
+        given |= {"max_steps": 4, "eval_steps": 2, "output_dir": "out"}
     else:
         given |= {"steps": 4, "output": "out"}
     return [f"--{name}={value}" for name, value in given.items()]
@@ -128,15 +141,31 @@ def test_a_copy_runs_under_horovodrun(file: Path, tmp_path: Path) -> None:
     assert saved(tmp_path / "out")["steps"] == 4
 
 
+NAMED_AND_BASELINE = {
+    "causal_lm": ("--algorithm=pd --period=2", "--method=ddp"),
+    "deepspeed_lm": ("--config=configs/deepspeed_pd.json --algorithm=pd", "--method=all-reduce"),
+    "fsdp_lm": ("--algorithm=cpd", "--method=hsdp"),
+    "image_classification": ("--algorithm=pd --period=2", "--method=ddp"),
+    "lora": ("--decent_opt=configs/decent_sign.yaml", "--all_reduce"),
+    "seq2seq": ("--decent_opt=onebit", "--all_reduce"),
+    "text_classification": ("--algorithm=cpd-paper --order=fresh --period=2", "--method=ddp"),
+}
+
+
 @pytest.mark.long
-@copies_of(*{file.stem for file in COPIES} - {"sft", "dpo", "machines", "horovod_lm"})
-def test_a_copy_trains_on_four_ranks(file: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("choice", ["default", "named", "baseline"])
+@copies_of(*NAMED_AND_BASELINE)
+def test_a_copy_trains_on_four_ranks(file: Path, choice: str, tmp_path: Path) -> None:
+    named, baseline = NAMED_AND_BASELINE[file.stem]
+    method = {"default": "", "named": named, "baseline": baseline}[choice]
     shutil.copytree(file.parent, tmp_path / "copy")
-    arguments = [file.name, *flags(file.stem, tmp_path)]
-    # Imports take most of the time, so only one recipe starts new interpreters.
-    if file.stem != "causal_lm" and can_fork():
+    arguments = [file.name, *flags(file.stem, tmp_path), *method.split()]
+    # Imports take most of the time, so only one case starts new interpreters.
+    if (file.stem, choice) != ("causal_lm", "default") and can_fork():
         run_forked(arguments, tmp_path / "copy", workers=4)
     else:
         launcher = ["torchrun", "--nproc-per-node=4", f"--master-port={reserve_port()}"]
         run_command([*launcher, *arguments], tmp_path / "copy")
-    assert saved(tmp_path / "copy" / "out")["steps"] == 4
+    numbers = saved(tmp_path / "copy" / "out")
+    assert numbers["steps"] == 4
+    assert (numbers["name"] == "4-bit all-reduce") == (choice == "default")

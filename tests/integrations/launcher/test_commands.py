@@ -139,9 +139,10 @@ def test_deepspeed_is_not_turned_into_ddp_on_cpus(tmp_path: Path) -> None:
     [
         (["--config", '{"perod": 8}', "--", "true"], "unknown option perod (did you mean period?)"),
         (["--config", '{"bits": 5}', "--", "true"], "bits must be 2, 3 or 4, got 5"),
-        (["--config", '{"topology": "rign"}', "--", "true"], "topology must be a known name, got 'rign'"),
+        (["--config", '{"period": 8}', "--", "true"], 'add algorithm="cpd"'),
+        (["--config", '{"algorithm": "pd", "topology": "rign"}', "true"], "topology must be a known name, got 'rign'"),
         (["--config", '{"algorithm": "cpd", "compressor": "sign:x=1"}', "--", "true"], "sign has no option 'x'"),
-        (["--config", "1bit", "--", "true"], "the algorithms are allreduce, sparse, onebit"),
+        (["--config", "1bit", "--", "true"], "the algorithms are allreduce, cpd, sparse, onebit"),
         (["--config", "missing.yaml", "true"], "missing.yaml"),
         (["--", "no-such-program", "--help"], "got 'no-such-program'"),
     ],

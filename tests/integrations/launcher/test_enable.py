@@ -130,7 +130,7 @@ def repeated(rank: int, file: Path) -> None:
     for config, bits in ((file, 2), (None, 2), ({}, 4), ('{"bits": 3}', 3), (str(file), 2), (DecentConfig(bits=3), 3)):
         enable(config)
         assert merge().bits == bits
-    assert launcher_usage().spell(bits=2) == """decent_opt.enable('{"algorithm": "allreduce", "bits": 2}')"""
+    assert launcher_usage().spell(bits=2) == """decent_opt.enable('{"bits": 2}')"""
     model = DDP(net())
     enable()
     enable({"bits": 3})
@@ -187,7 +187,7 @@ def test_a_trial_frees_its_model(new_ranks: RankPool, framework: str, tmp_path: 
 
 def trials_with_local_steps(rank: int) -> None:
     gc.disable()
-    for options in ({"algorithm": "onebit"}, {"period": 2, "warmup_steps": 2, "overlap_steps": 1}):
+    for options in ({"algorithm": "onebit"}, {"algorithm": "pd", "period": 2, "warmup_steps": 2, "overlap_steps": 1}):
         enable({**options, "timeout": 20})
         gc.freeze()  # Otherwise each collection visits all of torch.
         module = net()
@@ -250,7 +250,7 @@ def deepspeed_trial(rank: int, module: torch.nn.Module, cleans_up: bool, stage: 
 def dropped_before_the_average(rank: int, stage: int | None) -> list[list[float]]:
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", OMP_NUM_THREADS="1")
-    enable({"period": 2, "timeout": 20} | ({"shard_group_size": 1} if stage else {}))
+    enable({"algorithm": "pd", "period": 2, "timeout": 20} | ({"shard_group_size": 1} if stage else {}))
     gc.disable()
     weights = []
     for cleans_up in (False, True):
@@ -285,8 +285,8 @@ def mistakes(rank: int) -> None:
     for config, message in (
         ({"bits": 5}, "bits must be 2, 3 or 4"),
         ("missing.yaml", r"missing\.yaml"),
-        ({"topology": nx.path_graph(2)}, "only JSON values"),
-        ({"topology": [[1 / 128] * 128] * 128}, "must be a file"),
+        ({"algorithm": "pd", "topology": nx.path_graph(2)}, "only JSON values"),
+        ({"algorithm": "pd", "topology": [[1 / 128] * 128] * 128}, "must be a file"),
     ):
         with pytest.raises(ConfigError, match=message):
             enable(config)

@@ -20,7 +20,6 @@ import torch.distributed as dist
 
 from decent_opt.config import VARIABLE
 from decent_opt.config.merge import merge
-from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.launcher.messages import describe_method
 from decent_opt.integrations._internal.launcher_state import script as launcher_state
 from decent_opt.monitoring import report
@@ -263,8 +262,7 @@ def test_other_script_hook_runs_with_a_warning(
 @pytest.mark.parametrize(("kind", "hooks"), [("own_allreduce", ["quantized_hook"]), ("own_rounds", [])])
 def test_script_that_calls_decent_opt_is_unchanged(ranks: RankPool, tmp_path: Path, kind: str, hooks: Any) -> None:
     (printed, notices), _ = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
-    lines = [line for line in notices.splitlines() if "decent-opt:" in line]
-    (start,) = [line for line in lines if "period=2 without an algorithm" not in line]  # the script's own report
+    (start,) = [line for line in notices.splitlines() if "decent-opt:" in line]  # the script's own report
     assert start.startswith(("decent-opt: quantized all-reduce", "decent-opt: PD-SGDM"))
     assert json.loads(printed)["hooks"] == hooks
 
@@ -311,7 +309,11 @@ def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
 
 @pytest.mark.parametrize(
     "config",
-    [pytest.param(AUTO, marks=pytest.mark.long), {**AUTO, "warmup_steps": 2}, {"host_size": 2, "period": 2}],
+    [
+        pytest.param(AUTO, marks=pytest.mark.long),
+        {**AUTO, "warmup_steps": 2},
+        {"algorithm": "pd", "host_size": 2, "period": 2},
+    ],
     ids=str,
 )
 def test_plain_loop_on_hosts_equals_manual_loop(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
@@ -441,20 +443,18 @@ def test_a_script_that_trains_nothing_is_reported_once(ranks: RankPool, tmp_path
         ({"bits": 2, "timeout": 9.0}, "average their gradients with the 2-bit all-reduce\n  options: timeout=9.0"),
         ({"host_size": "auto"}, "average their gradients with the 4-bit all-reduce\n  options: host_size=auto"),
         ({"algorithm": "onebit"}, "exchange parameter updates with the 1-bit sync"),
-        ({"shard_state": True}, "exchange parameter updates with the 1-bit sync\n  options: shard_state=True"),
-        ({"period": "auto"}, "exchange parameter updates with the 1-bit sync\n  options: period=auto"),
-        ({"period": 8}, "exchange uncompressed parameters (PD-SGDM)\n  options: period=8"),
-        ({"algorithm": "cpd"}, "exchange compressed parameter updates (CPD-SGDM)"),
         (
-            {"algorithm": "cpd-paper", "topology": "common"},
-            "exchange parameter updates with the 1-bit sync\n  options: topology=common",
+            {"algorithm": "onebit", "period": "auto"},
+            "exchange parameter updates with the 1-bit sync\n  options: period=auto",
         ),
+        ({"algorithm": "pd", "period": 8}, "exchange uncompressed parameters (PD-SGDM)\n  options: period=8"),
+        ({"algorithm": "cpd"}, "exchange compressed parameter updates (CPD-SGDM)"),
     ],
 )
-def test_the_options_select_the_method(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_method_is_described(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, json.dumps(config))
     options = merge()
-    assert describe_method(resolve_method(options).name, options) == said
+    assert describe_method(options.algorithm, options) == said
 
 
 # -- scripts that rely on identical replicas, with the 1-bit sync ------------------------------------------------
@@ -555,7 +555,7 @@ def test_one_rank_may_skip_a_step(ranks: RankPool, tmp_path: Path, framework: st
 
 def test_a_rank_that_stops_early_is_reported_at_the_next_barrier(ranks: RankPool, tmp_path: Path) -> None:
     # With this period no round is due, which would keep rank 0 waiting, because the pool's processes do not exit.
-    for _, notices in decisions(ranks, tmp_path, "skip_alone", config='{"period": 8}'):
+    for _, notices in decisions(ranks, tmp_path, "skip_alone", config='{"algorithm": "pd", "period": 8}'):
         assert "rank 1 has reached a barrier or the end of an epoch after fewer steps than rank 0" in notices
         assert "--config allreduce" in notices
 

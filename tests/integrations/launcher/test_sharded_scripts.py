@@ -178,7 +178,7 @@ def save_and_resume(rank: int, stage: int, options: str, folder: Path) -> dict[s
         (2, "onebit", "onebit"),
         pytest.param(3, "{}", "allreduce", marks=long),
         pytest.param(0, "{}", "allreduce", marks=long),
-        pytest.param(0, '{"period": 2}', "pd", marks=long),
+        pytest.param(0, '{"algorithm": "pd", "period": 2}', "pd", marks=long),
     ],
 )
 def test_a_deepspeed_script_resumes_with_the_saved_method(

@@ -23,7 +23,8 @@ def make_optimizers(kind, ddp, parameters):
     if kind.startswith("own_"):
         from decent_opt.integrations.ddp import decentralize
 
-        optimizer = decentralize(ddp, optimizer, **({"bits": 3} if kind == "own_allreduce" else {"period": 2}))
+        options = {"bits": 3} if kind == "own_allreduce" else {"algorithm": "pd", "period": 2}
+        optimizer = decentralize(ddp, optimizer, **options)
     return [optimizer]
 
 
