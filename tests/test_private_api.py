@@ -223,7 +223,7 @@ def start_muon() -> None:
 
 FSDP_IMPORT = importing("integrations._internal.fsdp.private_api")
 REMOVED: list[tuple[str, str, str, Callable[[], object]]] = [
-    ("LOCAL_STEPS", "torch", "_fused_sgd_", partial(train_one_step, period=2)),
+    ("LOCAL_STEPS", "torch", "_fused_sgd_", partial(train_one_step, algorithm="pd", period=2)),
     ("ALLREDUCE", "torch", "_foreach_copy_", partial(train_one_step, algorithm="allreduce")),
     ("BLOCKS", "torch", "_foreach_lerp_", start_blocks),
     ("FSDP", "torch.distributed.fsdp", "FSDPModule._get_fsdp_state", FSDP_IMPORT),

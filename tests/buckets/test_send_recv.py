@@ -36,12 +36,19 @@ def train(rank: int, options: dict[str, Any], elsewhere: bool, members: list[int
             optimizer.step()
         optimizer.consensus_()
         optimizer.close()
-    if options:  # the default method does not use `mail`
+    if options["algorithm"] == "pd":  # the 1-bit sync does not use `mail`
         is_on_accelerator.assert_called()
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
-@pytest.mark.parametrize("options", [{}, {"period": 2}, {"period": 2, "overlap_steps": 1, "message_dtype": "bfloat16"}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"algorithm": "onebit"},
+        {"algorithm": "pd", "period": 2},
+        {"algorithm": "pd", "period": 2, "overlap_steps": 1, "message_dtype": "bfloat16"},
+    ],
+)
 @pytest.mark.parametrize("members", [pytest.param([0, 1, 2], marks=pytest.mark.long), [0, 2]])
 def test_message_paths_are_bit_identical(ranks: RankPool, options: dict[str, Any], members: list[int]) -> None:
     plain = ranks.run(train, 3, (options, False, members))
@@ -82,7 +89,13 @@ def first_calls(rank: int) -> list[str]:
 
     x = nn.Parameter(torch.ones(5))
     with noted("post"), noted("average_"):
-        options = {"sync_init": False, "message_path": "device", "period": 1, "topology": "one-peer-exponential"}
+        options = {
+            "algorithm": "pd",
+            "sync_init": False,
+            "message_path": "device",
+            "period": 1,
+            "topology": "one-peer-exponential",
+        }
         optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), **options)
         x.grad = torch.ones(5)
         optimizer.step()

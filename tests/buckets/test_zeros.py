@@ -28,7 +28,9 @@ def pruned(rank: int, options: dict[str, Any], dtype: torch.dtype) -> tuple[Tens
     x[torch.rand(90, 60, generator=draws) < 0.5] = 0
     x[7], x[:, 5] = 0, 0
     weight, unused = torch.nn.Parameter(x.to(dtype)), torch.nn.Parameter(torch.zeros(70, dtype=dtype))
-    optimizer = Decentralized(torch.optim.SGD([weight, unused], lr=0.05, momentum=0.9), **options)
+    optimizer = Decentralized(
+        torch.optim.SGD([weight, unused], lr=0.05, momentum=0.9), **{"algorithm": "onebit", **options}
+    )
     for step in range(40):
         scale = 10 if step < 20 else 1
         weight.grad = (scale * torch.randn(90, 60, generator=own) * (x != 0)).to(dtype)

@@ -10,11 +10,11 @@ import pytest
 import torch
 
 from decent_opt import checkpoint, decentralize
-from decent_opt.checkpoint import loading
-from decent_opt.state.param_groups import OPTIONS
+from decent_opt.config import method
 from decent_opt.testing import RankPool
 from tests.integrations.ddp.small_ddp import batch, flat, net, train
 
+PARTS = {"algorithm": "onebit", "period": 2, "parts": 2}
 OUTER_MOMENTUM = {"algorithm": "onebit", "owner_momentum": 0.3, "period": 2, "parts": 2}
 
 
@@ -33,34 +33,40 @@ def train_and_save(rank: int, folder: Path, options: dict[str, Any], steps: int)
 def warnings_on_resume(rank: int, folder: Path, saved: dict[str, Any], resumed: dict[str, Any]) -> list[str]:
     train_and_save(rank, folder, saved, steps=4)
     second = build(resumed)
-    with mock.patch.object(loading.logger, "warning") as warning:
+    with mock.patch.object(method.logger, "warning") as warning:
         checkpoint.load(folder, **second)
     second["optimizer"].close()
     return [call.args[0] % call.args[1:] for call in warning.call_args_list]
 
 
 @pytest.mark.parametrize(
-    ("saved", "resumed", "lost"),
+    ("saved", "resumed", "change"),
     [
-        (OUTER_MOMENTUM, {"algorithm": "pd"}, "owner_momentum=0.3, parts=2, topology='common', but"),
-        ({"algorithm": "onebit", "period": 2, "parts": 2}, {"algorithm": "onebit", "period": 2}, "with parts=2, but"),
-        ({"algorithm": "cpd-paper", "compressor": "int8"}, {"period": 8}, "algorithm='cpd', compressor='int8', but"),
-        ({"period": 3}, {"algorithm": "onebit"}, "algorithm='pd', but this run continues with algorithm='onebit'"),
+        (OUTER_MOMENTUM, {"algorithm": "pd"}, "algorithm='onebit', but this run continues with algorithm='pd'"),
+        (PARTS, {"algorithm": "onebit", "period": 4}, "with period=2, but this run continues with period=4,"),
+        ({"algorithm": "pd"}, {"algorithm": "onebit"}, "'pd', but this run continues with algorithm='onebit'"),
         ({"bits": 2}, {"bits": 4}, "bits=2, but this run continues with bits=4"),
     ],
     ids=str,
 )
-def test_rank_0_names_the_lost_options(
-    ranks: RankPool, tmp_path: Path, saved: dict[str, Any], resumed: dict[str, Any], lost: str
+def test_rank_0_names_the_changed_options(
+    ranks: RankPool, tmp_path: Path, saved: dict[str, Any], resumed: dict[str, Any], change: str
 ) -> None:
     (warning,), others = ranks.run(warnings_on_resume, 2, (tmp_path, saved, resumed))
-    assert lost in warning
+    assert change in warning
     assert others == []
 
 
 @pytest.mark.parametrize(
     ("saved", "resumed"),
-    [({}, {}), ({"algorithm": "onebit"}, {}), ({"period": "auto"},) * 2, ({"bits": 2},) * 2, (OUTER_MOMENTUM,) * 2],
+    [
+        ({}, {}),
+        ({"algorithm": "onebit"}, {}),
+        ({"algorithm": "onebit", "period": "auto"},) * 2,
+        ({"bits": 2},) * 2,
+        (OUTER_MOMENTUM,) * 2,
+        (PARTS, {"algorithm": "onebit", "period": 2}),
+    ],
     ids=str,
 )
 def test_the_same_method_resumes_silently(
@@ -69,11 +75,9 @@ def test_the_same_method_resumes_silently(
     assert ranks.run(warnings_on_resume, 2, (tmp_path, saved, resumed)) == [[], []]
 
 
-def check_resume_without_options(rank: int, folder: Path, saved: dict[str, Any], is_earlier_release: bool) -> None:
+def check_resume_without_options(rank: int, folder: Path, saved: dict[str, Any]) -> None:
     first = build(saved)
     train(*first.values(), rank, range(5))
-    if is_earlier_release:
-        del first["optimizer"].param_groups[0][OPTIONS]
     checkpoint.save(folder, **first)
     second = build({})
     checkpoint.load(folder, **second)
@@ -85,22 +89,19 @@ def check_resume_without_options(rank: int, folder: Path, saved: dict[str, Any],
 
 
 @pytest.mark.parametrize(
-    ("saved", "is_earlier_release"),
+    "saved",
     [
-        (OUTER_MOMENTUM, False),
-        ({"algorithm": "onebit", "period": 2, "parts": 2}, False),
-        ({"algorithm": "onebit", "period": 2, "parts": 2}, True),
-        ({"algorithm": "cpd-paper", "compressor": "int8", "period": 2}, True),
-        ({"period": [(0, 2), (8, 4)], "topology": "complete", "overlap_steps": 2}, False),
-        ({"averaged_moment": False}, False),
-        ({"bits": 2}, False),
+        OUTER_MOMENTUM,
+        PARTS,
+        {"algorithm": "cpd-paper", "compressor": "int8", "period": 2},
+        {"algorithm": "pd", "period": [(0, 2), (8, 4)], "topology": "complete", "overlap_steps": 2},
+        {"algorithm": "onebit", "averaged_moment": False},
+        {"bits": 2},
     ],
     ids=str,
 )
-def test_resumes_bit_exactly_without_options(
-    ranks: RankPool, tmp_path: Path, saved: dict[str, Any], is_earlier_release: bool
-) -> None:
-    ranks.run(check_resume_without_options, 2, (tmp_path, saved, is_earlier_release))
+def test_resumes_bit_exactly_without_options(ranks: RankPool, tmp_path: Path, saved: dict[str, Any]) -> None:
+    ranks.run(check_resume_without_options, 2, (tmp_path, saved))
 
 
 def switch_to_onebit(rank: int, folder: Path, saved: dict[str, Any]) -> None:
@@ -127,7 +128,6 @@ def switch_to_onebit(rank: int, folder: Path, saved: dict[str, Any]) -> None:
         {"algorithm": "pd", "period": 4, "outer_momentum": 0.5},
         {"algorithm": "cpd-paper", "compressor": "int8", "period": 2},
         {"algorithm": "cpd-paper", "compressor": "sign", "period": 1, "topology": "common"},
-        OUTER_MOMENTUM,
     ],
     ids=str,
 )

@@ -62,7 +62,7 @@ class Run:
     """A model and its optimizer, or a DDP model with one of our hooks."""
 
     def __init__(self, rank: int, options: dict[str, Any]) -> None:
-        options = {"period": 3, **options}
+        options = {"algorithm": "pd", "period": 3, **options}
         self.rank, self.hook = rank, None
         self.model = net(options.pop("dtype", torch.float32))
         base, hook = options.pop("base", SGD), options.pop("hook", None)

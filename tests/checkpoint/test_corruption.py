@@ -34,7 +34,7 @@ def build(**options: Any) -> tuple[nn.Linear, Decentralized]:
     with seeded(0):
         model = nn.Linear(8, 8)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    return model, Decentralized(optimizer, model=model, **(options or {"period": 3}))
+    return model, Decentralized(optimizer, model=model, **(options or {"algorithm": "pd", "period": 3}))
 
 
 def train(rank: int, runs: Path, options: dict[str, Any]) -> bytes:
@@ -130,7 +130,7 @@ def test_parts_of_different_saves_are_not_combined(source: str, what: str, tmp_p
     assert checkpoint.latest(tmp_path / "one") == tmp_path / "one/step-1"
 
 
-@pytest.mark.parametrize("options", [{"period": 3}, {"algorithm": "allreduce"}])
+@pytest.mark.parametrize("options", [{"algorithm": "pd", "period": 3}, {"algorithm": "allreduce"}])
 def test_two_runs_in_one_process_group_have_different_ids(
     options: dict[str, Any], ranks: RankPool, tmp_path: Path
 ) -> None:

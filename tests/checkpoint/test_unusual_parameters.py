@@ -17,7 +17,9 @@ KINDS = {
 
 def make(kind, options):
     model = nn.ParameterList([torch.ones(900), KINDS[kind](torch.ones(8, 4, 3, 3))])
-    return model, Decentralized(torch.optim.AdamW(model.parameters(), lr=0.01), model=model, **options)
+    return model, Decentralized(
+        torch.optim.AdamW(model.parameters(), lr=0.01), model=model, **{"algorithm": "onebit", **options}
+    )
 
 
 def train(rank, model, optimizer, steps):

@@ -14,7 +14,7 @@ from decent_opt import ConfigError, Decentralized
 from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.testing import RankPool, run_ranks
 
-NORMAL: dict[str, Any] = {"period": 4, "topology": "ring"}
+NORMAL: dict[str, Any] = {"algorithm": "pd", "period": 4, "topology": "ring"}
 OTHER = np.full((3, 3), 1 / 3)
 CASES: dict[str, tuple[dict[str, Any], str]] = {
     "period": ({"period": 5}, "period"),
@@ -25,7 +25,7 @@ CASES: dict[str, tuple[dict[str, Any], str]] = {
     "global_every": ({"global_every": 2}, "global_every"),
     "outer": ({"outer_momentum": 0.5}, "outer_momentum"),
     "momentum": ({"momentum_sync": "average"}, "momentum_sync"),
-    "algorithm": ({"algorithm": "cpd"}, "^algorithm must be the same on all ranks"),
+    "algorithm": ({"algorithm": "cpd-paper"}, "^algorithm must be the same on all ranks"),
     "bucket": ({"bucket_mb": 1.0}, "bucket_mb"),
     "invalid": ({"period": 0}, "period must be an integer from 1 to .*, got 0"),
     "typo": ({"warm_up": 0}, "unknown option warm_up"),

@@ -128,7 +128,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
 
 def train(rank: int, options: dict[str, Any], bad: float, at: int) -> dict[str, Any]:
     """Train for 16 steps; the gradient of one parameter of one rank is not finite once."""
-    options = {"period": 3, **options}
+    options = {"algorithm": "pd", "period": 3, **options}
     with seeded(0):
         model = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 2)).to(options.pop("dtype", torch.float32))
     base = options.pop("base", SGD)
@@ -207,7 +207,9 @@ def test_guard_works_across_processes(ranks: RankPool) -> None:
 
 def hopeless(rank: int, options: dict[str, Any]) -> None:
     model = nn.Linear(3, 2)
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=1, **options)
+    optimizer = Decentralized(
+        torch.optim.SGD(model.parameters(), lr=0.1), model=model, algorithm="pd", period=1, **options
+    )
     for step in range(8):
         model(torch.full((2, 3), math.nan if step == 2 else 1.0)).sum().backward()
         optimizer.step()

@@ -23,7 +23,7 @@ def undisturbed(folder: Path, workers: list[int], options: dict[str, Any]) -> fl
     run = repr((workers, options))
     if run not in _undisturbed:
         folder.mkdir()
-        arguments = (str(folder), {}, {"topology": "ring", **options}, workers)
+        arguments = (str(folder), {}, {"algorithm": "pd", "topology": "ring", **options}, workers)
         run_ranks(train, len(workers), "loopback", arguments, timeout=60)
         _undisturbed[run] = rank_results(str(folder), range(1))[0]["loss"]
     return _undisturbed[run]
@@ -34,7 +34,7 @@ _undisturbed: dict[str, float] = {}
 
 def survive(folder: Path, n: int, deaths: dict[int, int], options: dict[str, Any]) -> list[dict[str, Any]]:
     folder.mkdir()
-    options = {"topology": "ring", **options, "on_peer_loss": "continue"}
+    options = {"algorithm": "pd", "topology": "ring", **options, "on_peer_loss": "continue"}
     with pytest.raises(RankFailed) as error:
         run_ranks(train, n, args=(str(folder), deaths, options), timeout=60, patience=60)
     assert sorted(error.value.reports) == sorted(deaths), error.value
@@ -47,7 +47,7 @@ def survive(folder: Path, n: int, deaths: dict[int, int], options: dict[str, Any
     return left
 
 
-CPD: dict[str, Any] = {"algorithm": "cpd"}
+CPD: dict[str, Any] = {"algorithm": "cpd-paper"}
 OVERLAP: dict[str, Any] = {"overlap_steps": 1, "outer_momentum": 0.3}
 
 
@@ -122,7 +122,7 @@ def test_peer_loss_in_different_phases(tmp_path: Path) -> None:
 
 def test_minority_stops(tmp_path: Path) -> None:
     with pytest.raises(RankFailed) as error:
-        run_ranks(train, 2, args=(str(tmp_path), {0: 11}, {"on_peer_loss": "continue"}), timeout=60)
+        run_ranks(train, 2, args=(str(tmp_path), {0: 11}, {"algorithm": "pd", "on_peer_loss": "continue"}), timeout=60)
     assert (
         "rank 1: only 1 of 2 ranks are reachable, which is not a majority. The others may continue."
         in error.value.reports[1]
@@ -131,7 +131,9 @@ def test_minority_stops(tmp_path: Path) -> None:
 
 def refused(rank: int, options: dict[str, Any]) -> str:
     try:
-        Decentralized(torch.optim.SGD(nn.Linear(2, 1).parameters(), lr=0.1), on_peer_loss="continue", **options)
+        Decentralized(
+            torch.optim.SGD(nn.Linear(2, 1).parameters(), lr=0.1), algorithm="pd", on_peer_loss="continue", **options
+        )
     except ConfigError as error:
         return str(error)
     return ""

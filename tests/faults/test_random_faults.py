@@ -82,7 +82,7 @@ class Net(nn.Module):
 
 
 def carry_out(rank: int, plan: Plan) -> dict[str, Any]:
-    options = {"period": plan.period, **VARIANTS[plan.variant]}
+    options = {"algorithm": "pd", "period": plan.period, **VARIANTS[plan.variant]}
     with seeded(0):
         model = Net().to(options.pop("dtype", torch.float32))
     dtype, base = model.last.weight.dtype, options.pop("base", SGD)

@@ -18,7 +18,9 @@ from decent_opt.testing import RankPool, run_ranks
 def with_a_bad_batch(rank: int, call_it: bool, options: dict[str, Any]) -> tuple[int, str, int | None]:
     """Rank 1 does not like its fourth batch."""
     x = nn.Parameter(torch.zeros(2))
-    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), period=3, topology="complete", **options)
+    optimizer = Decentralized(
+        torch.optim.SGD([x], lr=0.1), period=3, topology="complete", **{"algorithm": "pd", **options}
+    )
     try:
         for step in range(9):
             x.grad = x.detach() - rank
@@ -33,7 +35,7 @@ def with_a_bad_batch(rank: int, call_it: bool, options: dict[str, Any]) -> tuple
     return optimizer.decent_step, "", None
 
 
-@pytest.mark.parametrize("options", [{}, {"algorithm": "cpd"}, {"warmup_steps": 5}])
+@pytest.mark.parametrize("options", [{}, {"algorithm": "cpd-paper"}, {"warmup_steps": 5}])
 def test_a_step_that_is_skipped_counts(options: dict[str, Any]) -> None:
     assert run_ranks(with_a_bad_batch, 2, "loopback", (True, options)) == [(9, "", None)] * 2
 

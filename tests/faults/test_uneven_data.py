@@ -40,9 +40,9 @@ def joined(rank: int, options: dict[str, Any], base: Any) -> tuple[list[Tensor],
     model = model_of()
     optimizer: Any
     if base == "local":
-        optimizer = LocalAdamW(model.parameters(), lr=0.01, model=model, **{"period": 3, **options})
+        optimizer = LocalAdamW(model.parameters(), lr=0.01, model=model, **{"algorithm": "pd", "period": 3, **options})
     else:
-        optimizer = Decentralized(base(model.parameters()), model=model, **{"period": 3, **options})
+        optimizer = Decentralized(base(model.parameters()), model=model, **{"algorithm": "pd", "period": 3, **options})
     for _ in range(2):  # a second epoch begins in step
         with optimizer.join():
             for step in range(BATCHES[rank]):
@@ -57,7 +57,7 @@ def joined(rank: int, options: dict[str, Any], base: Any) -> tuple[list[Tensor],
 def with_zero_gradients(rank: int, options: dict[str, Any], steps: int) -> list[Tensor]:
     """The same, written out: who has no batch has gradients of zero. Two epochs of so many steps each."""
     model = model_of()
-    optimizer = Decentralized(PLAIN(model.parameters()), model=model, **{"period": 3, **options})
+    optimizer = Decentralized(PLAIN(model.parameters()), model=model, **{"algorithm": "pd", "period": 3, **options})
     for _ in range(2):
         for step in range(steps):
             optimizer.zero_grad()

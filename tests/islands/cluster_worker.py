@@ -22,7 +22,7 @@ from decent_opt.testing import seeded
 
 TIMEOUT, LR = 10.0, 0.05
 LAST = 200  # steps in which the learning rate falls to 0, so that the loss is near that of the noise
-OPTIONS = {"period": 2, "topology": "ring"}
+OPTIONS = {"algorithm": "pd", "period": 2, "topology": "ring"}
 
 
 def network() -> nn.Module:

@@ -13,4 +13,8 @@ def flat(tensors: Any) -> list[float]:
     return torch.cat([tensor.detach().flatten() for tensor in whole]).tolist()
 
 
-OPTIONS = {"parameters": {"period": 2}, "signs": {}, "overlap": {"period": 4, "overlap_steps": 1}}
+OPTIONS = {
+    "parameters": {"algorithm": "pd", "period": 2},
+    "signs": {"algorithm": "onebit"},
+    "overlap": {"algorithm": "pd", "period": 4, "overlap_steps": 1},
+}

@@ -14,7 +14,7 @@ from decent_opt import ConfigError
 from decent_opt.integrations.deepspeed import initialize
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankPool, seeded
-from tests.islands.training import DECAY, TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
+from tests.islands.training import DECAY, PD, TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
@@ -23,7 +23,7 @@ SETTINGS = {
     "train_micro_batch_size_per_gpu": 8,
     "gradient_accumulation_steps": 2,
     "steps_per_print": 10**9,
-    "decent_opt": {"period": 2, "timeout": TIMEOUT},
+    "decent_opt": {**PD, "timeout": TIMEOUT},
 }
 
 
@@ -54,7 +54,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
 
 def test_deepspeed_ranks_form_one_island(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
     address, last = free_address(), tmp_path / "last"
-    worker = Worker(address, 0, {"period": 2})
+    worker = Worker(address, 0, PD)
     worker.evaluates = True
 
     def stop() -> None:
@@ -80,7 +80,7 @@ REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [
     ({"optimizer": {"type": "AdamW"}}, {"optimizer": None}, "optimizer must be a torch optimizer passed as"),
     ({}, {"training_data": [1]}, "training_data must be None with meet"),
     ({"decent_opt_blocks": {"tau": 0.5}}, {}, "decent_opt_blocks must be unset with meet"),
-    ({"decent_opt": {"topology": [[1.0]]}}, {}, "topology must be a name with meet"),
+    ({"decent_opt": {**PD, "topology": [[1.0]]}}, {}, "topology must be a name with meet"),
 ]
 
 

@@ -18,7 +18,7 @@ from decent_opt import ConfigError
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankFailed, RankPool, seeded
-from tests.islands.training import DECAY, TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
+from tests.islands.training import DECAY, PD, TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
 
 
 def train(rank: int, address: str, last: str) -> dict[str, Any]:
@@ -52,7 +52,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
 
 def test_the_ranks_of_an_island_stay_equal(ranks: RankPool, tmp_path: Path) -> None:
     address, last = free_address(), tmp_path / "last"
-    worker = Worker(address, 0, {"period": 2, "averaged_moment": True})
+    worker = Worker(address, 0, {**PD, "averaged_moment": True})
     worker.evaluates = True
 
     def stop() -> None:
@@ -79,7 +79,7 @@ def refused(rank: int, address: str) -> str:
     ddp = DistributedDataParallel(model)
     began = time.monotonic()
     try:
-        decentralize(ddp, torch.optim.AdamW(model.parameters()), meet=address, timeout=TIMEOUT)
+        decentralize(ddp, torch.optim.AdamW(model.parameters()), meet=address, algorithm="onebit", timeout=TIMEOUT)
     except ConfigError as error:
         assert time.monotonic() - began < 10
         return str(error)
@@ -88,7 +88,7 @@ def refused(rank: int, address: str) -> str:
 
 def test_errors_reach_all_ranks(ranks: RankPool) -> None:
     address = free_address()
-    worker = Worker(address, 0, {"period": 2})
+    worker = Worker(address, 0, PD)
     wait_until(lambda: worker.steps > 3, [worker])
     one, other = ranks.run(refused, 2, (address,))
     assert "must be the same on all islands" in one
@@ -123,7 +123,7 @@ def told_to_leave(rank: int, address: str, handled: bool) -> tuple[list[str], tu
 
 def test_sigterm(ranks: RankPool) -> None:
     address = free_address()
-    worker = Worker(address, 0, {"period": 2})
+    worker = Worker(address, 0, PD)
     wait_until(lambda: worker.steps > 3, [worker])
     ((events, place),) = ranks.run(told_to_leave, 1, (address, True))
     # The handler that was there handles the second signal alone.

@@ -17,9 +17,9 @@ from decent_opt.islands.training import IslandTraining
 from decent_opt.islands.transport import IslandTransport
 from decent_opt.islands.views import View
 from decent_opt.state.param_groups import ROUND, STEP
-from tests.islands.training import Worker, die, end, free_address, island_of, members, wait_until
+from tests.islands.training import ONEBIT, PD, Worker, die, end, free_address, island_of, members, wait_until
 
-OPTIONS: list[dict[str, Any]] = [{"period": 2}, {}, {"period": 4, "overlap_steps": 1}]
+OPTIONS: list[dict[str, Any]] = [PD, ONEBIT, {**PD, "period": 4, "overlap_steps": 1}]
 
 
 def flat(worker: Worker) -> torch.Tensor:

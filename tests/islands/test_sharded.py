@@ -19,7 +19,18 @@ from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.islands.sharded import OPTIONS, flat
-from tests.islands.training import DECAY, TIMEOUT, Worker, cut, free_address, island_of, members, stop_soon, wait_until
+from tests.islands.training import (
+    DECAY,
+    PD,
+    TIMEOUT,
+    Worker,
+    cut,
+    free_address,
+    island_of,
+    members,
+    stop_soon,
+    wait_until,
+)
 
 
 def sharded() -> nn.Module:
@@ -95,7 +106,7 @@ def test_shards_train_with_whole_models(ranks: RankPool, tmp_path: Path, name: s
 @pytest.mark.long
 def test_shards_rejoin_after_partition(ranks: RankPool, tmp_path: Path) -> None:
     address, last = free_address(), tmp_path / "last"
-    worker = Worker(address, 0, {"period": 2})
+    worker = Worker(address, 0, PD)
     worker.evaluates = True
 
     def see_to_it() -> None:
@@ -112,7 +123,7 @@ def test_shards_rejoin_after_partition(ranks: RankPool, tmp_path: Path) -> None:
     wait_until(lambda: worker.steps > 10, [worker])
     conducting = threading.Thread(target=see_to_it, daemon=True)
     conducting.start()
-    one, other = ranks.run(train, 2, (address, str(last), {"period": 2}))
+    one, other = ranks.run(train, 2, (address, str(last), PD))
     conducting.join(5)
     worker.join(60)
     assert worker.failure is None and cuts
@@ -132,7 +143,10 @@ def refused(rank: int, address: str) -> list[str]:
     ):
         with pytest.raises(ConfigError) as error:
             fsdp.decentralize(
-                model, torch.optim.AdamW(model.parameters()), meet=address, **{"timeout": TIMEOUT, **options}
+                model,
+                torch.optim.AdamW(model.parameters()),
+                meet=address,
+                **{"algorithm": "pd", "timeout": TIMEOUT, **options},
             )
         said.append(str(error.value))
     return said
@@ -140,7 +154,7 @@ def refused(rank: int, address: str) -> list[str]:
 
 def test_errors_reach_all_ranks(ranks: RankPool) -> None:
     address = free_address()
-    worker = Worker(address, 0, {"period": 2})
+    worker = Worker(address, 0, PD)
     wait_until(lambda: worker.steps > 3, [worker])
     for said in ranks.run(refused, 2, (address,)):
         assert "model must be sharded by torch.distributed.fsdp.fully_shard" in said[0]

@@ -21,18 +21,19 @@ from decent_opt.islands.link import Link
 from decent_opt.islands.listener import read_address
 from decent_opt.islands.serialization import Message
 from tests.helpers.combinations import quick
-from tests.islands.training import Worker, cut, end, free_address, island_of, members, wait_until
+from tests.islands.training import ONEBIT, PD, Worker, cut, end, free_address, island_of, members, wait_until
 
 CONFIGURATIONS = {
-    "signs": {},
-    "parameters": {"period": 4},
-    "overlap and outer momentum": {"period": 2, "overlap_steps": 1, "outer_momentum": 0.3},
+    "default": {},
+    "signs": ONEBIT,
+    "parameters": {**PD, "period": 4},
+    "overlap and outer momentum": {**PD, "overlap_steps": 1, "outer_momentum": 0.3},
     "signs by parts": {"algorithm": "cpd-paper", "period": 4, "parts": 2},
-    "shared moments": {"period": 2, "momentum_sync": "average"},
-    "auto": {"period": "auto"},
-    "LocalAdamW": {"period": 2, "local": True, "second_moment": "local"},
-    "LocalAdamW and a warm-up": {"period": 2, "local": True, "warmup_steps": 10**3},
-    "warm-up": {"period": 2, "warmup_steps": 10**6},
+    "shared moments": {**PD, "momentum_sync": "average"},
+    "auto": {**ONEBIT, "period": "auto"},
+    "LocalAdamW": {**PD, "local": True, "second_moment": "local"},
+    "LocalAdamW and a warm-up": {**PD, "local": True, "warmup_steps": 10**3},
+    "warm-up": {**PD, "warmup_steps": 10**6},
 }
 
 
@@ -63,7 +64,7 @@ def test_islands_join_and_die_while_the_others_train(name: str, caplog: pytest.L
 
 
 def test_joiner_receives_warmup_state(caplog: pytest.LogCaptureFixture) -> None:
-    address, options = free_address(), {"period": 2, "local": True, "warmup_steps": 10**6}
+    address, options = free_address(), {**PD, "local": True, "warmup_steps": 10**6}
     workers = [Worker(address, 0, options)]
     wait_until(lambda: workers[0].steps > 5, workers)
     workers.append(Worker(address, 1, options))
@@ -82,7 +83,7 @@ def test_joiner_receives_warmup_state(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_an_island_alone_in_the_warmup_learns_nothing_for_the_others(caplog: pytest.LogCaptureFixture) -> None:
-    address, options = free_address(), {"period": 2, "local": True, "warmup_steps": 5}
+    address, options = free_address(), {**PD, "local": True, "warmup_steps": 5}
     workers = [Worker(address, 0, options)]
     wait_until(lambda: workers[0].steps > 20, workers)
     workers.append(Worker(address, 1, options))
@@ -94,9 +95,9 @@ def test_an_island_alone_in_the_warmup_learns_nothing_for_the_others(caplog: pyt
 
 def test_status() -> None:
     address = free_address()
-    workers = [Worker(address, 0, {"period": 2})]
+    workers = [Worker(address, 0, PD)]
     wait_until(lambda: workers[0].steps > 5, workers)
-    workers.append(Worker(address, 1, {"period": 2}))
+    workers.append(Worker(address, 1, PD))
 
     said: list[dict[str, Any]] = []
 
@@ -126,9 +127,9 @@ def reachable(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
 
 def test_both_partitions_train_and_smaller_rejoins(reachable: threading.Event) -> None:
     address = free_address()
-    workers = [Worker(address, 0, {"period": 2})]
+    workers = [Worker(address, 0, PD)]
     wait_until(lambda: workers[0].steps > 5, workers)
-    workers += [Worker(address, seed, {"period": 2}) for seed in (1, 2)]
+    workers += [Worker(address, seed, PD) for seed in (1, 2)]
     wait_until(lambda: all(members(worker) == 3 for worker in workers), workers)
     cut(workers[0])
     wait_until(lambda: [members(worker) for worker in workers] == [1, 2, 2], workers)
@@ -143,13 +144,13 @@ def test_both_partitions_train_and_smaller_rejoins(reachable: threading.Event) -
 
 def test_joiner_contacts_previously_lost_members(reachable: threading.Event) -> None:
     address = free_address()
-    workers = [Worker(address, 0, {})]
+    workers = [Worker(address, 0, ONEBIT)]
     wait_until(lambda: workers[0].steps > 5, workers)
-    workers.append(Worker(address, 1, {}))
+    workers.append(Worker(address, 1, ONEBIT))
     wait_until(lambda: [members(worker) for worker in workers] == [2, 2], workers)
     cut(workers[0])
     wait_until(lambda: [members(worker) for worker in workers] == [1, 1], workers)
-    workers.append(Worker(island_of(workers[1]).me.address, 2, {}))
+    workers.append(Worker(island_of(workers[1]).me.address, 2, ONEBIT))
     wait_until(lambda: [members(worker) for worker in workers] == [1, 2, 2], workers)
     workers.pop(1).dies_at = 0  # the only one that has met both
     wait_until(lambda: [members(worker) for worker in workers] == [1, 1], workers)
@@ -161,14 +162,14 @@ def test_joiner_contacts_previously_lost_members(reachable: threading.Event) -> 
 def test_the_first_machine_is_started_again_and_finds_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(partitions, "SEEK", 0.1)
     address = free_address()
-    workers = [Worker(address, 0, {"period": 2})]
+    workers = [Worker(address, 0, PD)]
     wait_until(lambda: workers[0].steps > 30, workers)
-    workers.append(Worker(address, 1, {"period": 2}))
+    workers.append(Worker(address, 1, PD))
     wait_until(lambda: all(members(worker) == 2 for worker in workers), workers)
     first = workers.pop(0)
     first.dies_at = first.optimizer.decent_step + 3
     wait_until(lambda: members(workers[0]) == 1, workers)
-    workers.append(Worker(address, 2, {"period": 2}))  # nobody listens there, so it begins a run, with no steps yet
+    workers.append(Worker(address, 2, PD))  # nobody listens there, so it begins a run, with no steps yet
     wait_until(lambda: members(workers[0]) == 2 and workers[1].optimizer.decent_step > 30, workers)
     end(workers)
 
@@ -185,14 +186,14 @@ def test_a_joiner_tries_again_while_the_members_change(
         lose(island, names, why)
 
     monkeypatch.setattr(Island, "_lose_all", notice_late)
-    workers = [Worker(address, 0, {"period": 2})]
+    workers = [Worker(address, 0, PD)]
     wait_until(lambda: workers[0].steps > 5, workers)
-    workers.append(Worker(address, 1, {"period": 2}))
+    workers.append(Worker(address, 1, PD))
     wait_until(lambda: all(members(worker) == 2 for worker in workers), workers)
     dead = workers.pop()
     dead.dies_at = 0
     dead.join(60)
-    workers.append(Worker(address, 2, {"period": 2}))
+    workers.append(Worker(address, 2, PD))
     warning = "cannot be reached from this machine: nothing is listening at its address). Retrying"
     wait_until(lambda: warning in caplog.text, workers)
     may_notice.set()
@@ -205,9 +206,9 @@ def test_a_joiner_tries_again_if_it_is_reported_lost_while_it_connects(
 ) -> None:
     """Its first connection breaks, and the second member hears of that before the joiner calls it."""
     address = free_address()
-    workers = [Worker(address, 0, {"period": 2})]
+    workers = [Worker(address, 0, PD)]
     wait_until(lambda: workers[0].steps > 5, workers)
-    workers.append(Worker(address, 1, {"period": 2}))
+    workers.append(Worker(address, 1, PD))
     wait_until(lambda: all(members(worker) == 2 for worker in workers), workers)
     introduce = Connections.introduce
     broken: list[str] = []
@@ -221,7 +222,7 @@ def test_a_joiner_tries_again_if_it_is_reported_lost_while_it_connects(
         return answer
 
     monkeypatch.setattr(Connections, "introduce", introduce_and_break)
-    workers.append(Worker(address, 2, {"period": 2}))
+    workers.append(Worker(address, 2, PD))
     wait_until(lambda: all(members(worker) == 3 for worker in workers), workers)
     assert "are gone). Retrying" in caplog.text
     end(workers)
@@ -238,12 +239,14 @@ def test_an_island_accepts_messages_of_buckets_that_grow_with_the_model(monkeypa
     monkeypatch.setattr(rendezvous, "CHUNK", 1)
     model = nn.Linear(256, 256)
     with pytest.raises(NotImplementedError):
-        decentralize(model, torch.optim.AdamW(model.parameters()), meet=free_address(), bucket_mb=0.001, timeout=2)
+        decentralize(
+            model, torch.optim.AdamW(model.parameters()), meet=free_address(), bucket_mb=0.001, timeout=2, **ONEBIT
+        )
     assert min(limits) > 5 * model.weight.numel()  # one uncompressed bucket with its whole second moment
 
 
 def test_an_island_that_cannot_rejoin_continues_although_its_port_was_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    workers = [Worker(free_address(), seed, {"period": 2}) for seed in range(2)]
+    workers = [Worker(free_address(), seed, PD) for seed in range(2)]
     wait_until(lambda: all(worker.steps for worker in workers), workers)
     joiner, other = workers
     with ExitStack() as servers:

@@ -19,7 +19,7 @@ from decent_opt.islands import hand_over, link, rendezvous
 from decent_opt.islands.listener import SECRET, open_link
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.state import SmallState
-from tests.islands.training import Worker, free_address, wait_until
+from tests.islands.training import PD, Worker, free_address, wait_until
 
 
 @contextmanager
@@ -44,7 +44,7 @@ def refuse(address: str, pattern: str, width: int = 16, **options: Any) -> None:
     optimizer = torch.optim.AdamW(model.parameters())  # the first one of a process takes torch seconds
     began = time.monotonic()
     with pytest.raises(ConfigError, match=pattern) as error:
-        decentralize(model, optimizer, meet=address, **options)
+        decentralize(model, optimizer, meet=address, algorithm="pd", **options)
     assert time.monotonic() - began < 10
     assert "\n" not in str(error.value)
 
@@ -121,7 +121,7 @@ def test_unsupported_options_raise() -> None:
 
 def test_mismatched_island_is_rejected() -> None:
     address = free_address()
-    workers = [Worker(address, 0, {"period": 4})]
+    workers = [Worker(address, 0, {**PD, "period": 4})]
     wait_until(lambda: workers[0].steps > 5, workers)
     refuse(
         address,

@@ -29,6 +29,8 @@ TIMEOUT = 30.0  # nothing here needs it; on a busy machine a living thread may b
 BETWEEN_STEPS = threading.Lock()  # while a test holds it, no worker begins a step
 # On a busy machine, a worker takes thousands of steps before ranks join it. Its weights must still change then.
 DECAY = 0.999
+PD = {"algorithm": "pd", "period": 2}
+ONEBIT = {"algorithm": "onebit"}
 
 
 def free_address() -> str:

@@ -23,12 +23,10 @@ from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt import DecentConfig, Decentralized
 from decent_opt.communication import connect
 from decent_opt.communication.survey import survey
-from decent_opt.config.method import LAUNCHER_DEFAULT
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.monitoring import RoundRecord, announcements, optimizer_steps, report
-from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.advice import advice, one_host_advice
 from decent_opt.monitoring.engine_info import DDP, HOROVOD, HSDP, UNKNOWN, EngineInfo
 from decent_opt.monitoring.estimate import Costs, Method, Usage
@@ -391,14 +389,6 @@ def test_only_a_method_that_has_run_is_announced(capsys: pytest.CaptureFixture[s
     assert not lines(capsys)
     run.train(2, compute=0.1, wait=0.1)
     assert lines(capsys) == ["trained\n  2 workers on 2 hosts; about 4 bits per parameter and step"]
-
-
-@pytest.mark.parametrize(("variables", "name"), [({}, "decent-opt run"), ({ENABLED: ""}, "decent_opt.enable()")])
-def test_the_default_is_that_of_the_entry_point(variables: dict[str, str], name: str, capsys) -> None:
-    with mock.patch.dict(os.environ, variables, clear=True):
-        announcements.introduced_by_launcher(LAUNCHER_DEFAULT, "allreduce")
-        Simulated().train(1, compute=0.1, wait=0.1)
-    assert lines(capsys)[0].startswith(f"quantized all-reduce, chosen because it is the default of `{name}`\n")
 
 
 class Descent(torch.optim.Optimizer):

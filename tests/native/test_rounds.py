@@ -157,7 +157,11 @@ CPD = {"algorithm": "cpd-paper", "compressor": "sign", "gamma": 0.4}
     quick(
         [({**CPD, "period": 1}, True)],
         itertools.product(
-            [{"period": 3}, {**CPD, "period": 1}, {**CPD, "period": 2, "order": "fresh", "outer_momentum": 0.3}],
+            [
+                {"algorithm": "pd", "period": 3},
+                {**CPD, "period": 1},
+                {**CPD, "period": 2, "order": "fresh", "outer_momentum": 0.3},
+            ],
             [False, True],
         ),
     ),
@@ -180,7 +184,7 @@ def with_unlike_neighbours(rank: int, options: dict[str, Any]) -> list[Tensor]:
 
 
 def test_workers_with_and_without_native_kernels_train_together(ranks: RankPool) -> None:
-    options = {"period": 3}
+    options = {"algorithm": "pd", "period": 3}
     mixed = ranks.run(with_unlike_neighbours, N, (options,))
     for ours, reference in zip(mixed, run_ranks(trained, N, "loopback", (options, False)), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(ours, reference, strict=True))

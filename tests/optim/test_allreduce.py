@@ -258,7 +258,7 @@ def disagree(rank: int, options: list[dict[str, Any]], match: str) -> None:
     [
         ([{"bits": 4}, {"bits": 2}], "bits"),
         ([{"bits": 4}, {"bits": 5}], "bits"),
-        ([{"bits": 4}, {"period": 2}], "algorithm"),
+        ([{"bits": 4}, {"algorithm": "pd"}], "algorithm"),
         ([{"bits": 4, "sync_init": False}] * 2, "sync_init"),
     ],
 )
@@ -310,7 +310,7 @@ def test_distributed_checkpoint_creates_state_without_an_exchange() -> None:
 def test_one_worker_is_the_base_optimizer() -> None:
     model = make_model(0)
     reference = make_model(0)
-    optimizer = pickle.loads(pickle.dumps(PDSGDM(model.parameters(), 0.1, model=model, bits=2)))
+    optimizer = pickle.loads(pickle.dumps(PDSGDM(model.parameters(), 0.1, model=model, algorithm="allreduce", bits=2)))
     model = optimizer._model
     for one, its_optimizer in ((model, optimizer), (reference, torch.optim.SGD(reference.parameters(), 0.1, 0.9))):
         for step in range(2):

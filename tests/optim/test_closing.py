@@ -22,7 +22,9 @@ def held() -> tuple[int, int]:
 
 def trained(options: dict[str, Any], rank: int) -> tuple[Decentralized, weakref.ref[Any]]:
     model = nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2))
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=2, **options)
+    optimizer = Decentralized(
+        torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=2, **{"algorithm": "pd", **options}
+    )
     for step in range(3):
         optimizer.zero_grad()
         model(torch.randn(8, 4, generator=torch.Generator().manual_seed(step + rank))).square().mean().backward()
@@ -56,7 +58,7 @@ def one_after_the_other(rank: int, options: dict[str, Any]) -> tuple[list[tuple[
     "options",
     [
         pytest.param({}, marks=pytest.mark.long),
-        {"algorithm": "cpd"},
+        {"algorithm": "cpd-paper"},
         pytest.param({"on_peer_loss": "continue"}, marks=pytest.mark.long),
     ],
 )

@@ -30,15 +30,20 @@ def local_adamw(params: Any, second_moment: Any, options: dict[str, Any]) -> Dec
     return LocalAdamW(params, second_moment=second_moment, **options)
 
 
+def wrap(base: torch.optim.Optimizer, options: dict[str, Any]) -> Decentralized:
+    """The tests that pass options are about those of PD-SGDM."""
+    return Decentralized(base, algorithm="pd" if options else "onebit", **options)
+
+
 OPTIMIZERS: dict[str, Make] = {
     "PDSGDM": lambda params, **o: PDSGDM(params, **{"lr": 0.05, **o}),
     "CPDSGDM": lambda params, **o: CPDSGDM(params, **{"lr": 0.05, **o}),
     "CPDSGDM fresh": lambda params, **o: CPDSGDM(params, **{"lr": 0.05, "order": "fresh", **o}),
-    "SGD without momentum": lambda params, **o: Decentralized(torch.optim.SGD(params, lr=0.05), **o),
-    "AdamW": lambda params, **o: Decentralized(torch.optim.AdamW(params, lr=0.05), **o),
-    "fused AdamW": lambda params, **o: Decentralized(torch.optim.AdamW(params, lr=0.05, fused=True), **o),
-    "Adagrad": lambda params, **o: Decentralized(torch.optim.Adagrad(params, lr=0.05), **o),
-    "NAdam": lambda params, **o: Decentralized(torch.optim.NAdam(params, lr=0.05), **o),
+    "SGD without momentum": lambda params, **o: wrap(torch.optim.SGD(params, lr=0.05), o),
+    "AdamW": lambda params, **o: wrap(torch.optim.AdamW(params, lr=0.05), o),
+    "fused AdamW": lambda params, **o: wrap(torch.optim.AdamW(params, lr=0.05, fused=True), o),
+    "Adagrad": lambda params, **o: wrap(torch.optim.Adagrad(params, lr=0.05), o),
+    "NAdam": lambda params, **o: wrap(torch.optim.NAdam(params, lr=0.05), o),
     "LocalAdamW trend": lambda params, **o: local_adamw(params, "trend", o),
     "LocalAdamW refreshed": lambda params, **o: local_adamw(params, "refreshed", o),
 }
@@ -254,8 +259,7 @@ def test_our_hyperparameters_are_in_every_group(make: Make) -> None:
             7,
         )
         ours = {k: v for k, v in group.items() if k.startswith("decent_") or k in ("period", "momentum_sync")}
-        ((options, empty),) = ours.pop("decent_options").items()
-        assert json.loads(options)["period"] == 5 and empty == {}
+        assert json.loads(ours["decent_rule"])["options"]["period"] == 5
         assert all(v is None or isinstance(v, (int, float, str)) for v in ours.values())
     assert optimizer.param_groups[0]["mine"] == 1
 
@@ -374,4 +378,4 @@ def test_non_optimizer_raises() -> None:
     ):
         Decentralized(PDSGDM(model.parameters()))
     with pytest.raises(ConfigError, match="got int"):
-        Decentralized(3, algorithm="onebit")  # type: ignore[arg-type]
+        Decentralized(3)  # type: ignore[arg-type]

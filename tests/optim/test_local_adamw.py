@@ -81,8 +81,8 @@ def test_invalid_arguments_raise() -> None:
     ("config", "options", "expected"),
     [
         (None, {}, 0.5),
-        (None, {"algorithm": "cpd"}, 0.0),
-        ({"algorithm": "cpd"}, {}, 0.0),
+        (None, {"algorithm": "cpd-paper"}, 0.0),
+        ({"algorithm": "cpd-paper"}, {}, 0.0),
         ({"algorithm": "cpd-paper", "outer_momentum": 0.3}, {}, 0.3),
         ({"outer_momentum": 0.0}, {}, 0.0),
         ({"algorithm": "cpd"}, {"algorithm": "pd"}, 0.5),

@@ -37,7 +37,7 @@ def in_two_and_in_one(rank: int, options: dict[str, Any]) -> tuple[Tensor, Tenso
         model = model_of()
         groups = split(model) if parts else (list(model.parameters()),)
         bases = [torch.optim.SGD(group, lr=0.1, momentum=0.9) for group in groups]
-        optimizers = decentralize(model, bases, period=3, topology="ring", **options)
+        optimizers = decentralize(model, bases, period=3, topology="ring", **{"algorithm": "pd", **options})
         for step in range(10):
             gradients(model, rank, step)
             for optimizer in optimizers:
@@ -48,7 +48,7 @@ def in_two_and_in_one(rank: int, options: dict[str, Any]) -> tuple[Tensor, Tenso
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"algorithm": "cpd"}, {"overlap_steps": 2}, {"warmup_steps": 4, "outer_momentum": 0.3}]
+    "options", [{}, {"algorithm": "cpd-paper"}, {"overlap_steps": 2}, {"warmup_steps": 4, "outer_momentum": 0.3}]
 )
 def test_two_optimizers_match_one(options: dict[str, Any]) -> None:
     for one, two, steps in run_ranks(in_two_and_in_one, 3, "loopback", (options,)):

@@ -21,8 +21,8 @@ def make(kind: Any, how: str, options: dict[str, Any]) -> tuple[nn.Module, Any]:
     model.spare = nn.Parameter(torch.ones(3))
     base = kind(model.parameters(), lr=0.01)
     if how == "hook":
-        return model, GossipState(base, **options).optimizer
-    return model, Decentralized(base, model=model, **options)
+        return model, GossipState(base, **{"algorithm": "onebit", **options}).optimizer
+    return model, Decentralized(base, model=model, **{"algorithm": "onebit", **options})
 
 
 def train(rank: int, model: nn.Module, optimizer: Any, steps: range) -> Tensor:
@@ -51,7 +51,11 @@ def goes_on(rank: int, kind: Any, how: str, options: dict[str, Any]) -> tuple[Te
 @pytest.mark.parametrize("how", ["load", "hook", "pickle"])
 @pytest.mark.parametrize(
     ("kind", "options"),
-    [(torch.optim.AdamW, {}), (torch.optim.RMSprop, {"period": 2, "overlap_steps": 2}), (torch.optim.SGD, {})],
+    [
+        (torch.optim.AdamW, {}),
+        (torch.optim.RMSprop, {"algorithm": "pd", "period": 2, "overlap_steps": 2}),
+        (torch.optim.SGD, {}),
+    ],
     ids=["AdamW", "RMSprop", "SGD"],
 )
 def test_resume_bit_exact(kind: Any, options: dict[str, Any], how: str) -> None:

@@ -23,7 +23,7 @@ TOLERANCE = {rule: 1e-6 if rule == "sgdm" else 1e-10 for rule in LR}
 
 def optimizer_of(rule: str, model: torch.nn.Module, topology: Any, options: dict[str, Any]) -> Decentralized:
     # A bucket limit of 3000 bytes is below the embedding and the MLP, so that tensors are cut.
-    options = {"period": 3, "bucket_mb": 3e-3, "topology": topology, "model": model, **options}
+    options = {"algorithm": "pd", "period": 3, "bucket_mb": 3e-3, "topology": topology, "model": model, **options}
     if "overlap_steps" in options:
         options["gamma"] = 1.0  # the simulator adds corrections as they are
     if rule == "sgdm":

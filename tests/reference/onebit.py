@@ -59,7 +59,7 @@ class GlobalModelSimulator(CompressedSimulator):
     def one_bit_sync(
         cls, x0: Tensor, gradient: Gradient, adamw: AdamW, *, workers: int, bucket_sizes: Sequence[int]
     ) -> GlobalModelSimulator:
-        """Return the simulation of `Decentralized(torch.optim.AdamW(...))` with default options.
+        """Return the simulation of `onebit` with its preset for AdamW.
 
         Args:
             x0: the initial parameters, (d,).

@@ -70,7 +70,7 @@ def reach_consensus(rank: int, make: Make, options: dict[str, Any]) -> tuple[dic
     return own, dict(model[1].named_buffers())
 
 
-@pytest.mark.parametrize("options", [{}, {"period": 2}], ids=str)
+@pytest.mark.parametrize("options", [{"algorithm": "onebit"}, {"algorithm": "pd", "period": 2}], ids=str)
 @pytest.mark.parametrize(
     ("make", "averaged", "of_rank_0"),
     [
@@ -104,7 +104,7 @@ def test_buffers_are_averaged_or_taken_from_rank_0(
 def test_named_rules_take_precedence_and_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     rules = {"1.q*": "average", "1.mean": "broadcast", "1.seen": "local"}
     with caplog.at_level(logging.INFO, "decent_opt"):
-        results = run_ranks(reach_consensus, 2, "loopback", (Keys, {"buffers": rules}))
+        results = run_ranks(reach_consensus, 2, "loopback", (Keys, {"algorithm": "onebit", "buffers": rules}))
     own = [before for before, _ in results]
     for rank, (_, after) in enumerate(results):
         torch.testing.assert_close(after["queue"], (own[0]["queue"] + own[1]["queue"]) / 2)
@@ -157,7 +157,7 @@ def misnamed(rank: int, sync_init: bool) -> str:
         Decentralized(
             optimizer,
             model=model,
-            algorithm="onebit",
+            algorithm="pd",
             sync_init=sync_init,
             buffers={pattern: "local", "code": "broadcast"},
         )
@@ -173,7 +173,7 @@ def test_unknown_buffer_name_raises_on_all_ranks(sync_init: bool) -> None:
 def without_a_model(rank: int) -> tuple[Tensor, Tensor]:
     buffers = {"norm.running_mean": torch.zeros(2), "codes": torch.zeros(2)}
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(2))], lr=0.1)
-    config = DecentConfig(buffers={"codes": "broadcast"})
+    config = DecentConfig(algorithm="onebit", buffers={"codes": "broadcast"})
     rounds = Worker(optimizer, config, connect(), Monitor(), buffers)
     buffers["norm.running_mean"] += rank
     buffers["codes"] += 0.5 + rank

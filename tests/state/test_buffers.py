@@ -15,7 +15,11 @@ from torch import Tensor, nn
 from decent_opt import ConfigError, Decentralized
 from decent_opt.testing import run_ranks, seeded
 
-ROUNDS: list[dict[str, Any]] = [{}, {"algorithm": "cpd"}, {"overlap_steps": 1}]
+ROUNDS: list[dict[str, Any]] = [
+    {"algorithm": "pd"},
+    {"algorithm": "cpd-paper"},
+    {"algorithm": "pd", "overlap_steps": 1},
+]
 
 
 def steps(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, count: int) -> None:
@@ -169,7 +173,9 @@ def stepped_by_another(rank: int, options: dict[str, Any]) -> tuple[Tensor, str]
 
 
 def test_other_optimizers_parameters_are_mixed_in_blocking_rounds() -> None:
-    (first, _), (second, _) = run_ranks(stepped_by_another, 2, "loopback", ({"topology": "complete"},))
+    (first, _), (second, _) = run_ranks(
+        stepped_by_another, 2, "loopback", ({"algorithm": "pd", "topology": "complete"},)
+    )
     assert torch.equal(first, second)
 
 

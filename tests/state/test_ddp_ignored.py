@@ -64,10 +64,10 @@ def trained(rank: int, options: dict[str, Any]) -> tuple[list[bool], Tensor]:
 @pytest.mark.parametrize(
     "options",
     [
-        {},
-        {"period": 2, "momentum_sync": "average", "buffers": "average"},
+        {"algorithm": "onebit"},
+        {"algorithm": "pd", "period": 2, "momentum_sync": "average", "buffers": "average"},
         {"algorithm": "cpd-paper", "warmup_steps": 2, "buffers": "broadcast"},
-        {"period": 1, "overlap_steps": 1, "global_every": 2},
+        {"algorithm": "pd", "period": 1, "overlap_steps": 1, "global_every": 2},
     ],
 )
 def test_ignored_expert_trains_independently(options: dict[str, Any]) -> None:

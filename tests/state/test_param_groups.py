@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decent_opt import Decentralized
 from decent_opt.optim.multi import together
-from decent_opt.state.param_groups import HYPERPARAMETERS, OURS, PERIOD, SHOWN, WARMUP
+from decent_opt.state.param_groups import HYPERPARAMETERS, METHOD, OURS, PERIOD, SHOWN, WARMUP
 from decent_opt.testing import run_ranks
 
 
@@ -40,7 +40,7 @@ def own_warmup(rank: int, late: bool) -> tuple[str, str, dict[str, Any], int]:
     x = torch.nn.Parameter(torch.zeros(3))
     optimizer = Decentralized(WarmsUp([x], 0.1, 30, late), algorithm="pd", period=2, warmup_steps=3)
     first = train(optimizer, x, 6)
-    resumed = Decentralized(WarmsUp([x], 0.1, 7, late), algorithm="pd", period=5)
+    resumed = Decentralized(WarmsUp([x], 0.1, 7, late), algorithm="pd")
     resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
     resumed.param_groups[0]["warmup_steps"] = 9  # theirs
     resumed.param_groups[0]["period"] = 1  # ours
@@ -57,7 +57,9 @@ def test_a_base_keeps_an_entry_that_is_called_like_an_option(late: bool) -> None
 
 def joined(rank: int) -> tuple[str, list[int], list[int]]:
     x, y = (torch.nn.Parameter(torch.zeros(3)) for _ in range(2))
-    first, last = together([torch.optim.SGD([x], lr=0.1), WarmsUp([y], 0.1, 30)], period=2, warmup_steps=1)
+    first, last = together(
+        [torch.optim.SGD([x], lr=0.1), WarmsUp([y], 0.1, 30)], algorithm="pd", period=2, warmup_steps=1
+    )
     last.add_param_group({"params": [torch.nn.Parameter(torch.zeros(2))]})
     first.param_groups[0]["warmup_steps"] = 2
     exchanged = train(last, y, 4)
@@ -94,8 +96,8 @@ def older(rank: int, theirs: bool) -> tuple[str, str, Any]:
     for group in state["param_groups"]:
         for option, entry in HYPERPARAMETERS.items():
             group[option] = group.pop(entry)
-        del group[SHOWN]
-    resumed = Decentralized(bases[1], algorithm="pd", period=1)
+        del group[SHOWN], group[METHOD]
+    resumed = Decentralized(bases[1], algorithm="pd")
     resumed.load_state_dict(state)
     exchanged += train(resumed, x, 5)
     resumed.param_groups[0]["warmup_steps"] = 100

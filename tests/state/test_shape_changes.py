@@ -57,7 +57,7 @@ def work(rank: int, options: dict[str, Any], seed: int) -> tuple[Tensor, Tensor]
     draws, rest = random.Random(seed), torch.nn.Parameter(torch.zeros(7))
     table = torch.nn.Parameter(torch.zeros(20, WIDTH))
     expected = table.detach().double()
-    optimizer = Decentralized(torch.optim.SGD([table, rest], lr=LR), timeout=20, **options)
+    optimizer = Decentralized(torch.optim.SGD([table, rest], lr=LR), timeout=20, **{"algorithm": "pd", **options})
     for _ in range(30):
         if draws.random() < 0.4:
             how, rows = draws.choice(CHANGES), draws.randrange(1, 3000)
@@ -76,7 +76,7 @@ def work(rank: int, options: dict[str, Any], seed: int) -> tuple[Tensor, Tensor]
 @pytest.mark.parametrize(
     "options",
     [
-        pytest.param({}, marks=pytest.mark.long),
+        pytest.param({"algorithm": "onebit"}, marks=pytest.mark.long),
         {"algorithm": "cpd-paper", "compressor": "topk:share=0.3", "period": 2, "order": "fresh"},
         {"algorithm": "cpd-paper", "period": 4, "parts": 2},
         {"period": 1},
@@ -96,7 +96,7 @@ def test_the_average_follows_the_mean_gradient(options: dict[str, Any], seed: in
 
 def unlike(rank: int, rows: list[int], options: dict[str, Any]) -> None:
     table = torch.nn.Parameter(torch.zeros(20, WIDTH))
-    optimizer = Decentralized(torch.optim.SGD([table], lr=LR), timeout=20, **options)
+    optimizer = Decentralized(torch.optim.SGD([table], lr=LR), timeout=20, **{"algorithm": "pd", **options})
     for step in range(12):
         if step == 6 and rows[rank] != 20:
             table = change(optimizer, table, "replace", rows[rank])
@@ -105,7 +105,8 @@ def unlike(rank: int, rows: list[int], options: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"period": 2}, {"period": 2, "overlap_steps": 1}, {"period": 2, "global_every": 1}]
+    "options",
+    [{"algorithm": "onebit"}, {"period": 2}, {"period": 2, "overlap_steps": 1}, {"period": 2, "global_every": 1}],
 )
 @pytest.mark.parametrize(
     ("rows", "said"),

@@ -11,7 +11,7 @@ from torch import nn
 from decent_opt import Decentralized
 from decent_opt.testing import run_ranks
 
-GOSSIP: dict[str, Any] = {"period": 1, "topology": "complete"}
+GOSSIP: dict[str, Any] = {"algorithm": "pd", "period": 1, "topology": "complete"}
 
 
 def taking_turns(rank: int, turns: str, own_size: int, options: dict[str, Any]) -> tuple[str, float, float]:
@@ -55,8 +55,8 @@ def test_shared_parameter_is_mixed_by_one_optimizer(turns: str, mixed: str) -> N
     "options",
     [
         GOSSIP,
-        pytest.param({}, marks=pytest.mark.long),
-        {"period": 1, "overlap_steps": 1},
+        pytest.param({"algorithm": "onebit"}, marks=pytest.mark.long),
+        {"algorithm": "pd", "period": 1, "overlap_steps": 1},
         {"algorithm": "cpd-paper", "period": 2},
     ],
 )

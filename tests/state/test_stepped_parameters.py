@@ -16,7 +16,9 @@ from decent_opt.testing import run_ranks, seeded
 def by_hand(rank: int, options: dict[str, Any]) -> tuple[Tensor, Tensor]:
     """Zeroth order: two evaluations make the gradient; the parameter never required one."""
     x, frozen = (nn.Parameter(torch.full((3,), 5.0), requires_grad=False) for _ in range(2))
-    optimizer = Decentralized(torch.optim.Adam([x, frozen], lr=0.1), period=2, topology="complete", **options)
+    optimizer = Decentralized(
+        torch.optim.Adam([x, frozen], lr=0.1), period=2, topology="complete", **{"algorithm": "pd", **options}
+    )
     noise = torch.Generator().manual_seed(rank)
     for _ in range(10):
         way = torch.randn(3, generator=noise)
@@ -27,7 +29,7 @@ def by_hand(rank: int, options: dict[str, Any]) -> tuple[Tensor, Tensor]:
     return x.detach(), frozen.detach()
 
 
-@pytest.mark.parametrize("options", [{}, {"algorithm": "cpd"}, {"overlap_steps": 1}, {"warmup_steps": 3}])
+@pytest.mark.parametrize("options", [{}, {"algorithm": "cpd-paper"}, {"overlap_steps": 1}, {"warmup_steps": 3}])
 def test_gradients_that_were_set_manually(options: dict[str, Any]) -> None:
     (first, frozen), (second, _) = run_ranks(by_hand, 2, "loopback", (options,))
     assert torch.equal(first, second)
@@ -42,7 +44,7 @@ def with_a_stale_gradient(rank: int, options: dict[str, Any]) -> tuple[Tensor, i
     if rank == 1:
         model(torch.ones(1, 4)).sum().backward()
     model[0].requires_grad_(False)
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), period=2, **options)
+    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), period=2, **{"algorithm": "pd", **options})
     data = torch.Generator().manual_seed(rank)
     for _ in range(8):
         model(torch.randn(8, 4, generator=data)).square().mean().backward()
@@ -54,7 +56,7 @@ def with_a_stale_gradient(rank: int, options: dict[str, Any]) -> tuple[Tensor, i
 
 EVERY_ROUND: list[dict[str, Any]] = [
     {},
-    {"algorithm": "cpd"},
+    {"algorithm": "cpd-paper"},
     {"overlap_steps": 1},
     {"warmup_steps": 3},
     {"outer_momentum": 0.5},
@@ -137,7 +139,7 @@ class SlowWeights(torch.optim.SGD):
 def looking_ahead(rank: int, options: dict[str, Any]) -> tuple[float, float]:
     x = nn.Parameter(torch.zeros(()))
     base = SlowWeights([x], lr=0.2)
-    optimizer = Decentralized(base, period=2, topology="complete", **options)
+    optimizer = Decentralized(base, period=2, topology="complete", **{"algorithm": "pd", **options})
     for _ in range(60):
         x.grad = (x - 4.0 * rank).detach()
         optimizer.step()
@@ -156,10 +158,12 @@ def test_weight_like_state_is_mixed_unless_declared_absent(
     assert abs(apart[0][1] - apart[1][1]) > 0.1
 
 
-@pytest.mark.parametrize("options", [{"algorithm": "cpd"}, {"overlap_steps": 1}, {"outer_momentum": 0.5}])
+@pytest.mark.parametrize(
+    "options", [{"algorithm": "cpd-paper"}, {"algorithm": "onebit"}, {"overlap_steps": 1}, {"outer_momentum": 0.5}]
+)
 def test_rounds_that_cannot_mix_weight_like_state_raise(options: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=f"^{next(iter(options))} must be .* with SlowWeights"):
-        Decentralized(SlowWeights([nn.Parameter(torch.zeros(1))], lr=0.1), **options)
+        Decentralized(SlowWeights([nn.Parameter(torch.zeros(1))], lr=0.1), **{"algorithm": "pd", **options})
 
 
 class TwoPlaces(torch.optim.SGD):
@@ -188,7 +192,9 @@ def with_a_part_that_is_used_late(rank: int, when: int, options: dict[str, Any])
     """Worker 1 has no gradient for the second layer, and so no state, until step `when`; worker 0 until step 3."""
     with seeded(0):
         model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
-    optimizer = Decentralized(SlowWeights(model.parameters(), lr=0.1, momentum=0.9), period=2, **options)
+    optimizer = Decentralized(
+        SlowWeights(model.parameters(), lr=0.1, momentum=0.9), period=2, **{"algorithm": "pd", **options}
+    )
     data = torch.Generator().manual_seed(rank)
     for step in range(12):
         optimizer.zero_grad()

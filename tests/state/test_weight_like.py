@@ -200,11 +200,11 @@ class WithItsModel(ScheduleFree):
         self.model = nn.Linear(1, 1)
 
 
-def trained(rank: int, kind: Callable[[Any], torch.optim.Optimizer], options: dict[str, Any]) -> dict[str, float]:
+def trained(rank: int, kind: Callable[[Any], torch.optim.Optimizer]) -> dict[str, float]:
     """Optima 8 and 12, so that the common one is 10."""
     x = nn.Parameter(torch.full((), 10.0 + rank))
     base = kind([x])
-    optimizer = Decentralized(base, period=4, topology="complete", **options)
+    optimizer = Decentralized(base, algorithm="pd", period=4, topology="complete")
     for _ in range(100):
         x.grad = (x - 8.0 - 4.0 * rank).detach()
         optimizer.step()
@@ -215,13 +215,13 @@ def trained(rank: int, kind: Callable[[Any], torch.optim.Optimizer], options: di
 
 @pytest.mark.parametrize("kind", [ScheduleFree, lambda p: SlowWeights(torch.optim.SGD(p, lr=0.1)), MeanOfWeights])
 def test_workers_agree_on_weight_like_state(kind: Callable[[Any], torch.optim.Optimizer]) -> None:
-    first, second = run_ranks(trained, 2, "loopback", (kind, {}))
+    first, second = run_ranks(trained, 2, "loopback", (kind,))
     assert first == second
     assert all(value == pytest.approx(10.0, abs=0.3) for value in first.values())
 
 
 def test_stored_initial_weights_are_unchanged() -> None:
-    for found in run_ranks(trained, 2, "loopback", (DistanceFromStart, {})):
+    for found in run_ranks(trained, 2, "loopback", (DistanceFromStart,)):
         assert found["start"] == 10.0
 
 
@@ -229,11 +229,11 @@ def test_stored_initial_weights_are_unchanged() -> None:
 def test_unprobeable_optimizer_is_inspected_in_first_round(
     kind: Callable[[Any], torch.optim.Optimizer], caplog: pytest.LogCaptureFixture
 ) -> None:
-    run_ranks(trained, 2, "loopback", (kind, {}))
+    run_ranks(trained, 2, "loopback", (kind,))
     result = [line for line in caplog.messages if "WEIGHT_LIKE_STATE['With" in line and "('fast',)" in line]
     assert len(result) == 2  # once on each worker
 
 
 def test_ineffective_rounds_warn_once(caplog: pytest.LogCaptureFixture) -> None:
-    run_ranks(trained, 2, "loopback", (MastersElsewhere, {}))
+    run_ranks(trained, 2, "loopback", (MastersElsewhere,))
     assert sum("soon undoes" in line for line in caplog.messages) == 1

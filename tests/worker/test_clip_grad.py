@@ -16,7 +16,7 @@ SGDM = partial(torch.optim.SGD, momentum=0.9)
 def clipped(rank, mean, kind=torch.optim.AdamW, options=None, steps=70, last=1.0, norm_type=2, most=1.0):
     """The last gradient, what clipping has left of it, and the norm that was returned."""
     x, unused = (torch.nn.Parameter(torch.ones(SIZE)) for _ in range(2))
-    optimizer = Decentralized(kind([x, unused], lr=1e-3), **options or {})
+    optimizer = Decentralized(kind([x, unused], lr=1e-3), **options or {"algorithm": "onebit"})
     generator = torch.Generator().manual_seed(rank)
     for _ in range(steps):
         x.grad = mean + torch.randn(SIZE, generator=generator)
@@ -71,7 +71,7 @@ def test_an_overflow_shows_in_the_norm():
     [
         {"kind": torch.optim.SGD},
         {"kind": SGDM},
-        {"options": {"period": 4}},
+        {"options": {"algorithm": "pd", "period": 4}},
         {"steps": 0},
         pytest.param({"norm_type": math.inf}, marks=pytest.mark.long),
     ],

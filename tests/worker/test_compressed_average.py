@@ -15,6 +15,7 @@ from decent_opt.state.optimizer_state import COPY, REMAINDER
 from decent_opt.testing import run_ranks, seeded
 
 CPD = {"algorithm": "cpd"}
+PAPER = {"algorithm": "cpd-paper"}
 ONEBIT = {"algorithm": "onebit", "waiting_rounds": 2}
 SHAPE = (400, 200)
 
@@ -69,14 +70,14 @@ def check(workers, *args, **kwargs):
     [
         (2, CPD, torch.float32, 4),
         (2, CPD, torch.bfloat16, 4),
-        (2, CPD | {"order": "paper"}, torch.float32, 4),
-        (2, CPD | {"compressor": "topk"}, torch.float32, 4),
-        (2, CPD | {"outer_momentum": 0.5}, torch.float32, 12),  # three tensors
+        (2, PAPER, torch.float32, 4),
+        (2, PAPER | {"compressor": "topk"}, torch.float32, 4),
+        (2, PAPER | {"outer_momentum": 0.5}, torch.float32, 12),  # three tensors
         (2, ONEBIT, torch.float32, 4.5),
         (4, CPD, torch.float32, 8),
         (4, ONEBIT, torch.float32, 7),
         (8, CPD, torch.float32, 14),  # The exact average takes 56.
-        (8, CPD | {"topology": "ring"}, torch.float32, 17),
+        (8, PAPER | {"topology": "ring"}, torch.float32, 17),
     ],
 )
 def test_the_average_is_small_and_keeps_unchanged_rows(workers, options, dtype, most_bits):

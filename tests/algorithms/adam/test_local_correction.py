@@ -15,7 +15,7 @@ from decent_opt.integrations.ddp import GossipState
 from decent_opt.testing import RankPool, run_ranks
 
 BETA1, BETA2 = 0.8, 0.95
-BY_HAND: dict[str, Any] = {"period": 100, "averaged_moment": True}  # no round in between
+BY_HAND: dict[str, Any] = {"algorithm": "pd", "period": 100, "averaged_moment": True}  # no round in between
 
 
 def gradients(rank: int, steps: int, size: int = 5) -> Tensor:
@@ -90,7 +90,7 @@ def left_alone(rank: int) -> list[bool]:
     for kind, decay, options in (
         (torch.optim.AdamW, 0.1, {**BY_HAND, "warmup_steps": 9}),
         (torch.optim.Adam, 0.1, BY_HAND),
-        (torch.optim.AdamW, 0.1, {"period": 100}),
+        (torch.optim.AdamW, 0.1, {"algorithm": "pd", "period": 100}),
     ):
         (x, base), (y, plain) = adam(kind, weight_decay=decay), adam(kind, weight_decay=decay)
         optimizer = Decentralized(base, **options)

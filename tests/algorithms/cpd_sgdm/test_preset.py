@@ -91,7 +91,7 @@ def test_gamma_changes_only_where_it_would_be_unstable(option, gamma):
         optimizer.step()
         saved = copy.deepcopy(optimizer.state_dict())
         optimizer.close()
-        optimizer = wrapped(algorithm="cpd-paper", **option)([weight])
+        optimizer = wrapped(algorithm="cpd", **option)([weight])
         of_new_run = optimizer.param_groups[0][GAMMA]
         optimizer.load_state_dict(saved)
         optimizer.close()

@@ -59,4 +59,4 @@ def steps(rank, optimizer, which, signs=0.0, mask=1, latency=0.0):
 
 def make(x=None, **options):
     x = nn.Parameter(torch.zeros(SIZE) if x is None else x.detach().clone())
-    return x, Decentralized(torch.optim.AdamW([x], lr=0.02, weight_decay=0), **options)
+    return x, Decentralized(torch.optim.AdamW([x], lr=0.02, weight_decay=0), **{"algorithm": "onebit", **options})

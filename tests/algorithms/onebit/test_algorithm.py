@@ -167,7 +167,7 @@ def test_the_average_has_every_step_of_every_worker(options: dict[str, Any]) -> 
 
 
 def grown(rank: int) -> Tensor:
-    """Train with the default preset while an embedding table and its moments gain rows."""
+    """Train with the preset while an embedding table and its moments gain rows."""
     table = nn.Parameter(torch.zeros(100, 8))
     optimizer = Decentralized(torch.optim.Adam([table], lr=0.05), algorithm="onebit", waiting_rounds=5)
     for step in range(80):
@@ -210,7 +210,10 @@ def test_scheduler_does_not_affect_previous_round(ranks: RankPool) -> None:
 
 def first_hidden_round(rank: int, options: dict[str, Any]) -> int:
     x = nn.Parameter(torch.zeros(20))
-    optimizer, x.grad = Decentralized(torch.optim.Adam([x]), **options), torch.full((20,), 1.0 - rank)
+    optimizer, x.grad = (
+        Decentralized(torch.optim.Adam([x]), algorithm="onebit", **options),
+        torch.full((20,), 1.0 - rank),
+    )
     optimizer.step()
     while optimizer.rounds.algorithm.messages.in_flight is None:
         optimizer.step()

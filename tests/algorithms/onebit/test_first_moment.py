@@ -17,7 +17,8 @@ SIZE, WORKERS = 3000, 4
 
 def make(dtype=torch.float32, beta1=0.9, **options):
     parameters = [torch.nn.Parameter(torch.ones(SIZE, dtype=dtype)) for _ in range(2)]
-    return parameters, Decentralized(torch.optim.AdamW(parameters, 0.01, (beta1, 0.999), weight_decay=0), **options)
+    base = torch.optim.AdamW(parameters, 0.01, (beta1, 0.999), weight_decay=0)
+    return parameters, Decentralized(base, **{"algorithm": "onebit", **options})
 
 
 def steps(rank, parameters, optimizer, numbers, is_used=lambda step: True, clips=False):
@@ -173,7 +174,8 @@ def pull_after_loading(rank):
     _, optimizer = make()
     state = optimizer.state_dict()
     rule = json.loads(state["param_groups"][0]["decent_rule"])
-    new = rule.pop("momentum_pull")
+    new = rule["preset"]["momentum_pull"]
+    rule["preset"]["momentum_pull"] = 0.0
     state["param_groups"][0]["decent_rule"] = json.dumps(rule)
     optimizer.load_state_dict(state)
     return new, optimizer.rounds.config.momentum_pull
@@ -187,5 +189,5 @@ def test_ineffective_momentum_pull_warns(caplog):
     with caplog.at_level(logging.WARNING):
         run_ranks(lambda _: make(averaged_moment=False) and None, 2, "loopback", timeout=60)
         assert not caplog.text
-        run_ranks(lambda _: make(period=8, momentum_pull=0.3) and None, 2, "loopback", timeout=60)
+        run_ranks(lambda _: make(algorithm="cpd-paper", momentum_pull=0.3) and None, 2, "loopback", timeout=60)
     assert "momentum_pull=0.3 has no effect here" in caplog.text

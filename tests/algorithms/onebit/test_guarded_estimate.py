@@ -17,7 +17,8 @@ from decent_opt.testing import run_ranks
 from tests.helpers.combinations import quick
 
 SIZE, AT = 500, 14
-METHODS = {"1-bit sync": {}, "local correction": {"period": 4, "averaged_moment": True}}
+ONEBIT = {"algorithm": "onebit"}
+METHODS = {"1-bit sync": ONEBIT, "local correction": {"algorithm": "pd", "period": 4, "averaged_moment": True}}
 
 
 class Weighted(torch.optim.Optimizer):
@@ -103,7 +104,7 @@ def test_a_step_that_raises_leaves_valid_moments(make: Any) -> None:
         base.weights = []
         return pytest.raises((KeyError, ValueError))
 
-    for before, after in run_ranks(around_a_spike, 2, "loopback", (make, 30.0, disturb, {}), timeout=60):
+    for before, after in run_ranks(around_a_spike, 2, "loopback", (make, 30.0, disturb, ONEBIT), timeout=60):
         assert float(after.min()) >= 0
         assert make is not Weighted or torch.equal(before, after)
 

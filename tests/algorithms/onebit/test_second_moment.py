@@ -91,7 +91,9 @@ def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[st
 def test_matches_ddp_after_warmup(warmup: int) -> None:
     options = {"betas": (0.9, 0.999)}
     right, _ = under_ddp(0.0, options)
-    for v, _ in run_ranks(train, WORKERS, "loopback", (0.0, options, {"warmup_steps": warmup}), timeout=60):
+    for v, _ in run_ranks(
+        train, WORKERS, "loopback", (0.0, options, {"algorithm": "onebit", "warmup_steps": warmup}), timeout=60
+    ):
         assert float(v.mean()) == pytest.approx(float(right.mean()), rel=0.12)
 
 
@@ -151,7 +153,7 @@ def pulled_to_one(rank: int, how: str, options: dict[str, Any]) -> Tensor:
     """The workers' average after 150 steps on gradients x - 1 and noise."""
     x, other = (torch.nn.Parameter(torch.zeros(400)) for _ in range(2))
     adamw, noise = torch.optim.AdamW([x, other], lr=0.05, weight_decay=0), gradients(0.0, rank)
-    optimizer = Decentralized(adamw, **options)
+    optimizer = Decentralized(adamw, **{"algorithm": "onebit", **options})
     for step in range(150):
         is_used = how not in ("late", "seldom") or (step >= 40 and how == "late") or step % 7 == 0
         for parameter in (x, other):
@@ -328,7 +330,9 @@ OTHER_RULES = {
 @pytest.mark.parametrize("saved_at", [None, 1, 4])
 @pytest.mark.parametrize("rule", OTHER_RULES)
 def test_other_update_rules_keep_their_second_moment(rule: str, saved_at) -> None:
-    def train(rank: int, wrap: Any = Decentralized) -> Tensor:
+    onebit = partial(Decentralized, algorithm="onebit")
+
+    def train(rank: int, wrap: Any = onebit) -> Tensor:
         x, noise = torch.nn.Parameter(torch.zeros(SIZE)), gradients(1.0, rank)
         optimizer = wrap(OTHER_RULES[rule]([x]))
         for step in range(7):

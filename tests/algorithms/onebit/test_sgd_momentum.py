@@ -9,7 +9,7 @@ import torch
 from decent_opt import Decentralized
 from decent_opt.config.presets import ONEBIT_GOSSIP, ONEBIT_SGD
 from decent_opt.state.optimizer_state import COPY, DRIFT
-from decent_opt.state.param_groups import PRESET
+from decent_opt.state.param_groups import METHOD
 from decent_opt.testing import run_ranks
 from tests.native.in_torch import in_torch
 
@@ -20,7 +20,7 @@ def make(dtype=torch.float32, second=0.9, **options):
     """Two parameters; `second`: the momentum of the second."""
     x, y = (torch.nn.Parameter(torch.ones(SIZE, dtype=dtype)) for _ in range(2))
     base = torch.optim.SGD([{"params": [x]}, {"params": [y], "momentum": second}], LR, momentum=0.9)
-    return [x, y], Decentralized(base, **options)
+    return [x, y], Decentralized(base, **{"algorithm": "onebit", **options})
 
 
 def steps(rank, parameters, optimizer, numbers, after=lambda: None):
@@ -85,7 +85,7 @@ def resumed(rank, rule):
     steps(rank, parameters, optimizer, range(7))
     state, values = copy.deepcopy((optimizer.state_dict(), parameters))
     for group in state["param_groups"] if rule else ():
-        group[PRESET] = json.dumps(rule)
+        group[METHOD] = json.dumps(rule)  # as earlier releases stored their default
     steps(rank, parameters, optimizer, range(7, 14))
     optimizer.close()
     others, again = make()

@@ -122,8 +122,7 @@ def test_resume_keeps_sparse_messages():
     def train(rank):
         (_, optimizer), (_, again) = make(**ONEBIT_ARGMAX), make(period="auto")
         steps(rank, optimizer, range(3), 13.6)
-        optimizer.param_groups[0]["decent_rule"] = json.dumps(dict(ONEBIT_ARGMAX))
-        del optimizer.param_groups[0]["decent_options"]  # In earlier releases these options came from the preset.
+        optimizer.param_groups[0]["decent_rule"] = json.dumps(dict(ONEBIT_ARGMAX))  # as earlier releases stored it
         again.load_state_dict(optimizer.state_dict())
         return steps(rank, again, range(18), 13.6), steps(rank, again, range(18, 66), 0.5)
 
@@ -228,10 +227,10 @@ def test_stable_with_manually_reset_rows():
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"outer_rate": 2}, 'outer_rate must be 1 unless algorithm="cpd" and topology="common", got 2'),
+        ({"algorithm": "cpd", "outer_rate": 2}, 'outer_rate must be 1 unless topology="common", got 2'),
         ({**ONEBIT_ARGMAX, "momentum_pull": 0.4}, "momentum_pull must be 0 with an outer_rate above 1, got 0.4"),
         ({**ONEBIT_ARGMAX, "outer_momentum": 0.5}, "outer_momentum must be 0 with an outer_rate above 1"),
-        ({"owner_momentum": 0.5}, 'owner_momentum must be 0 unless algorithm="cpd" and topology="common", got 0.5'),
+        ({"algorithm": "cpd", "owner_momentum": 0.5}, 'owner_momentum must be 0 unless topology="common", got 0.5'),
         ({**slow_exchange(4, 8), "momentum_pull": 0.4}, "momentum_pull must be 0 with owner_momentum, got 0.4"),
     ],
 )

@@ -17,7 +17,7 @@ from decent_opt import Decentralized
 from decent_opt.algorithms.onebit import weight_jumps
 from decent_opt.algorithms.onebit.exchange import OneBitExchange
 from decent_opt.communication.hosts import host_groups
-from decent_opt.config.presets import ONEBIT_ADAM
+from decent_opt.config.presets import ONEBIT_ADAM, ONEBIT_SGD
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.native.cpu import available
 from decent_opt.state.optimizer_state import COPY
@@ -39,7 +39,7 @@ NEW = drawn(1000)
 def make(dtype: torch.dtype = torch.float32, sgd: bool = False, **options: Any) -> tuple[list[Tensor], Decentralized]:
     parameters = [nn.Parameter(drawn(seed).to(dtype)) for seed in (1001, 1002)]
     base = torch.optim.SGD(parameters, LR / 10, momentum=0.9) if sgd else torch.optim.AdamW(parameters, LR)
-    preset = {} if sgd else ONEBIT_ADAM
+    preset = ONEBIT_SGD if sgd else ONEBIT_ADAM
     return parameters, Decentralized(base, **{**preset, "waiting_rounds": 2, **options})
 
 

@@ -31,7 +31,7 @@ def test_ddp_gets_the_exact_mean(ranks, world, host_size):
     assert all(torch.equal(other, first) for other in others)
 
 
-@pytest.mark.parametrize("other", [{"bits": 2}, {"algorithm": "onebit"}, {"tau": 0.5}])
+@pytest.mark.parametrize("other", [{"bits": 2}, {"algorithm": "onebit"}, {"algorithm": "blocks", "tau": 0.5}])
 def test_it_excludes_every_approximation(other):
     with pytest.raises(ConfigError, match="lossless"):
         DecentConfig(lossless=True, **other)
