@@ -1,7 +1,7 @@
 """The `Decentralized` wrapper, which adds decentralized training to any torch optimizer.
 
 Each worker steps its own optimizer on its own data and synchronizes with the other workers every p steps. In PD-SGDM
-(arXiv 2008.10435) it averages its parameters with those of its neighbors; the options select the algorithm.
+(arXiv 2008.10435) it averages its parameters with those of its neighbors; `algorithm` selects the method.
 
 The wrapper behaves as a `torch.optim.Optimizer` for schedulers, GradScaler, checkpoint tools and training frameworks.
 Its `state` and `param_groups` are those of the base optimizer.
@@ -20,7 +20,7 @@ import torch.distributed as dist
 
 from decent_opt.communication import Hosts, SurvivorsTransport, Transport
 from decent_opt.config import DecentConfig, Source, resolve
-from decent_opt.config.method import SavedMethod
+from decent_opt.config.method import DEFAULT, SavedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim.connection import ConnectedOptimizer, initial_config
@@ -106,8 +106,8 @@ class Decentralized(ConnectedOptimizer):
         self._subset = not integration.can_reconnect
         self._integration = integration
         self.monitor = Monitor(sinks)
-        if self._config is not self._requested:
-            self.monitor.report.reason = "it is the default"
+        if self._uses_allreduce and "algorithm" not in getattr(self._config, "model_fields_set", ()):
+            self.monitor.report.reason = DEFAULT  # A `Worker` knows its own reason.
         self._start()
 
     def _resolve(self, config: Source, options: dict[str, Any], default: str) -> DecentConfig | ConfigError:
