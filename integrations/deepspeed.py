@@ -94,9 +94,9 @@ def initialize(
     if settings is None or not (address or has_block(settings)):
         return deepspeed.initialize(**given)
     with raise_on_all_ranks():
-        options = _options(None, settings, "cpd" if address else "allreduce")
         if address and BLOCKS in settings:
             raise ConfigError(f"{BLOCKS} must be unset with meet, got {settings[BLOCKS]!r}.")
+        options = _options(None, settings, "cpd" if address else "allreduce")
     if address:
         return island.initialize(given, settings, options, address)
     with raise_on_all_ranks():
