@@ -45,7 +45,7 @@ def test_show_output(tmp_path: Path) -> None:
     run_ranks(saved, 3, "loopback", ([str(folder)] * 3, False))
     found = summary(folder)
     assert (found.step, found.workers, found.ranks, found.exact, found.missing) == (5, 3, 3, False, {})
-    assert found.options == {"algorithm": "cpd-paper", "period": 2, "compressor": "sign"}
+    assert found.options == {"algorithm": "cpd-paper", "period": 2}
     assert found.nbytes == sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
     answer = CliRunner().invoke(app, ["checkpoint", "show", str(folder)])
     assert answer.exit_code == 0 and "the workers' average" in answer.output

@@ -531,7 +531,7 @@ def report_text(
         ("AdamW", {"bits": 2}, "quantized all-reduce", "2 bits"),
         ("hook", {"bits": 3}, "quantized all-reduce", "3 bits"),
         ("AdamW", {"algorithm": "pd", "period": 4}, "PD-SGDM", "8 bits"),
-        ("AdamW", {"algorithm": "cpd-paper", "period": 2}, "CPD-SGDM", "0.5"),
+        ("AdamW", {"algorithm": "cpd-paper", "period": 2}, "CPD-SGDM with the paper's settings", "0.5"),
     ],
 )
 def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], start: str, bits: str) -> None:
@@ -545,9 +545,9 @@ def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], sta
 @pytest.mark.parametrize(
     ("saved", "resumed", "start"),
     [
-        ({"algorithm": "cpd-paper", "period": 2}, {}, "CPD-SGDM, chosen because the resumed run was saved with it"),
+        ({"algorithm": "cpd", "period": 2}, {}, "CPD-SGDM, chosen because the resumed run was saved with it"),
         ({"algorithm": "onebit"}, {"algorithm": "pd", "period": 4}, "PD-SGDM"),
-        ({"algorithm": "onebit"}, {"algorithm": "cpd-paper", "compressor": "int8"}, "CPD-SGDM"),
+        ({"algorithm": "onebit"}, {"algorithm": "cpd", "compressor": "int8"}, "CPD-SGDM"),
         ({"algorithm": "pd"}, {"algorithm": "onebit"}, "1-bit sync"),
     ],
     ids=str,

@@ -273,13 +273,13 @@ def test_features_that_need_rounds_raise_with_advice() -> None:
     with pytest.raises(ConfigError, match="quantized_hook"):
         GossipState(torch.optim.SGD(model.parameters(), 0.1), algorithm="allreduce")
     with pytest.raises(ConfigError, match="with meet"):
-        decentralize(model, torch.optim.SGD(model.parameters(), 0.1), bits=4, meet="127.0.0.1:1")
+        decentralize(model, torch.optim.SGD(model.parameters(), 0.1), algorithm="allreduce", meet="127.0.0.1:1")
 
 
 def test_the_state_of_another_method_is_rejected_until_it_is_made_plain() -> None:
     other = PDSGDM(make_model(0).parameters(), 0.1)
     optimizer = PDSGDM(make_model(0).parameters(), 0.5, algorithm="allreduce")
-    with pytest.raises(ConfigError, match="plain_state_dict"):
+    with pytest.raises(ConfigError, match="saved by a method with local steps. Remove algorithm"):
         optimizer.load_state_dict(other.state_dict())
     optimizer.load_state_dict(other.plain_state_dict())
     assert optimizer.param_groups[0]["lr"] == 0.1

@@ -30,20 +30,19 @@ def local_adamw(params: Any, second_moment: Any, options: dict[str, Any]) -> Dec
     return LocalAdamW(params, second_moment=second_moment, **options)
 
 
-def wrap(base: torch.optim.Optimizer, options: dict[str, Any]) -> Decentralized:
-    """The tests that pass options are about those of PD-SGDM."""
-    return Decentralized(base, algorithm="pd" if options else "onebit", **options)
+def wrapping(kind: Any, algorithm: str, **settings: Any) -> Make:
+    return lambda params, **o: Decentralized(kind(params, lr=0.05, **settings), algorithm=algorithm, **o)
 
 
 OPTIMIZERS: dict[str, Make] = {
     "PDSGDM": lambda params, **o: PDSGDM(params, **{"lr": 0.05, **o}),
     "CPDSGDM": lambda params, **o: CPDSGDM(params, **{"lr": 0.05, **o}),
     "CPDSGDM fresh": lambda params, **o: CPDSGDM(params, **{"lr": 0.05, "order": "fresh", **o}),
-    "SGD without momentum": lambda params, **o: wrap(torch.optim.SGD(params, lr=0.05), o),
-    "AdamW": lambda params, **o: wrap(torch.optim.AdamW(params, lr=0.05), o),
-    "fused AdamW": lambda params, **o: wrap(torch.optim.AdamW(params, lr=0.05, fused=True), o),
-    "Adagrad": lambda params, **o: wrap(torch.optim.Adagrad(params, lr=0.05), o),
-    "NAdam": lambda params, **o: wrap(torch.optim.NAdam(params, lr=0.05), o),
+    "SGD without momentum": wrapping(torch.optim.SGD, "pd"),
+    "AdamW": wrapping(torch.optim.AdamW, "onebit"),
+    "fused AdamW": wrapping(torch.optim.AdamW, "pd", fused=True),
+    "Adagrad": wrapping(torch.optim.Adagrad, "cpd"),
+    "NAdam": wrapping(torch.optim.NAdam, "pd"),
     "LocalAdamW trend": lambda params, **o: local_adamw(params, "trend", o),
     "LocalAdamW refreshed": lambda params, **o: local_adamw(params, "refreshed", o),
 }
