@@ -528,7 +528,7 @@ def report_text(
             "1.1 bits",
         ),
         ("Adagrad", {}, "quantized all-reduce, chosen because it is the default", "4 bits"),
-        ("AdamW", {"bits": 2}, "quantized all-reduce", "2 bits"),
+        ("AdamW", {"algorithm": "allreduce", "bits": 2}, "quantized all-reduce", "2 bits"),
         ("hook", {"bits": 3}, "quantized all-reduce", "3 bits"),
         ("AdamW", {"algorithm": "pd", "period": 4}, "PD-SGDM", "8 bits"),
         ("AdamW", {"algorithm": "cpd-paper", "period": 2}, "CPD-SGDM with the paper's settings", "0.5"),

@@ -279,7 +279,7 @@ def test_features_that_need_rounds_raise_with_advice() -> None:
 def test_the_state_of_another_method_is_rejected_until_it_is_made_plain() -> None:
     other = PDSGDM(make_model(0).parameters(), 0.1)
     optimizer = PDSGDM(make_model(0).parameters(), 0.5, algorithm="allreduce")
-    with pytest.raises(ConfigError, match="saved by a method with local steps. Remove algorithm"):
+    with pytest.raises(ConfigError, match="Remove algorithm and its options to continue"):
         optimizer.load_state_dict(other.state_dict())
     optimizer.load_state_dict(other.plain_state_dict())
     assert optimizer.param_groups[0]["lr"] == 0.1

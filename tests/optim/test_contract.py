@@ -41,7 +41,7 @@ OPTIMIZERS: dict[str, Make] = {
     "SGD without momentum": wrapping(torch.optim.SGD, "pd"),
     "AdamW": wrapping(torch.optim.AdamW, "onebit"),
     "fused AdamW": wrapping(torch.optim.AdamW, "pd", fused=True),
-    "Adagrad": wrapping(torch.optim.Adagrad, "cpd"),
+    "Adagrad": wrapping(torch.optim.Adagrad, "pd"),
     "NAdam": wrapping(torch.optim.NAdam, "pd"),
     "LocalAdamW trend": lambda params, **o: local_adamw(params, "trend", o),
     "LocalAdamW refreshed": lambda params, **o: local_adamw(params, "refreshed", o),

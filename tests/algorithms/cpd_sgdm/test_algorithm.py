@@ -66,7 +66,7 @@ def restarted(rank: int, how: str) -> tuple[list[str], bool]:
     train(model, old, rank, range(9))
     saved = old.state_dict()
     fresh = model_of()
-    new = CPDSGDM(fresh.parameters(), lr=0.05, period=4)
+    new = CPDSGDM(fresh.parameters(), lr=0.05, period=4, topology="ring")
     fresh.load_state_dict(model.state_dict())
     new.load_state_dict(saved)
     train(fresh, new, rank, range(9, 20))
