@@ -82,7 +82,7 @@ def test_warm_up_averages_exactly():
 
 
 def check_resume(rank, layout, options, momentum, folder):
-    model, optimizer = build(layout, momentum, tau=0.25, warmup_steps=1)
+    model, optimizer = build(layout, momentum, algorithm="blocks", tau=0.25, warmup_steps=1)
     train(model, optimizer, rank, range(3))
     checkpoint.save(folder, model=model, optimizer=optimizer)
     expected = finish(model, optimizer, rank, range(3, STEPS))
@@ -98,7 +98,7 @@ def test_resumes_bit_exactly_with_the_saved_options(ranks, tmp_path, layout, opt
 
 
 def check_pickle(rank):
-    model, optimizer = build("plain", tau=0.25)
+    model, optimizer = build("plain", algorithm="blocks", tau=0.25)
     train(model, optimizer, rank, range(3))
     copies = pickle.loads(pickle.dumps((model, optimizer)))
     assert "decent_blocks" not in optimizer.plain_state_dict()
@@ -110,7 +110,7 @@ def test_pickle_keeps_the_error_feedback():
 
 
 def resumed_from_rank_0(rank):
-    model, optimizer = build("plain", estimator="control_variate")
+    model, optimizer = build("plain", algorithm="blocks", estimator="control_variate")
     finish(model, optimizer, rank, range(3))
     states = [model.state_dict(), optimizer.state_dict()]
     dist.broadcast_object_list(states)
@@ -128,7 +128,7 @@ def test_replicas_stay_identical_if_all_load_the_state_of_rank_0(ranks):
 
 
 def check_overflow(rank):
-    model, optimizer = build("plain", tau=0.1)
+    model, optimizer = build("plain", algorithm="blocks", tau=0.1)
     train(model, optimizer, rank, range(2))
     before = copy.deepcopy(optimizer.state_dict()["decent_blocks"]["memory"])
     for parameter in model.parameters():
@@ -144,7 +144,7 @@ def test_overflow_reaches_all_ranks_but_not_the_residuals():
 
 def check_disagreement(rank):
     with pytest.raises(Disagreement, match="tau"):
-        build("plain", tau=0.25 * (rank + 1))
+        build("plain", algorithm="blocks", tau=0.25 * (rank + 1))
 
 
 def test_ranks_must_have_the_same_tau():
@@ -157,11 +157,11 @@ def test_ranks_must_have_the_same_tau():
         ({"tau": 0}, "tau"),
         ({"tau": float("nan")}, "tau"),
         ({"estimator": "mean"}, "estimator"),
-        ({"tau": 0.5, "period": 4}, "period"),
+        ({"tau": 0.5, "period": 4}, "algorithm"),
         ({"tau": 0.5, "bits": 2}, "algorithm"),
         ({"algorithm": "pd", "estimator": "unbiased"}, "algorithm"),
     ],
 )
 def test_invalid_options_are_rejected(options, field):
     with pytest.raises(ConfigError, match=f"^{field} must"):
-        DecentConfig(**options)
+        DecentConfig(**{"algorithm": "blocks", **options})

@@ -65,7 +65,7 @@ def test_zero_still_gathers_the_model_if_the_round_raises(deepspeed_ranks: RankP
 
 def reads_of_gradients(rank: int) -> tuple[int, bool]:
     net, mesh = small_fsdp.sharded()
-    optimizer = small_fsdp.make(net, mesh, "adamw")
+    optimizer = small_fsdp.make(net, mesh, "adamw", algorithm="onebit")
     shard = optimizer.param_groups[0]["params"][0]
     calls = 0
     for step in range(2):

@@ -227,7 +227,7 @@ def load_on_other_ranks(rank: int, folder: Path) -> Tensor:
     model, optimizer = start(seed=1, bits=4)
     checkpoint.load(folder / "exact", model=model, optimizer=optimizer)
     assert optimizer.decent_step == 3
-    other, other_optimizer = start(period=2)
+    other, other_optimizer = start(algorithm="pd", period=2)
     checkpoint.save(folder / "rounds", model=other, optimizer=other_optimizer)
     with pytest.raises(ConfigError, match="method whose replicas differ"):
         checkpoint.load(folder / "rounds", model=model, optimizer=optimizer)

@@ -19,6 +19,8 @@ from decent_opt.integrations.ddp import GossipState, decentralize, gossip_hook
 from decent_opt.testing import RankPool, run_ranks, seeded
 from tests.integrations.ddp.small_ddp import batch, flat, wait_for
 
+PD = {"algorithm": "pd", "timeout": 60}
+
 
 class Net(nn.Module):
     """With BatchNorm buffers, a layer that may go unused, and optional activation checkpointing."""
@@ -86,7 +88,7 @@ def against_ddp(rank: int, form: str, warmup: int, steps: int) -> float:
     ddp, model = DistributedDataParallel(reference), DistributedDataParallel(ours)
     plain = torch.optim.SGD(ddp.parameters(), lr=0.1, momentum=0.9 if warmup else 0.0)
     optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9 if warmup else 0.0)
-    options: dict[str, Any] = {"topology": "complete", "period": 1, "warmup_steps": warmup, "timeout": 60}
+    options: dict[str, Any] = PD | {"topology": "complete", "period": 1, "warmup_steps": warmup}
     if form == "hook":
         model.register_comm_hook(GossipState(optimizer, ddp=model, **options), gossip_hook)
     else:
@@ -112,7 +114,7 @@ def both_forms(rank: int, use_amp: bool) -> list[tuple[Tensor, int, int]]:
         network = net(norm=False)
         model = DistributedDataParallel(network)
         optimizer: torch.optim.Optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-        options: dict[str, Any] = {"period": 3, "warmup_steps": 4, "outer_momentum": 0.5, "timeout": 60}
+        options: dict[str, Any] = PD | {"period": 3, "warmup_steps": 4, "outer_momentum": 0.5}
         rounds = None
         if form == "hook":
             state = GossipState(optimizer, ddp=model, **options)
@@ -199,7 +201,7 @@ def refusals(rank: int) -> list[str]:
     for attempt in (
         lambda: GossipState(ours, algorithm="onebit"),
         lambda: GossipState(optimizer, ddp=unused, algorithm="onebit"),
-        lambda: decentralize(network, ours, algorithm="pd", period=3),
+        lambda: decentralize(network, ours, period=3),
         lambda: decentralize(network, optimizer, periods=3),
     ):
         with pytest.raises(ConfigError) as error:

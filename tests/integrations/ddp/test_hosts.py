@@ -34,6 +34,7 @@ def train(rank: int, options: dict[str, Any]) -> tuple[Tensor, int, bool]:
         model,
         torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9),
         hosts=hosts,
+        algorithm="pd",
         topology="complete",
         bucket_mb=2e-4,
         timeout=60,

@@ -25,7 +25,8 @@ from tests.integrations.ddp.host_training import flat, loss_of
 from tests.integrations.hugging_face.host_runs import AUTO, accelerated, run, same, trained
 
 ADAMW, SGD = partial(torch.optim.AdamW, lr=0.01), partial(torch.optim.SGD, lr=0.1, momentum=0.9)
-EXACT = {"dense": ["*"]}  # the default exchange without signs, whose scales depend on what lies in a bucket
+ONEBIT = {"algorithm": "onebit"}
+EXACT = ONEBIT | {"dense": ["*"]}  # the 1-bit sync without signs, whose scales depend on what lies in a bucket
 Result = dict[str, Any]
 
 
@@ -36,6 +37,7 @@ def net(width: int = 16) -> nn.Sequential:
 
 def make(size: int = 2, kind: Any = ADAMW, network: Any = None, **options: Any) -> tuple[Any, Any]:
     network = net() if network is None else network
+    options = ONEBIT | options
     if size == 1:
         return network, decentralize(network, kind(network.parameters()), timeout=60, **options)
     hosts = host_groups(size)
@@ -74,11 +76,17 @@ def train(rank: int, kind: Any, options: dict[str, Any], count: int = 12, clip: 
 @pytest.mark.parametrize(
     ("kind", "options", "count"),
     [
-        pytest.param(SGD, {"period": 3, "outer_momentum": 0.5, "warmup_steps": 2}, 12, marks=pytest.mark.long),
+        pytest.param(
+            SGD, {"algorithm": "pd", "period": 3, "outer_momentum": 0.5, "warmup_steps": 2}, 12, marks=pytest.mark.long
+        ),
         pytest.param(SGD, EXACT, 12, marks=pytest.mark.long),
         # From round 64 on, communication overlaps with the step.
         pytest.param(ADAMW, {**EXACT, "averaged_moment": False}, 70, marks=pytest.mark.long),
-        (partial(torch.optim.Adagrad, lr=0.1), {"period": 2, "global_every": 2}, 12),  # has state from the start
+        (
+            partial(torch.optim.Adagrad, lr=0.1),
+            {"algorithm": "pd", "period": 2, "global_every": 2},
+            12,
+        ),  # has state from the start
     ],
     ids=["parameters", "differences", "common model", "Adagrad"],
 )
@@ -92,7 +100,7 @@ def test_matches_unsharded_state(ranks: RankPool, kind: Any, options: dict[str, 
 
 
 @pytest.mark.long
-def test_default_with_clipping_matches_unsharded(ranks: RankPool) -> None:
+def test_onebit_with_clipping_matches_unsharded(ranks: RankPool) -> None:
     sharded, whole = (ranks.run(train, 4, (ADAMW, {**EXACT, "shard_state": on}, 40, 0.02)) for on in (True, False))
     assert torch.equal(sharded[0]["own"], sharded[1]["own"])
     # Second moments are averaged in 8 bits, on a grid that hangs on the bucket: 2 % of a step at most.
@@ -221,8 +229,8 @@ def with_frozen(rank: int, options: dict[str, Any], at: int) -> Tensor:
     [
         pytest.param({}, marks=pytest.mark.long),
         {"period": "auto"},
-        pytest.param({"period": 2}, marks=pytest.mark.long),
-        {"period": 2, "overlap_steps": 1},
+        pytest.param({"algorithm": "pd", "period": 2}, marks=pytest.mark.long),
+        {"algorithm": "pd", "period": 2, "overlap_steps": 1},
         {"warmup_steps": 2},
     ],
     ids=str,
@@ -238,7 +246,7 @@ def otherwise(rank: int, does: str) -> Tensor:
     hosts, scaler = host_groups(2), torch.amp.GradScaler("cpu", enabled=does == "overflow")
     model = DistributedDataParallel(network, process_group=hosts.intra_node, gradient_as_bucket_view=True)
     matrices, biases = ([p for p in network.parameters() if p.dim() == dims] for dims in (2, 1))
-    options: dict[str, Any] = {"period": 2, "overlap_steps": 2} if does == "overlap" else {}
+    options: dict[str, Any] = {"algorithm": "pd", "period": 2, "overlap_steps": 2} if does == "overlap" else ONEBIT
     bases = [torch.optim.Muon(matrices), ADAMW(biases)] if does == "Muon" else [ADAMW(matrices)]
     if does == "LocalAdamW":
         optimizers = [LocalAdamW(matrices, warmup_steps=3, period=2, process_group=hosts, shard_state=True)]

@@ -77,7 +77,7 @@ def settings(cell: Cell, block: dict[str, Any] | None = None, **more: Any) -> di
 
 def block_of(cell: Cell, **more: Any) -> dict[str, Any]:
     """Our block of a cell: with ZeRO in groups of two."""
-    found: dict[str, Any] = {"period": PERIOD, "timeout": 60, **more}
+    found: dict[str, Any] = {"algorithm": "pd", "period": PERIOD, "timeout": 60, **more}
     if cell.stage:
         found.setdefault("shard_group_size", 2)
     if cell.algorithm == "cpd":

@@ -209,7 +209,7 @@ def build_under_zero_init(rank: int, block: dict[str, Any]) -> tuple[Tensor, Ten
     return result
 
 
-@pytest.mark.parametrize("block", [{"bits": 4}, pytest.param({"period": 1}, marks=long)], ids=str)
+@pytest.mark.parametrize("block", [{"bits": 4}, pytest.param({"algorithm": "pd", "period": 1}, marks=long)], ids=str)
 def test_a_model_sharded_over_all_ranks_keeps_its_weights(deepspeed_ranks: RankPool, block: dict[str, Any]) -> None:
     loaded, trained, shard_sizes = zip(*deepspeed_ranks.run(build_under_zero_init, 4, (block,)), strict=True)
     assert_identical([nn.utils.parameters_to_vector(Model().parameters()), *loaded])
@@ -224,7 +224,7 @@ def refuse(rank: int) -> None:
     with pytest.raises(Disagreement, match="must hold the same slices"):
         small.engine_of(cell, settings(cell), model)
     with pytest.raises(Disagreement, match="algorithm"):
-        small.engine_of(cell, settings(cell, block={"period": 2} if rank else None))
+        small.engine_of(cell, settings(cell, block={"algorithm": "pd", "period": 2} if rank else None))
     with pytest.raises(ConfigError, match="stage must be 0 with Muon"):
         small.engine_of(cell, settings(cell, optimizer={"type": "Muon", "params": {}}), client=False)
     with pytest.raises(ConfigError, match="equal to shard_group_size"):
@@ -308,7 +308,7 @@ def test_checkpoints_are_plain_and_resume_bit_exactly(
 
 def load_unsuitable(rank: int, root: Path) -> Tensor:
     cell = Cell(2)
-    gossip = adam_engine(cell, settings(cell, block={"period": 8}))
+    gossip = adam_engine(cell, settings(cell, block={"algorithm": "pd", "period": 8}))
     train(gossip, rank, range(1))
     gossip.save_checkpoint(root / "gossip", "tag")
     engine = adam_engine(cell, settings(cell))

@@ -15,9 +15,12 @@ from decent_opt.testing import RankPool
 from tests.integrations.deepspeed import small_deepspeed as small
 
 SETTINGS: dict[str, dict[str, Any]] = {
-    "a block, with ZeRO": {"decent_opt": {"period": 4, "shard_group_size": 1}, "zero_optimization": {"stage": 2}},
+    "a block, with ZeRO": {
+        "decent_opt": {"algorithm": "pd", "period": 4, "shard_group_size": 1},
+        "zero_optimization": {"stage": 2},
+    },
     "blocks of gradients": {"decent_opt_blocks": {"tau": 0.5}},
-    "a slip of the pen": {"decent-opt": {"period": 4}},
+    "a slip of the pen": {"decent-opt": {"algorithm": "pd", "period": 4}},
     "none": {},
 }
 
@@ -58,7 +61,7 @@ def test_unread_config_block_raises(deepspeed_ranks: RankPool) -> None:
 
 ENGINES = """
 class DeepSpeedEngine:
-    config = {"decent_opt": {"period": 2}}
+    config = {"decent_opt": {"algorithm": "pd", "period": 2}}
     def step(self): return "a step"
 """
 

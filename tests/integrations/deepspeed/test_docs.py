@@ -65,7 +65,10 @@ CONTEXT: dict[str, dict[str, Any]] = {
     "zero_optimization": {"zero_optimization": {"stage": 3}},
     "data_types": {"bf16": {"enabled": True}, "zero_optimization": {"stage": 1}},
     "decent_opt.on_peer_loss": {"decent_opt": {"algorithm": "pd"}},
-    "decent_opt.dense": {"decent_opt": {"algorithm": "cpd", "shard_group_size": 2}, "zero_optimization": {"stage": 1}},
+    "decent_opt.dense": {
+        "decent_opt": {"algorithm": "cpd-paper", "shard_group_size": 2},
+        "zero_optimization": {"stage": 1},
+    },
 }
 
 

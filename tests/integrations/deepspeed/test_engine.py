@@ -225,14 +225,14 @@ REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [  # block, settings
         "shard_group_size must be None with ZeRO stage 0, where every rank holds a replica, got 2",
     ),
     (
-        {"shard_group_size": 2},
+        PD | {"shard_group_size": 2},
         zero(2, offload_optimizer={"device": "nvme"}),
         "zero_optimization.offload_optimizer.device must be unset or 'none' or 'cpu' with decent_opt",
     ),
     (PD, {"tensor_parallel": {"autotp_size": 2}}, "tensor_parallel.autotp_size must be unset or 0 or 1"),
     (PD, {"sequence_parallel_size": 2, "data_parallel_size": 2}, "sequence_parallel_size must be unset or 1"),
     (PD, {"fp16": {"enabled": True}}, "fp16 must be disabled with ZeRO stage 0, "),
-    ({"on_peer_loss": "continue"}, {}, 'on_peer_loss must be "raise" with DeepSpeed'),
+    (PD | {"on_peer_loss": "continue"}, {}, 'on_peer_loss must be "raise" with DeepSpeed'),
     (
         {"algorithm": "cpd-paper", "dense": ["*bias"], "shard_group_size": 2},
         zero(1),

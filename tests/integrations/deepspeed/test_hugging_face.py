@@ -83,7 +83,7 @@ def with_trainer(rank: int, how: str, folder: str, resume: bool) -> dict[str, An
 
     settings: dict[str, Any] = {"zero_optimization": {"stage": 0}, "zero_allow_untested_optimizer": True}
     settings |= {"train_micro_batch_size_per_gpu": "auto", "gradient_accumulation_steps": "auto"}
-    block = {"period": 3, "timeout": 60}
+    block = {"algorithm": "pd", "period": 3, "timeout": 60}
     if how == "block":
         settings["decent_opt"] = block
     with launched_for_deepspeed():
@@ -158,7 +158,9 @@ def with_deepspeeds_optimizer(rank: int, folder: str, block: dict[str, Any] | No
 
 @needs_new
 def test_the_json_may_name_an_optimizer_without_a_scheduler(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
-    first, _ = deepspeed_ranks.run(with_deepspeeds_optimizer, 2, (str(tmp_path), {"period": 2}, False))
+    first, _ = deepspeed_ranks.run(
+        with_deepspeeds_optimizer, 2, (str(tmp_path), {"algorithm": "pd", "period": 2}, False)
+    )
     assert first["totals"]["gossip"].exchanges == 2
     assert logged(first["log"], "learning_rate") == pytest.approx([0.005, 0])  # DeepSpeed has stepped the scheduler
 
@@ -221,7 +223,7 @@ def with_the_best(rank: int, folder: str) -> dict[str, Any]:
 
     settings: dict[str, Any] = {"zero_optimization": {"stage": 0}, "zero_allow_untested_optimizer": True}
     settings |= {"train_micro_batch_size_per_gpu": "auto", "gradient_accumulation_steps": "auto"}
-    settings |= {"bf16": {"enabled": True}, "decent_opt": {"period": 4}}
+    settings |= {"bf16": {"enabled": True}, "decent_opt": {"algorithm": "pd", "period": 4}}
     seen: dict[str, Any] = {"saved": []}
 
     class Watching(TrainerCallback):

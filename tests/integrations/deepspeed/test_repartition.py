@@ -287,10 +287,12 @@ def load_other_method(rank: int, stage: int, options: dict[str, Any], advice: st
 @pytest.mark.parametrize(
     ("stage", "options", "advice"),
     [
-        (2, {"period": 2}, "period=2, shard_group_size=2 in ZeRO stage 2"),
+        (2, {"algorithm": "pd", "period": 2}, "period=2, shard_group_size=2 in ZeRO stage 2"),
         (0, {"algorithm": "blocks"}, 'algorithm="blocks".* in ZeRO stage 0'),
-        pytest.param(3, {}, 'algorithm="onebit", shard_group_size=2', marks=long),
-        pytest.param(2, {"period": 2, "exact_checkpoints": False}, "period=2, shard_group_size=2", marks=long),
+        pytest.param(3, {"algorithm": "onebit"}, 'algorithm="onebit", shard_group_size=2', marks=long),
+        pytest.param(
+            2, {"algorithm": "pd", "period": 2, "exact_checkpoints": False}, "period=2, shard_group_size=2", marks=long
+        ),
     ],
 )
 def test_checkpoints_of_other_methods_name_their_options(

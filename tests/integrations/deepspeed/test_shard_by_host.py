@@ -23,7 +23,7 @@ from tests.integrations.deepspeed.training import Model, train, two_hosts, uncha
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(300)
 long = pytest.mark.long
-METHODS = {"allreduce": DecentConfig(algorithm="allreduce"), "onebit": DecentConfig()}
+METHODS = {"allreduce": DecentConfig(algorithm="allreduce"), "onebit": DecentConfig(algorithm="onebit")}
 
 
 def engine_of(method: str, stage: int, seed: int = 0) -> Any:

@@ -470,7 +470,9 @@ def refused(rank: int, case: str) -> str:
     if rank == 3 and case == "frozen on one rank":
         model.head.requires_grad_(False)
     if rank == 3:
-        options = {"other bits": {"bits": 2}, "invalid bits": {"bits": 5}, "rounds": {"period": 2}}.get(case, options)
+        options = {"other bits": {"bits": 2}, "invalid bits": {"bits": 5}, "rounds": {"algorithm": "pd"}}.get(
+            case, options
+        )
     with pytest.raises(DecentError) as caught:
         decentralize(model, torch.optim.SGD(model.parameters()), **options)
     return str(caught.value)
@@ -512,7 +514,7 @@ def test_a_missing_replica_raises_from_the_backward_pass(ranks: RankPool) -> Non
 def warnings_under_a_command(rank: int) -> tuple[int, set[str]]:
     model = shard(Model(), shared_mesh())
     with mock.patch.dict(os.environ), mock.patch.object(merge, "_warn") as warn:
-        export_layers([Layer(Priority.COMMAND, "--config", '{"bits": 2}')])
+        export_layers([Layer(Priority.COMMAND, "--config", '{"algorithm": "allreduce", "bits": 2}')])
         os.environ["DECENT_OPT_CONFIG"] = "onebit"
         optimizer = decentralize(model, torch.optim.AdamW(model.parameters()))
     bits = optimizer.rounds.attachment.allreduce.bits

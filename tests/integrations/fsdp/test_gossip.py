@@ -41,11 +41,11 @@ from tests.integrations.hugging_face.environment import diff_of, side, table
 
 STEPS = 9
 CELLS: dict[str, tuple[str, dict[str, Any]]] = {
-    "pd": ("sgdm", {"period": 2}),
-    "outer momentum": ("sgdm", {"period": 3, "outer_momentum": 0.5, "warmup_steps": 2}),
-    "momentum_sync": ("sgdm", {"period": 2, "momentum_sync": "average"}),
-    "overlap": ("sgdm", {"period": 3, "overlap_steps": 1}),
-    "adamw": ("adamw", {"period": 2, "warmup_steps": 3}),
+    "pd": ("sgdm", {"algorithm": "pd", "period": 2}),
+    "outer momentum": ("sgdm", {"algorithm": "pd", "period": 3, "outer_momentum": 0.5, "warmup_steps": 2}),
+    "momentum_sync": ("sgdm", {"algorithm": "pd", "period": 2, "momentum_sync": "average"}),
+    "overlap": ("sgdm", {"algorithm": "pd", "period": 3, "overlap_steps": 1}),
+    "adamw": ("adamw", {"algorithm": "pd", "period": 2, "warmup_steps": 3}),
     "cpd, identity": ("sgdm", {"period": 2, "algorithm": "cpd-paper", "compressor": "identity", "gamma": 0.7}),
     "cpd, fresh": ("adamw", {"period": 3, "algorithm": "cpd-paper", "compressor": "identity", "order": "fresh"}),
 }
@@ -190,7 +190,7 @@ def test_evaluation_sees_the_average_and_leaves_no_trace(ranks: RankPool) -> Non
 
 
 RESUMED: dict[str, dict[str, Any]] = {
-    "pd, in flight": {"period": 3, "overlap_steps": 2, "outer_momentum": 0.5},
+    "pd, in flight": {"algorithm": "pd", "period": 3, "overlap_steps": 2, "outer_momentum": 0.5},
     "cpd": {"period": 2, "algorithm": "cpd-paper", "compressor": "sign"},
 }
 
@@ -233,7 +233,7 @@ def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, cell: str, cut: int) 
 
 
 def clipped(rank: int, folder: str, resumes: bool) -> tuple[Tensor, ...]:
-    """The default with AdamW, saved when moments are pulled. From there: norms, own norms, factors, the model."""
+    """The 1-bit sync with AdamW, saved when moments are pulled. From there: norms, own norms, factors, the model."""
     net, mesh = sharded(seed=int(resumes))
     optimizer, cut = make(net, mesh, "adamw", algorithm="onebit", timeout=60), FIRST_STEPS + 3
     if resumes:
@@ -334,7 +334,7 @@ def test_a_checkpoint_of_ddp_opens_in_shards(ranks: RankPool, tmp_path: Path) ->
 
 def mixed_precision(rank: int) -> tuple[Tensor, float, float]:
     net, mesh = sharded(mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16))
-    optimizer = make(net, mesh, "adamw", period=2, timeout=60)
+    optimizer = make(net, mesh, "adamw", algorithm="pd", period=2, timeout=60)
     losses = []
     for step in range(40):
         optimizer.zero_grad()
@@ -356,7 +356,7 @@ def test_bfloat16_with_float32_shards(ranks: RankPool) -> None:
 
 def sick(rank: int) -> tuple[Tensor, list[int]]:
     net, mesh = sharded()
-    optimizer = make(net, mesh, "sgdm", period=2, topology="complete", timeout=60)
+    optimizer = make(net, mesh, "sgdm", algorithm="pd", period=2, topology="complete", timeout=60)
     for step in range(4):
         optimizer.zero_grad()
         loss_of(net, rows(rank, step)).backward()
@@ -378,7 +378,7 @@ def test_nonfinite_shard_is_restored_from_other_replica(ranks: RankPool) -> None
 
 def accumulated(rank: int) -> tuple[Tensor, int]:
     net, mesh = sharded()
-    optimizer = make(net, mesh, "sgdm", period=2, timeout=60)
+    optimizer = make(net, mesh, "sgdm", algorithm="pd", period=2, timeout=60)
     for step in range(8):
         net.set_requires_gradient_sync(step % 2 == 1)  # type: ignore[operator]
         loss_of(net, rows(rank, step)).backward()
@@ -423,7 +423,7 @@ def refused(rank: int, case: str) -> str:
     elif case == "option":
         options["period"] = 0
     elif case == "differs":
-        options["period"] = 2 + rank % 2
+        options |= {"algorithm": "pd", "period": 2 + rank % 2}
     elif case == "on_peer_loss":
         options["on_peer_loss"] = "continue"
     elif case == "adafactor":

@@ -50,7 +50,7 @@ def beside_whole(rank: int, hybrid: bool, of_muon: dict[str, Any]) -> None:
     (model, mesh), reference_model, options = (
         sharded(hybrid=hybrid),
         Net(0),
-        {"period": 2, "warmup_steps": 1, "timeout": 60},
+        {"algorithm": "pd", "period": 2, "warmup_steps": 1, "timeout": 60},
     )
     bases = both(model, **of_muon), both(reference_model, **of_muon)
     schedulers = [torch.optim.lr_scheduler.ExponentialLR(muon, 0.9) for muon, _ in bases]

@@ -47,11 +47,7 @@ def same(first: list[Result], second: list[Result], key: str = "model") -> bool:
 
 def named(config: Any) -> Any:
     """Return the options of a new run, which takes local steps with the 1-bit sync unless they say otherwise."""
-    if isinstance(config, str):
-        return config
-    options = config or {}
-    is_pd = isinstance(options.get("period"), int) or "overlap_steps" in options
-    return {"algorithm": "pd" if is_pd else "onebit", **options}
+    return {"algorithm": "onebit", **(config or {})}
 
 
 def loss_of(model: nn.Module, rank: int, step: int, micro: int) -> Tensor:

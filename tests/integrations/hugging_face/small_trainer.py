@@ -59,7 +59,7 @@ def trainer_of(folder: Path | str, model: nn.Module | None = None, kind: Any = N
     from decent_opt.integrations.transformers import DecentTrainer
 
     own = {name: options.pop(name) for name in ("callbacks", "optimizer_cls_and_kwargs") if name in options}
-    options["decent_opt"] = json.dumps({"period": PERIOD, **options.get("decent_opt", {})})
+    options["decent_opt"] = json.dumps({"algorithm": "pd", "period": PERIOD, **options.get("decent_opt", {})})
     return (kind or DecentTrainer)(
         model=gpt2() if model is None else model,
         args=arguments(folder, **options),

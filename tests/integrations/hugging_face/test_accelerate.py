@@ -21,6 +21,7 @@ from tests.helpers.combinations import each_once
 from tests.integrations.hugging_face.environment import Points, diff_of, flat, launched, net, side, table, wait_for
 
 STEPS, BATCH, PERIOD = 20, 3, 3
+PD = {"algorithm": "pd", "period": PERIOD}
 SGDM = {"lr": 0.1, "momentum": 0.9}
 
 
@@ -39,9 +40,7 @@ def train(
     optimizer = torch.optim.SGD(model.parameters(), **SGDM)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 10 * accelerator.num_processes, gamma=0.5)
     loader = DataLoader(Points(steps * accumulate * BATCH * accelerator.num_processes), batch_size=BATCH)
-    model, optimizer, loader, schedule = prepare(
-        accelerator, model, optimizer, loader, schedule, config={"period": PERIOD, **config}
-    )
+    model, optimizer, loader, schedule = prepare(accelerator, model, optimizer, loader, schedule, config=PD | config)
     for batch in loader:
         with accelerator.accumulate(model):
             accelerator.backward(model(batch).square().mean())
@@ -56,7 +55,7 @@ def train(
 def by_hand(rank: int, n: int, accumulate: int, clip: float | None, config: dict[str, Any]) -> Tensor:
     """The same on threads, without any framework: worker k takes batches k, k + n, k + 2 n, ..."""
     model = net()
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), **SGDM), model=model, period=PERIOD, **config)
+    optimizer = Decentralized(torch.optim.SGD(model.parameters(), **SGDM), model=model, **PD | config)
     data = Points(STEPS * accumulate * BATCH * n).points.split(BATCH)[rank::n]
     for step in range(STEPS):
         for group in optimizer.param_groups:
@@ -160,8 +159,8 @@ def in_the_environment(rank: int, text: str) -> tuple[int, str]:
 
 def test_the_configuration_comes_from_the_environment(ranks: RankPool, tmp_path: Path) -> None:
     file = tmp_path / "decent.json"
-    file.write_text(json.dumps({"period": 7, "warmup_steps": 2}))
-    assert ranks.run(in_the_environment, 2, ('{"period": 5}',)) == [(5, 0)] * 2
+    file.write_text(json.dumps({"algorithm": "pd", "period": 7, "warmup_steps": 2}))
+    assert ranks.run(in_the_environment, 2, ('{"algorithm": "pd", "period": 5}',)) == [(5, 0)] * 2
     assert ranks.run(in_the_environment, 2, (str(file),)) == [(7, 2)] * 2
 
 
@@ -177,7 +176,9 @@ def alone(rank: int, folder: str) -> float:
         model = net()
         model.register_parameter("unused", torch.nn.Parameter(torch.ones(3)))
         optimizer = torch.optim.SGD(model.parameters(), **SGDM)
-        model, optimizer = prepare(accelerator, model, optimizer, config={"period": 4, "timeout": 60})
+        model, optimizer = prepare(
+            accelerator, model, optimizer, config={"algorithm": "pd", "period": 4, "timeout": 60}
+        )
         done = Path(folder) / "done"
         if rank == 1:
             wait_for(done)
@@ -213,7 +214,9 @@ def saved_and_resumed(rank: int, folder: str, config: dict[str, Any], cut: int) 
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
         schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97)
         loader = DataLoader(Points(total * 4 * n), batch_size=4)
-        return accelerator, *prepare(accelerator, model, optimizer, loader, schedule, config={"period": 4, **config})
+        return accelerator, *prepare(
+            accelerator, model, optimizer, loader, schedule, config={"algorithm": "pd", "period": 4, **config}
+        )
 
     def run(parts: tuple[Any, ...], steps: range) -> dict[str, Any]:
         accelerator, model, optimizer, loader, schedule = parts
@@ -301,7 +304,7 @@ def tracked(rank: int) -> tuple[list[tuple[int, dict[str, float]]], int, float]:
         accelerator.init_trackers("test")
         model = net()
         optimizer = torch.optim.SGD(model.parameters(), **SGDM)
-        model, optimizer = prepare(accelerator, model, optimizer, config={"period": 4})
+        model, optimizer = prepare(accelerator, model, optimizer, config={"algorithm": "pd", "period": 4})
         for batch in Points(24 * accelerator.num_processes).points.split(3)[rank :: accelerator.num_processes]:
             accelerator.backward(model(batch).square().mean())
             optimizer.step()

@@ -34,7 +34,7 @@ def ranks() -> Iterator[RankPool]:
 
 
 STEPS = 8
-OPTIONS: dict[str, Any] = {"period": 2, "topology": "complete", "timeout": 60}
+OPTIONS: dict[str, Any] = {"algorithm": "pd", "period": 2, "topology": "complete", "timeout": 60}
 
 
 @contextmanager

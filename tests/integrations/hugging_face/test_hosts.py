@@ -34,6 +34,7 @@ from tests.integrations.hugging_face.host_runs import (
 )
 from tests.integrations.hugging_face.small_trainer import gpt2
 
+PD = {"algorithm": "pd"}
 MIXED = "abba" if "sort_ranks" in signature(torch.distributed.new_group).parameters else "abab"  # hosts, by rank
 
 
@@ -63,7 +64,7 @@ def by_hand(rank: int, steps: int, config: Any = None) -> Result:
         (MIXED, AUTO),
         pytest.param("aabb", AUTO, marks=pytest.mark.long),
         pytest.param("abab", {**AUTO, "warmup_steps": 4}, marks=pytest.mark.long),
-        pytest.param("aabb", {"host_size": 2, "period": 3}, marks=pytest.mark.long),
+        pytest.param("aabb", {**PD, "host_size": 2, "period": 3}, marks=pytest.mark.long),
     ],
     ids=str,
 )
@@ -82,12 +83,12 @@ def test_accelerate_equals_manual_loop(ranks: RankPool, names: str, config: Any)
     ("names", "config", "workers", "lines"),
     [
         pytest.param("aabb", None, 4, 1, marks=pytest.mark.long),
-        ("aabb", {"period": 2}, 4, 1),
+        ("aabb", {**PD, "period": 2}, 4, 1),
         pytest.param("aaaa", None, 4, 0, marks=pytest.mark.long),
         pytest.param("abcd", None, 4, 0, marks=pytest.mark.long),
         pytest.param("aaab", None, 4, 0, marks=pytest.mark.long),
         pytest.param("aabb", {"host_size": 1}, 4, 0, marks=pytest.mark.long),
-        ("aabb", {"overlap_steps": 1}, 4, 0),
+        ("aabb", {**PD, "overlap_steps": 1}, 4, 0),
         pytest.param("aabb", {"on_peer_loss": "continue"}, 4, 0, marks=pytest.mark.long),
         pytest.param("aabb", {**AUTO, "period": "auto"}, 2, 0, marks=pytest.mark.long),
         pytest.param("abcd", AUTO, 4, 0, marks=pytest.mark.long),
@@ -119,7 +120,7 @@ def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> 
         ({"host_size": 4}, "", "host_size must be None or 1 when all ranks would form a single worker, got 4"),
         ([{"host_size": 0}, AUTO, AUTO, AUTO], "", 'must be None, "auto" or an integer from 1 to 10**15, got 0'),
         ([{"host_size": 2}, {}, {}, {}], "", "must be the same on all ranks"),
-        ({**AUTO, "overlap_steps": 1}, "", "overlap_steps must be 0 with hosts, got 1"),
+        ({**AUTO, **PD, "overlap_steps": 1}, "", "overlap_steps must be 0 with hosts, got 1"),
         ({**AUTO, "on_peer_loss": "continue"}, "", 'on_peer_loss="continue" requires workers that are processes'),
         ({**AUTO, "message_path": "device"}, "", "message_path must be"),
         (AUTO, "joins", "when join() lets ranks take different numbers of steps, got 'auto'"),
@@ -148,7 +149,7 @@ def with_other_ddp(rank: int, has: str) -> Result:
     model = DistributedDataParallel(net(), process_group=host_groups().inter_node if has == "a process group" else None)
     if has == "a hook":
         model.register_comm_hook(None, allreduce_hook)
-    Workers(model, torch.optim.AdamW(model.parameters()), AUTO).take(model)
+    Workers(model, torch.optim.AdamW(model.parameters()), named(AUTO)).take(model)
     with model.join():
         return {}
 
@@ -292,11 +293,11 @@ def test_cpd_makes_hosts_the_workers_if_it_can(
     assert found[0]["workers"] == workers and same(found, found[:1] * 4, "average")
 
 
-# Like the runs of 0.5.0, one with a period has no preset, and one worker per rank.
+# "cpd-paper" has one worker per rank. Programs of earlier releases call it "cpd".
 RESUMES = [
     (train, *case)
     for train in (with_own_checkpoint, accelerated, trained)
-    for case in [({**CPD, "period": 2}, CPD, 4), (CPD, None, 2), (CPD, CPD, 2)]
+    for case in [({"algorithm": "cpd-paper", "period": 2}, CPD, 4), (CPD, None, 2), (CPD, CPD, 2)]
 ]
 
 

@@ -428,7 +428,10 @@ def program(rank: int, folder: str) -> tuple[float, float, int, int]:
             f"--output_dir {folder} --use_cpu --max_steps 6 --learning_rate 1e-3 --report_to none --save_strategy no"
         )
         flags += " --disable_tqdm true --per_device_train_batch_size 4"
-        given = [*flags.split(), *(["--decent_opt", json.dumps({"period": PERIOD})] if sign == "+" else [])]
+        given = [
+            *flags.split(),
+            *(["--decent_opt", json.dumps({"algorithm": "pd", "period": PERIOD})] if sign == "+" else []),
+        ]
         names: dict[str, Any] = {"flags": given, "model": gpt2(), "texts": Texts(64)}
         with launched():
             exec(compile(side(diff_of("python-api.md", "Trainer"), sign), "docs/python-api.md", "exec"), names)
@@ -466,7 +469,7 @@ def sequences(rank: int, folder: str) -> tuple[dict[str, Any], bool, int]:
         pass
 
     file = Path(folder) / f"{rank}.json"
-    file.write_text(json.dumps({"period": 2, "warmup_steps": 1}))
+    file.write_text(json.dumps({"algorithm": "pd", "period": 2, "warmup_steps": 1}))
     with launched(), seeded(0):
         flags = f"--output_dir {folder} --use_cpu --max_steps 4 --report_to none --disable_tqdm true --save_strategy no"
         flags += f" --predict_with_generate --generation_max_length 6 --eval_strategy steps --decent_opt {file}"

@@ -275,7 +275,7 @@ def resumed_allreduce(rank: int, folder: str) -> None:
     for name in ("decent/bytes_sent", "decent/compression_ratio"):
         assert logged(resumed, name) == logged(first, name)
     with warnings_of_method() as warning:
-        other = run(root / "other", {"period": 3}, resume=checkpoint)
+        other = run(root / "other", {"algorithm": "pd", "period": 3}, resume=checkpoint)
     assert warning.call_count == (rank == 0)
     assert decentralized(other.optimizer).decent_round == 1
 

@@ -53,7 +53,7 @@ def test_onebit_honors_token_averaging_and_resumes(ranks: RankPool, tmp_path: Pa
 
 
 def train_with_a_period(rank: int, folder: Path) -> dict[str, Any]:
-    return train(folder, decent_opt='{"period": 2}')
+    return train(folder, decent_opt='{"algorithm": "pd", "period": 2}')
 
 
 def test_longer_period_disables_token_averaging_with_warning(ranks: RankPool, tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def trainer_of(kind: str, folder: str) -> Any:
     reference = {"ref_model": gpt2()} if kind == "DPO" else {}
     return Mine(
         model=gpt2(), args=getattr(trl, f"{kind}Config")(**options), train_dataset=data, processing_class=tokenizer(),
-        eval_dataset=data.select(range(4)), decent_opt={"period": 2}, **reference,
+        eval_dataset=data.select(range(4)), decent_opt={"algorithm": "pd", "period": 2}, **reference,
     )  # fmt: skip
 
 

@@ -108,9 +108,11 @@ def test_weights_are_selected_per_parameter_inside_flat_partitions(own_ranks, dr
 
 
 def is_cyclic(rank, driver):
-    assert torch.equal(trained(driver, "l l ", algorithm="blocks"), trained(driver, "l l ", estimator="cyclic"))
+    assert torch.equal(
+        trained(driver, "l l ", algorithm="blocks"), trained(driver, "l l ", algorithm="blocks", estimator="cyclic")
+    )
     with pytest.raises(ConfigError, match=r"cyclic|sparse"):
-        trained(driver, "l ", estimator="unbiased")
+        trained(driver, "l ", algorithm="blocks", estimator="unbiased")
 
 
 @pytest.mark.parametrize("driver", [Fsdp1(), Zero(stage=1), Zero(stage=3), Megatron()], ids=repr)
