@@ -143,8 +143,8 @@ class AllReduceWorker(ReplicaSync):
 
     def clip_grad_norm_(self, parameters: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Clip the averaged gradients with torch's function."""
-        if self.exchange is not None:
-            self.exchange.average_for_clipping_()
+        if (exchange := self._exchange_for(parameters_of(self.optimizer))) is not None:
+            exchange.average_for_clipping_()
         return clip_grad_norm_(parameters, *args, **kwargs)
 
     @contextmanager
