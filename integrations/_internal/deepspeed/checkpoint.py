@@ -89,9 +89,10 @@ class Checkpoints:
             if engine.global_rank == 0:
                 say_not_saved(folder / tag)
             return False
-        if save_latest and self._shard == 0:  # update `latest` only once the checkpoint is complete
-            Path(save_dir, tag).mkdir(exist_ok=True)  # the Trainer resumes only if it finds this folder on each host
-            write_latest(save_dir, tag, rounds.transport.rank)
+        with raise_on_all_ranks():  # no rank may return before `latest` is written
+            if save_latest and self._shard == 0:  # update `latest` only once the checkpoint is complete
+                Path(save_dir, tag).mkdir(exist_ok=True)  # the Trainer resumes only if each host has this folder
+                write_latest(save_dir, tag, rounds.transport.rank)
         return True
 
     def load_checkpoint(
