@@ -104,7 +104,8 @@ def attach_to_all_ranks(
     with agreement(world) as fingerprint:
         _check_values(model, settings)
         mesh = mesh_of(model) if mesh is None else mesh
-        replicas = mesh.get_group(replicate_dimension(model, mesh))
+        dimension = replicate_dimension(model, mesh)  # It rejects anything but a mesh.
+        replicas = mesh.get_group(dimension)
         groups = _replicated_groups(model, replicas)
         FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
         _check_shard_group_size(settings, mesh.size() // replicas.size())
