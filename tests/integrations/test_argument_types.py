@@ -26,4 +26,4 @@ def test_number_as_group_argument_raises(name: str, begins: str) -> None:
     make = {"mesh": fsdp.decentralize, "ddp": ddp.GossipState}.get(name, ddp.decentralize)
     arguments = [optimizer] if name == "ddp" else [model, optimizer]
     with pytest.raises(ConfigError, match=f"{begins} .*, got (2|int)"):
-        make(*arguments, **{name: 2})
+        make(*arguments, algorithm="pd", **{name: 2})

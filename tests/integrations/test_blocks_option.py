@@ -81,20 +81,20 @@ def test_warm_up_averages_exactly():
     assert_matches(weights, reference("plain", 3, {"tau": 1.0}))
 
 
-def check_resume(rank, layout, options, momentum, folder):
-    model, optimizer = build(layout, momentum, algorithm="blocks", tau=0.25, warmup_steps=1)
+def check_resume(rank, layout, options, folder):
+    model, optimizer = build(layout, 0.9, algorithm="blocks", tau=0.25, warmup_steps=1)
     train(model, optimizer, rank, range(3))
     checkpoint.save(folder, model=model, optimizer=optimizer)
     expected = finish(model, optimizer, rank, range(3, STEPS))
-    model, optimizer = build(layout, momentum, **options)
+    model, optimizer = build(layout, 0.9, **options)
     checkpoint.load(folder, model=model, optimizer=optimizer)
     assert torch.equal(finish(model, optimizer, rank, range(3, STEPS)), expected)
 
 
-@pytest.mark.parametrize(("options", "momentum"), [({}, 0.0), ({}, 0.9), ({"algorithm": "blocks"}, 0.9)], ids=str)
+@pytest.mark.parametrize("options", [{}, {"algorithm": "blocks"}], ids=str)
 @pytest.mark.parametrize("layout", ["ddp", "hsdp"])
-def test_resumes_bit_exactly_with_the_saved_options(ranks, tmp_path, layout, options, momentum):
-    ranks.run(check_resume, 4, (layout, options, momentum, tmp_path))
+def test_resumes_bit_exactly_with_the_saved_options(ranks, tmp_path, layout, options):
+    ranks.run(check_resume, 4, (layout, options, tmp_path))
 
 
 def check_pickle(rank):

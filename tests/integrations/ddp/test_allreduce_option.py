@@ -229,7 +229,7 @@ def load_on_other_ranks(rank: int, folder: Path) -> Tensor:
     assert optimizer.decent_step == 3
     other, other_optimizer = start(algorithm="pd", period=2)
     checkpoint.save(folder / "rounds", model=other, optimizer=other_optimizer)
-    with pytest.raises(ConfigError, match="method whose replicas differ"):
+    with pytest.raises(ConfigError, match="rounds, which was saved by a method with local steps"):
         checkpoint.load(folder / "rounds", model=model, optimizer=optimizer)
     optimizer.close()
     other_optimizer.close()

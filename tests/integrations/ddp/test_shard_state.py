@@ -360,7 +360,7 @@ def test_the_average_is_exported(ranks: RankPool, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("train", [accelerated, pytest.param(trained, marks=pytest.mark.long)])
 def test_frameworks_resume_bit_exactly_and_without_option(ranks: RankPool, tmp_path: Path, train: Any) -> None:
-    config = {**AUTO, "shard_state": True}
+    config = {**ONEBIT, **AUTO, "shard_state": True}
     whole = run(ranks, "aabb", train, config=config, save=tmp_path)
     assert same(whole[:1], whole[1:2]) and same(whole, run(ranks, "aabb", train, config=config, load=tmp_path))
     first, second, *_ = run(ranks, "aabb", train, config=AUTO, load=tmp_path)

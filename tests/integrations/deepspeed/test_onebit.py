@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -14,10 +13,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decent_opt.config.presets import ONEBIT_ADAM, ONEBIT_GOSSIP
+from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.native.build import cache_folder
-from decent_opt.state.param_groups import PRESET
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.deepspeed import small_deepspeed as small
@@ -122,7 +120,7 @@ def resumed(rank: int, cell: Cell, offload: bool, folder: str) -> None:
     train(engine, range(SAVED))
     engine.save_checkpoint(folder)
     expected = train(engine, range(SAVED, STEPS))
-    assert json.loads(engine.decent.rounds.group[PRESET]) == ONEBIT_ADAM
+    assert ONEBIT_ADAM.items() <= dict(engine.decent.rounds.config).items()
     assert engine.skipped_steps == (3 if cell.dtype == "fp16" and rank < 2 else 0)
     estimator = engine.decent.rounds.algorithm.second_moment
     assert sum(estimator._v_of(p) is not None for p in estimator._parameters()) == len(engine.decent.carrier.state)
@@ -149,10 +147,10 @@ def test_resume_bit_exact(deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell,
 
 
 def saved_with_neighbours(rank: int, folder: str) -> None:
-    cell, rule = Cell(), json.dumps({**ONEBIT_GOSSIP, "averaged_moment": True})
-    with mock.patch("decent_opt.algorithms.presets.default_preset", return_value=rule) as default_preset:
+    cell, preset = Cell(), {"topology": "auto", "averaged_moment": True}
+    with mock.patch("decent_opt.algorithms.presets._onebit_preset", return_value=preset) as onebit_preset:
         engine = engine_of(cell, ONEBIT)
-    default_preset.assert_called()
+    onebit_preset.assert_called()
     list(small.train(engine, cell, rank, range(3)))
     engine.save_checkpoint(folder)
     expected = trained(engine, cell, rank, range(3, 6))

@@ -467,6 +467,8 @@ def refused(rank: int, case: str) -> str:
         model = shard(Model().to("meta"), mesh)
     else:
         model = Model() if case == "not sharded" else shard(Model(), mesh)
+    if case == "no mesh":
+        options["mesh"] = 2
     if rank == 3 and case == "frozen on one rank":
         model.head.requires_grad_(False)
     if rank == 3:
@@ -484,6 +486,7 @@ def refused(rank: int, case: str) -> str:
         ("other slices", "slice of embedding.weight"),
         ("frozen on one rank", "frozen torch.float32"),
         ("no replicas", "init_device_mesh"),
+        ("no mesh", "mesh must be a DeviceMesh from init_device_mesh(), got 2"),
         ("not sharded", "fully_shard"),
         ("meta", "Load or initialize"),
         ("other bits", "bits must be the same on all ranks"),

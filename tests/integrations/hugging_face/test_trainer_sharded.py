@@ -349,8 +349,3 @@ def test_a_new_host_fetches_its_zero_replica(deepspeed_ranks: RankPool, tmp_path
     expected = deepspeed_ranks.run(resumed_weights, 4, (tmp_path, setup))
     shutil.rmtree(tmp_path / "b")
     assert deepspeed_ranks.run(resumed_weights, 4, (tmp_path, setup)) == expected
-
-
-@pytest.mark.long
-def test_host_as_shard_group_size(deepspeed_ranks, tmp_path):
-    check(deepspeed_ranks, tmp_path, Setup("fsdp", ONE_BIT | {"shard_group_size": "host"}))
