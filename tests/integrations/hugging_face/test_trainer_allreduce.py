@@ -155,7 +155,7 @@ def with_own_optimizers(rank: int, folder: str) -> None:
         decentralized(trainer.optimizer).close()
     model = trainer.model
     with launched():  # A second trainer for the same model, with a wrapper of the user's.
-        wrapper = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), bits=2)
+        wrapper = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), algorithm="allreduce", bits=2)
         own = {"model": model, "optimizers": (wrapper, None), "callbacks": [CompareReplicas()]}
         trainer = trainer_of(folder, None, own=own, max_steps=3)
         trainer.train()
