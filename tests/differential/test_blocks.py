@@ -59,4 +59,4 @@ def test_report_names_the_method_and_the_reason(trained: Launch, resumed: Launch
     assert trained.output.count("4 ranks average their gradients with m/n blocks") == len(SCENARIOS)
     assert trained.output.count("not bit-exact") == 1  # The plain DDP loop has nowhere to save the residuals.
     assert "m/n blocks, chosen because the resumed run was saved with it" in resumed.output
-    assert "default of" not in resumed.output
+    assert "the default" not in resumed.output

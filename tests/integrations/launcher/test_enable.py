@@ -217,7 +217,7 @@ def trials_with_local_steps(rank: int) -> None:
     model = DDP(net())
     with redirect_stderr(StringIO()) as messages:
         train(model, sgd(model), rank, range(1))
-    assert ("the default of `decent_opt.enable()`" in messages.getvalue()) == (rank == 0)
+    assert ("it is the default" in messages.getvalue()) == (rank == 0)
 
 
 @pytest.mark.long
