@@ -736,7 +736,7 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "pickled_signs_hook": pickled_hook(signs),
     "allreduce": allreduce(adamw, algorithm="allreduce"),
     "default_rmsprop": allreduce(rmsprop),
-    "pickled_allreduce": pickled(lambda m: Decentralized(adamw(m), model=m, bits=3)),
+    "pickled_allreduce": pickled(lambda m: Decentralized(adamw(m), model=m, algorithm="allreduce", bits=3)),
     "pickled_default_rmsprop": pickled(lambda m: Decentralized(rmsprop(m), model=m, default_algorithm="allreduce")),
     "pickled_quantized_hook": pickled_quantized_hook,
     "saved_bits": saved_options(rmsprop, bits=2),
