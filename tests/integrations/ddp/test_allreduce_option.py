@@ -208,14 +208,14 @@ def test_hosts_equal_host_size(ranks: RankPool) -> None:
 
 
 def save_and_resume(rank: int, folder: Path) -> Tensor:
-    model, optimizer = start(bits=4)
+    model, optimizer = start(bits=3)
     saved = train(model, optimizer, rank, range(3))
     checkpoint.save(folder / "exact", model=model, optimizer=optimizer)
     checkpoint.save(folder / "shared", model=model, optimizer=optimizer, exact=False)
     expected = train(model, optimizer, rank, range(3, 5))
     optimizer.close()
     for name in ("exact", "shared"):
-        model, optimizer = start(seed=1, bits=4)
+        model, optimizer = start(seed=1, bits=3)
         checkpoint.load(folder / name, model=model, optimizer=optimizer)
         assert optimizer.decent_step == 3
         assert torch.equal(expected, train(model, optimizer, rank, range(3, 5)))
@@ -224,7 +224,7 @@ def save_and_resume(rank: int, folder: Path) -> Tensor:
 
 
 def load_on_other_ranks(rank: int, folder: Path) -> Tensor:
-    model, optimizer = start(seed=1, bits=4)
+    model, optimizer = start(seed=1, bits=3)
     checkpoint.load(folder / "exact", model=model, optimizer=optimizer)
     assert optimizer.decent_step == 3
     other, other_optimizer = start(algorithm="pd", period=2)
@@ -241,7 +241,7 @@ def test_checkpoints_are_bit_exact(ranks: RankPool, tmp_path: Path) -> None:
     saved = ranks.run(save_and_resume, 3, (tmp_path,))
     assert_identical([*saved, *ranks.run(load_on_other_ranks, 2, (tmp_path,))])
     found = summary(tmp_path / "exact")
-    assert (found.step, found.options) == (3, {"algorithm": "allreduce", "bits": 4})
+    assert (found.step, found.options) == (3, {"algorithm": "allreduce", "bits": 3})
     model = make_model(1)
     model.load_state_dict(load_file(export(tmp_path / "exact", tmp_path / "model")))
     assert torch.equal(flat(model), saved[0])
