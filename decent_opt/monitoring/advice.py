@@ -156,11 +156,11 @@ def _bandwidth_advice(method: Method, usage: Usage, costs: Costs, seconds_per_by
     lost = lost_to_bandwidth(costs, seconds_per_byte) / costs.seconds
     if lost < (VERY_SLOW if method.is_lossless else SLOW):
         return None
-    remedy = _remedy(method, usage, costs, lost)
+    remedy = _remedy(method, usage, lost)
     return None if remedy is None else f"bandwidth limits this run; {remedy}"
 
 
-def _remedy(method: Method, usage: Usage, costs: Costs, lost: float) -> str | None:
+def _remedy(method: Method, usage: Usage, lost: float) -> str | None:
     has_rounds = method.is_tunable and usage not in (Usage.HOOK, Usage.HOROVOD)
     if method.algorithm == "blocks":
         return f"try {usage.spell(algorithm='allreduce')} instead, which sends 4 bits per parameter"

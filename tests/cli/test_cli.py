@@ -121,15 +121,6 @@ def test_doctor_continues_after_failed_live_check(monkeypatch: pytest.MonkeyPatc
     assert "integrations" in result.output
 
 
-def test_an_integration_counts_as_shipped_when_its_module_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_checks, "FRAMEWORKS", {"ddp": "torch", "nosuch": "no-such-distribution"})
-    ddp, nosuch = host_checks.integrations()
-    assert ddp.shipped
-    assert ddp.installed is not None
-    assert not nosuch.shipped
-    assert nosuch.installed is None
-
-
 def shown(*arguments: str) -> str:
     result = runner.invoke(app, ["topology", "show", *arguments])
     assert result.exit_code == 0, result.output

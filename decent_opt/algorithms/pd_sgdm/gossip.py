@@ -252,11 +252,6 @@ class OverlappedGossip(_GossipBase):
             exchange.fetch()
         return self._stats
 
-    @property
-    def in_flight(self) -> bool:
-        """Whether a round has been started and not yet finished."""
-        return bool(self._exchanges)
-
     def finish(self, into: Sequence[Tensor] | None = None) -> RoundStats:
         """Wait for the messages and apply the correction, x <- x + c.
 

@@ -12,7 +12,6 @@ import socket
 from collections import Counter
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
-from importlib.util import find_spec
 
 import torch
 import torch.distributed as dist
@@ -41,15 +40,6 @@ REQUIRED: dict[str, tuple[int, ...]] = {
     "networkx": (3, 0),
     "pydantic": (2, 7),
 }
-# Module of decent_opt.integrations -> the distribution that it integrates with.
-FRAMEWORKS = {
-    "ddp": "torch",
-    "fsdp": "torch",
-    "deepspeed": "deepspeed",
-    "horovod": "horovod",
-    "accelerate": "accelerate",
-    "transformers": "transformers",
-}
 OTHER_FRAMEWORKS = ("megatron-core", "trl", "peft")  # supported without a module of their own
 CACHE_SHARE = 0.5  # of the available host memory, which is the default of `cache_gb`
 _CACHE_BYTES = 4  # per parameter and host, for the weights and the held gradients in bf16
@@ -64,16 +54,6 @@ class Finding:
     name: str
     value: str
     problem: str | None = None
-
-
-@dataclass(frozen=True)
-class Integration:
-    """A framework, its installed version (None if it is missing), and whether this package has a module for it."""
-
-    name: str
-    distribution: str
-    installed: str | None
-    shipped: bool
 
 
 def installed_version(distribution: str) -> str | None:
@@ -202,14 +182,6 @@ def messages() -> list[Finding]:
     return [Finding("messages", path), Finding("network interface", interface, problem)]
 
 
-def integrations() -> list[Integration]:
-    """List the supported frameworks with their installed versions."""
-    return [
-        Integration(name, distribution, installed_version(distribution), _ships(name))
-        for name, distribution in FRAMEWORKS.items()
-    ]
-
-
 def deepspeed_warning() -> str:
     """Return a warning if the installed DeepSpeed may have bugs that corrupt training, and otherwise ""."""
     found = installed_version("deepspeed")
@@ -262,11 +234,6 @@ def _interface_in_job() -> str:
         text += f"; if {fastest} ({speeds[fastest] / 1000:g} Gbit/s) reaches the other hosts, set {NCCL_VARIABLE}"
         text += f" and {VARIABLE} to it"
     return text
-
-
-def _ships(integration: str) -> bool:
-    # Finds the file without running it: the module itself may import a heavy framework.
-    return find_spec(f"decent_opt.integrations.{integration}") is not None
 
 
 def _cause(error: Exception) -> str:

@@ -8,7 +8,6 @@ small remaining state.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import shutil
 from collections.abc import Iterator
@@ -23,8 +22,6 @@ from decent_opt.checkpoint.parts import save_together
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.optim import Decentralized
-
-logger = logging.getLogger(__name__)
 
 
 class OwnValues:

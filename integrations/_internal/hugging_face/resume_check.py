@@ -12,7 +12,6 @@ import json
 import logging
 import os
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from pathlib import Path
@@ -107,9 +106,8 @@ def agree_before_loading(accelerator: Accelerator) -> None:
     def load_state(input_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         if input_dir is not None:
             folder = Path(os.path.expanduser(input_dir))
-            _check_same_on_all_ranks(
-                "input_dir", lambda: f"{'a' if folder.is_dir() else 'no'} folder{_describe_parts(folder)}"
-            )
+            with agreement(control()) as fingerprint:
+                fingerprint["input_dir"] = f"{'a' if folder.is_dir() else 'no'} folder{_describe_parts(folder)}"
         return load(input_dir, *args, **kwargs)
 
     accelerator.load_state = load_state
@@ -222,11 +220,6 @@ def is_complete(checkpoint: Path) -> bool:
     except (OSError, ValueError):
         return False
     return True
-
-
-def _check_same_on_all_ranks(name: str, found: Callable[[], str], timeout: float | None = None) -> None:
-    with agreement(control(timeout)) as fingerprint:
-        fingerprint[name] = found()
 
 
 def _describe_checkpoint(folder: Path | None) -> str:

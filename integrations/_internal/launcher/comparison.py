@@ -157,7 +157,7 @@ class Comparison:
         elif self.step == 2:
             self._start(attachment)
         elif self.step == self._pausing_step - 1:
-            gain = self._minimum_gain(attachment)
+            gain = self._minimum_gain()
             self._answer("pause", [self._has_other_ranks(), self._exchanges, -self._exchanges, -gain])
         elif self.step == self._pausing_step:
             self._pause(attachment)
@@ -201,7 +201,7 @@ class Comparison:
         else:
             self.is_plain = True
 
-    def _minimum_gain(self, attachment: Attachment) -> float:
+    def _minimum_gain(self) -> float:
         """Return the plain engine's transfer time over the compressed step time, or 0 if the user wants both timed."""
         seconds = median(self._began[step + 1] - self._began[step] for step in self._compressed_steps)
         if not (self.is_automatic and seconds):
