@@ -10,7 +10,7 @@ import sys
 
 from decent_opt.monitoring.activity import ENABLED, is_ray_worker
 from decent_opt.monitoring.estimate import Usage
-from decent_opt.monitoring.process import Announcement, Introduction, process
+from decent_opt.monitoring.process import Announcement, process
 
 VARIABLE = "DECENT_OPT_REPORT"
 
@@ -38,16 +38,9 @@ def say_once(sentence: str, key: str | None = None) -> None:
         say(sentence)
 
 
-def introduced_by_launcher(reason: str | None, method: str | None = None) -> None:
-    """Note that `decent-opt run` has named the method of the run that starts next, and why if it has chosen it."""
-    process.introduction = Introduction(reason, method)
-
-
-def take_introduction() -> Introduction | None:
-    """Return what the launcher has said about the run that starts now, if it has said anything."""
-    introduction = process.introduction
-    process.introduction = None
-    return introduction
+def introduced_by_launcher(reason: str) -> None:
+    """Note that `decent-opt run` has named the method of the run that starts next, and why it has that method."""
+    process.launcher_reason = reason
 
 
 def announce_when_counted(line: str | None, method: str, report: object) -> None:

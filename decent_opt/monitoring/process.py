@@ -19,14 +19,6 @@ from decent_opt.monitoring.estimate import Costs
 
 
 @dataclass(frozen=True)
-class Introduction:
-    """The method that the launcher has named, and the reason if it has also chosen it."""
-
-    reason: str | None
-    method: str | None
-
-
-@dataclass(frozen=True)
 class Announcement:
     """A line that is held until its method has run."""
 
@@ -52,7 +44,7 @@ class Process:
     is_attached: bool = False
     has_started: bool = False
     has_warned: bool = False  # that nothing is compressed
-    introduction: Introduction | None = None  # for the next report that starts
+    launcher_reason: str | None = None  # for the next report that starts
     announcements: list[Announcement] = field(default_factory=list)  # which no report has confirmed yet
     said: set[str] = field(default_factory=set)  # the keys of `say_once`
     paused: list[object] = field(default_factory=list)  # the reports of models that use the framework's collectives

@@ -382,10 +382,11 @@ class RunReport:
         if self._network.prints:
             self._lead_or_follow()
             announcements.note_started()
-            if (introduction := announcements.take_introduction()) is not None:
+            if process.launcher_reason is not None:
                 self.usage = announcements.launcher_usage()
-                if introduction.method in (None, method.algorithm):  # A checkpoint may have changed it since.
-                    reason = self.reason or introduction.reason or reason
+                if method.algorithm == "allreduce":  # Only the options or a checkpoint choose another method.
+                    reason = self.reason or process.launcher_reason
+                process.launcher_reason = None
         is_tunable = self.is_tunable and self.info.supports_local_steps and not self.is_sharded
         can_pause = self._keeps_layout and self.info != HOROVOD
         if method.algorithm == "sparse":

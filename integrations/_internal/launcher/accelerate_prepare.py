@@ -105,10 +105,9 @@ def describe_training(
     elif accelerator.num_processes > 1 and has_own_parallelism(accelerator) and not has_collectives:
         print_rank0(f"{what} trains unchanged, because it has no data parallelism across hosts.")
     elif attachment is not None:
-        announce(attachment, what, how, load_options(None, plugin), left_alone)
+        announce(attachment, what, how, left_alone)
     else:  # local steps, or ZeRO with shard groups
-        config = load_options(source, plugin)
-        tell_replaced(what + how, accelerator.num_processes, left_alone, config, running, load_options(None, plugin))
+        tell_replaced(what + how, accelerator.num_processes, left_alone, load_options(source, plugin), running)
 
 
 def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from decent_opt._patching import patch
 from decent_opt._private_api import DEEPSPEED, PROCESS_GROUPS
 from decent_opt.collectives.attachment import attachment_of
-from decent_opt.config import DecentConfig, Source
+from decent_opt.config import DecentConfig
 from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
@@ -68,7 +68,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
             init_distributed_for(given)
             result = original(*args, **kwargs)
             with plain_if_unsupported(result[0], block):
-                _attach_as_sharded(result[0], config, block, announces=caller is None)
+                _attach_as_sharded(result[0], config, announces=caller is None)
             return result
         if caller:
             return original(*args, **kwargs)
@@ -79,7 +79,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
             return result
         with plain_if_unsupported(engine, block):
             attach_engine(engine, config)
-            _follow(engine, block)
+            _follow(engine)
         return result
 
     patch("deepspeed", initialize=initialize)
@@ -101,16 +101,16 @@ def _is_supported(given: dict[str, Any]) -> bool:
     return True
 
 
-def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announces: bool) -> None:
+def _attach_as_sharded(engine: Any, config: DecentConfig, announces: bool) -> None:
     """Replace the collectives of an ordinary engine. The Trainer and Accelerate announce their engines themselves."""
     attach_engine(engine, config)
     if announces and engine.basic_optimizer is not None and (attachment := attachment_of(engine)) is not None:
         stage = int(engine.zero_optimization_stage())
         how = f", sharded by ZeRO-{stage}" if stage else " with DeepSpeed"
-        announce(attachment, type(engine.module).__name__, how, block)
+        announce(attachment, type(engine.module).__name__, how)
 
 
-def _follow(engine: Any, block: Source) -> None:
+def _follow(engine: Any) -> None:
     """Announce an engine's method. With local steps, average replicas where the script expects them to be equal."""
     config = engine.decent.config
     name = type(engine.module).__name__
@@ -121,11 +121,11 @@ def _follow(engine: Any, block: Source) -> None:
     else:
         what = f"ZeRO-{stage} in {replicas} shard groups" if stage else "DeepSpeed"
         running = engine.decent.rounds.config if config.has_rounds else None
-        tell_replaced(f"{name} with {what}", dist.get_world_size(), [], config, running, block)
+        tell_replaced(f"{name} with {what}", dist.get_world_size(), [], config, running)
 
     def follow_saved_method() -> None:
         if engine.decent.config.has_rounds:
-            _follow(engine, block)
+            _follow(engine)
 
     if not config.has_rounds:
         engine.decent.replacements.after(engine, "load_checkpoint", follow_saved_method)

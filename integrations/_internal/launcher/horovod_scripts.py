@@ -75,7 +75,7 @@ def _take_over(hvd: Any, optimizer: Any) -> None:
 
     record_active()  # Ranks outside the process set step on their own gradients.
     if hvd.size() == 1 and os.environ.get("HOROVOD_ELASTIC") != "1":
-        tell_replaced(_describe(optimizer), 1, [])
+        tell_replaced(_describe(optimizer), 1, [], merge())
         return
     compression = getattr(optimizer, "_compression", None)
     if is_decentralized(optimizer) or optimizer in optimizers or isinstance(compression, GradientCompression):

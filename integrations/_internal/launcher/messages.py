@@ -10,8 +10,7 @@ import torch.distributed as dist
 from decent_opt._debug import debug
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.attachment import Attachment
-from decent_opt.config import DecentConfig, Source
-from decent_opt.config.merge import merge
+from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
 from decent_opt.config.presets import PRESETS
 from decent_opt.config.switches import Switch
@@ -49,21 +48,17 @@ def tell_off(setting: str) -> None:
         announcements.say_once(f"turned off by {setting}, so the job runs unchanged.")
 
 
-def announce(
-    attachment: Attachment, name: str, how: str = "", source: Source = None, left_alone: Sequence[str] = ()
-) -> None:
+def announce(attachment: Attachment, name: str, how: str = "", left_alone: Sequence[str] = ()) -> None:
     """Say what the ranks of a model do, or that it has nothing to compress.
 
     Args:
         how: What follows the model's name if it is compressed, such as ", sharded by FSDP2".
-        source, left_alone: As in `tell_replaced`.
+        left_alone: As in `tell_replaced`.
     """
     if attachment.is_retired:  # The user has been told why.
         return
     if attachment.has_collectives or workers() == 1:
-        tell_replaced(
-            name + how, attachment.ranks, left_alone, attachment.config, source=source, monitor=attachment.monitor
-        )
+        tell_replaced(name + how, attachment.ranks, left_alone, attachment.config, monitor=attachment.monitor)
     else:
         tell_one_host(name, str(attachment.adapter.info.name))
 
@@ -72,9 +67,8 @@ def tell_replaced(
     what: str,
     among: int,
     left_alone: Sequence[str],
-    config: DecentConfig | None = None,
+    config: DecentConfig,
     running: DecentConfig | None = None,
-    source: Source = None,
     monitor: Monitor | None = None,
 ) -> None:
     """Record that decent-opt is active, and name what it has taken over as soon as the method has run.
@@ -83,9 +77,8 @@ def tell_replaced(
         what: The trainer, or the model and its optimizer.
         among: The number of ranks.
         left_alone: The models and optimizers that are not affected.
-        config: The options, if they are not the launcher's.
+        config: The options of the run.
         running: With local steps, the options in force, which include those of a preset or a checkpoint.
-        source: The user's options, if there are others than those of this process.
         monitor: The model's. Without it, the first exchange of any model confirms the line.
     """
     debug("attach: %s trains on %d ranks", what, among)
@@ -93,11 +86,9 @@ def tell_replaced(
     if among == 1:
         print_rank0(f"{what} trains unchanged, because there is only one process. Start several, as torchrun does.")
         return
-    config = merge() if config is None else config
     rest = [f"left alone: {', '.join(left_alone)}"] if left_alone else []
     name = "sparse" if config.is_sparse else (running or config).algorithm
-    requested = resolve_method(merge(source))
-    announcements.introduced_by_launcher(requested.reason if requested.name == name == "allreduce" else None, name)
+    announcements.introduced_by_launcher(resolve_method(config).reason)
     if is_first_rank():
         line = announcements.with_details(f"{what}: {among} ranks {describe_method(name, config)}", *rest)
         is_printed = config.report and announcements.is_enabled()
