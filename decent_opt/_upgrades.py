@@ -77,6 +77,12 @@ def upgrade_options(options: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**options, "algorithm": "sparse"} if is_sparse else options
 
 
+def options_in_run_file(content: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+    """Return each model's options, which are empty with local steps. Run files used to have only the first's bits."""
+    bits = content.get("allreduce_bits")
+    return content.get("options", [{"algorithm": "allreduce", "bits": bits} if bits else {}])
+
+
 def add_missing_options(groups: Sequence[dict[str, Any]], in_force: Mapping[str, Any]) -> None:
     """Complete the groups of the first releases from their checkpoint's metadata, which may include the preset."""
     preset = json.loads(groups[0].get("decent_rule") or "{}")

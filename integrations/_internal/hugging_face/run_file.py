@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import torch.distributed as dist
 
+from decent_opt._upgrades import options_in_run_file
 from decent_opt.communication import control, gather_results
 from decent_opt.communication.distributed import session_in
 from decent_opt.config import DecentConfig
@@ -33,15 +34,11 @@ def write_run_file(
         averages_tokens: `average_tokens_across_devices` of a Trainer with local steps.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    content: dict[str, Any] = {
-        "allreduce_bits": None,
-        "metrics": metrics.state_dict(),
-        "averages_tokens": averages_tokens,
-    }
+    content: dict[str, Any] = {"metrics": metrics.state_dict(), "averages_tokens": averages_tokens}
     if dist.is_initialized() and dist.get_world_size() > 1:  # All hosts get the same ID without a collective.
         content["launch"] = session_in(dist.PrefixStore("decent_opt", dist.distributed_c10d._get_default_store()))
     if configs:
-        content |= {"allreduce_bits": configs[0].bits, "options": [options_to_save(one) for one in configs]}
+        content["options"] = [options_to_save(one) for one in configs]
     (folder / RUN_FILE).write_text(json.dumps(content), "utf-8")
 
 
@@ -69,8 +66,7 @@ def saved_method(folder: str, timeout: float | None, model: int = 0) -> SavedMet
         )
     for content, _ in found:
         if content is not None:
-            bits = content["allreduce_bits"]  # Earlier releases stored only this option, of the first model.
-            options = content.get("options", [{"algorithm": "allreduce", "bits": bits} if bits else {}])
+            options = options_in_run_file(content)
             return SavedMethod(options[min(model, len(options) - 1)], folder)
     return SavedMethod({}, folder) if any(has_parts for _, has_parts in found) else None
 

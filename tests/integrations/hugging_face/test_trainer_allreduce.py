@@ -300,7 +300,7 @@ def resumed_onebit(rank: int, folder: str) -> None:
 
     run(root / "first", None, DecentTrainer)  # A new run overwrites the old one's checkpoints.
     assert not (checkpoint / "decent_opt").exists()
-    assert json.loads((checkpoint / "decent_opt.json").read_text())["allreduce_bits"] == 4
+    assert json.loads((checkpoint / "decent_opt.json").read_text())["options"] == [{"algorithm": "allreduce"}]
 
 
 def test_a_run_of_the_1_bit_sync_resumes_with_it_whatever_the_default(ranks: RankPool, tmp_path: Path) -> None:
