@@ -1,8 +1,8 @@
 """Upgrade what earlier releases have stored: keys of checkpoints, and the names in pickles.
 
-This is the only file that knows old names, and it serves stored data, not programs. It imports nothing heavy, so every
-layer can use it. `tests/released/pickled_names.txt` lists the names that pickles contain. When you move or delete one
-of those, add it to `_PICKLED`.
+This file serves stored data, not programs. It imports nothing heavy, so every layer can use it. A pickled class
+upgrades its own attributes, in `__setstate__`. `tests/released/pickled_names.txt` lists the names that pickles contain.
+When you move or delete one of those, add it to `_PICKLED`.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ class ConfigError(DecentError, ValueError):
 class Unsupported(ConfigError):
     """A script's setting or a package's version rules out compression, although the job would run without decent-opt.
 
-    It is raised before the model is changed, so that the launcher's default method can leave it uncompressed.
+    It is raised before the model is changed, so that the launcher can leave it uncompressed by default.
 
     Attributes:
         package: The package whose version is at fault, if any.

@@ -129,7 +129,7 @@ def with_local_steps(config: DecentConfig) -> DecentConfig:
 
 
 def _continued(config: DecentConfig, saved: SavedMethod) -> DecentConfig | None:
-    """Return the saved method with the given options, or None if these select another method or do not fit."""
+    """Return the saved method with the given options, or None if these name another method or do not fit."""
     given = config.given()
     name = saved.name or (config.algorithm if config.has_rounds else "cpd")
     if "algorithm" in given:

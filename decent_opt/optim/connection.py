@@ -91,7 +91,7 @@ class ConnectedOptimizer(OptimizerWrapper):
         self._start()
 
     def resume_method(self, saved: SavedMethod) -> None:
-        """Continue with the method of a checkpoint, unless the options select another. Collective if it changes.
+        """Continue with the method of a checkpoint, unless the options name another. Collective if it changes.
 
         Between local steps and averaged gradients, the present method ends, and the integration that set the model up
         starts the saved one. A `Worker` itself changes between the methods with local steps, when it gets their state.

@@ -163,7 +163,7 @@ class Decentralized(ConnectedOptimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state dict of this optimizer or of a plain base optimizer.
 
-        After loading the state of a plain optimizer, rounds are counted from 0. A run whose options select no
+        After loading the state of a plain optimizer, rounds are counted from 0. A run whose options name no
         method continues with that of the saved state; all ranks must then load at the same time.
 
         Raises:

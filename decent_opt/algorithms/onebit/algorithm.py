@@ -1,4 +1,4 @@
-"""1-bit sync (`topology="common"`), the default method with local steps for Adam, AdamW and momentum SGD.
+"""1-bit sync (`topology="common"`), which `algorithm="onebit"` runs with Adam, AdamW and momentum SGD.
 
 All n workers hold the same global model C next to their own parameters x_k. After its local step, worker k runs one
 round, with the compressor Q (by default one sign bit per element):

@@ -75,7 +75,7 @@ def launcher_options(method: Method) -> dict[str, Any]:
 
 def _config_flag(method: Method, always: bool) -> str:
     """Return the shortest `--config` that selects a method, followed by a space; nothing for the default."""
-    if method.quantized:  # the launcher's default, which detects hosts itself
+    if method.quantized:  # the default, which detects hosts itself
         implied: dict[str, object] = {"algorithm": "allreduce", "bits": DEFAULT_BITS, "host_size": "auto"}
         needed = {name: value for name, value in method.options.items() if implied.get(name) != value}
         options = {"algorithm": "allreduce"} | needed if always else needed

@@ -115,7 +115,7 @@ class PlainCheckpoints:
         return result
 
     def _load_method(self, folder: Any, tag: str) -> None:
-        """Continue with the checkpoint's options, unless the user's select another method, and with its state."""
+        """Continue with the checkpoint's options, unless the user's name another method, and with its state."""
         saved = saved_method_in(folder, tag)
         if saved is not None and not saved.has_rounds:
             method = resolve_method(self.decent.requested, saved=saved)

@@ -35,7 +35,7 @@ def _connect(model: Any) -> None:
     """Replace the collectives of a model chunk. Collective over its data-parallel and tensor-parallel ranks.
 
     Raises:
-        ConfigError: If the options select another method or layout.
+        ConfigError: If the options ask for another method or layout.
     """
     from decent_opt.integrations._internal.megatron.adapter import MegatronAdapter
 
