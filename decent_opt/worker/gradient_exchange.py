@@ -21,6 +21,7 @@ from weakref import ref
 import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
+from torch.utils.weak import TensorWeakRef
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import END_OF_BACKWARD
@@ -77,7 +78,7 @@ class GradientExchange:
         self._is_ddp_holding = is_ddp_holding
         self._hooks: dict[Tensor, RemovableHandle | None] = {}  # in the same order on all ranks
         self._local: set[Tensor] = set()  # those that a backward pass has changed since their exchange
-        self._averaged: set[Tensor] = set()  # in this step
+        self._averaged: dict[Tensor, TensorWeakRef] = {}  # the gradients that this step has averaged
         self._backward_id = -1
         self._has_warned = False
         attachment.step_hooks.on_undo(lambda: remove_hooks(list(filter(self._owns, self._hooks))))
@@ -101,15 +102,16 @@ class GradientExchange:
     def note_gradient(self, parameter: Tensor) -> None:
         """Have a parameter's new gradient averaged at the end of this backward pass."""
         self._local.add(parameter)
-        self._averaged.discard(parameter)
+        self._averaged.pop(parameter, None)
         if (backward_id := torch._C._current_graph_task_id()) != self._backward_id:
             self._backward_id = backward_id
             after_backward(self._end_backward)
 
     def average_for_clipping_(self) -> None:
         """Average the gradients, unless the backward pass has done so. Collective."""
-        if self.is_needed and (self._local or not self._averaged):
-            self._exchange(self._local or set(self._hooks), _Status(is_early=True))
+        pending = self._local | self._replaced()
+        if self.is_needed and (pending or not self._averaged):
+            self._exchange(pending or set(self._hooks), _Status(is_early=True))
 
     def complete_(self, parameters: Sequence[Tensor], skips: bool = False) -> bool:
         """Average what remains of the gradients that a step is about to use. Collective.
@@ -122,11 +124,13 @@ class GradientExchange:
         """
         is_unscaled = scaled_step() is not None and not self._local.isdisjoint(parameters)
         own = _Status(is_in_step=True, skips=skips, is_unscaled=is_unscaled)
+        pending = set(parameters) - (self._averaged.keys() - self._replaced())
         has_waited = False
-        while (status := self._exchange(set(parameters) - self._averaged, own)).is_early:
+        while (status := self._exchange(pending, own)).is_early:
             has_waited = True
         self._local.difference_update(parameters)
-        self._averaged.difference_update(parameters)
+        for p in parameters:
+            self._averaged.pop(p, None)
         if status.skips:
             return False
         if status.is_unscaled:
@@ -154,6 +158,10 @@ class GradientExchange:
                 self._attachment.steps.end_step()
         self._local.clear()
         self._averaged.clear()
+
+    def _replaced(self) -> set[Tensor]:
+        """Return the parameters to which the script has assigned another gradient since their exchange."""
+        return {p for p, averaged in self._averaged.items() if p.grad is not None and p.grad is not averaged()}
 
     def _owns(self, parameter: Tensor) -> bool:
         return hook_of(parameter) is self._hooks[parameter]
@@ -191,7 +199,7 @@ class GradientExchange:
                 gradients[p] = p.grad
         if status.is_early:
             self._local.clear()
-        self._averaged.update(gradients)
+        self._averaged.update({p: TensorWeakRef(gradient) for p, gradient in gradients.items()})
 
         # 3. Average the gradients. With DDP, they are part of the exchange that its hook has counted.
         if gradients:
