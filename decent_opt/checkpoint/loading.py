@@ -77,7 +77,9 @@ def load(
         saved_options = json.loads(found.about.options)
         if isinstance(optimizer, Decentralized) and saved_options and not found.about.identical:
             # Local steps start first, because their workers decide which parts each rank reads.
-            optimizer.resume_method(SavedMethod({}, os.fspath(folder)))
+            # Some optimizers support only `pd`, which earlier releases did not always name.
+            is_pd = saved_options.get("algorithm", "pd") == "pd"
+            optimizer.resume_method(SavedMethod({"algorithm": "pd"} if is_pd else {}, os.fspath(folder)))
         with own_is_wanted():
             state = _read(path, keys, found, bare_model, optimizer, transport)
         with agreement(transport):

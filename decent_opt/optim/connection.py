@@ -13,7 +13,7 @@ import torch.distributed as dist
 from decent_opt.collectives.allreduce.blocks import BlockAllReduce
 from decent_opt.communication import Hosts, Transport
 from decent_opt.config import DecentConfig
-from decent_opt.config.method import SavedMethod, resolve_method
+from decent_opt.config.method import SavedMethod, resolve_method, with_local_steps
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.optimizer_events import follow_scalers
@@ -145,6 +145,9 @@ class ConnectedOptimizer(OptimizerWrapper):
                 at_start=self._at_start,
                 sharded=transports.sharded,
             )
+            if isinstance(self._requested, DecentConfig) and not self._requested.has_rounds:
+                # `_config` has the options of one checkpoint, which must not override those of the next.
+                self._rounds.requested = with_local_steps(self._requested)
             self._at_start = self._rounds.non_optimized.at_start
         self._model = integration.model
         self._share_worker()
