@@ -51,6 +51,7 @@ from decent_opt.integrations._internal.hugging_face.resume_check import (
     step_of,
 )
 from decent_opt.integrations._internal.hugging_face.resume_plan import SHARDS, ResumePlan, matching, plan_resume
+from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.hugging_face.same_job import RECORD
 from decent_opt.integrations._internal.hugging_face.saving import Saving
 from decent_opt.monitoring.announcements import say
@@ -194,10 +195,15 @@ class Recovery:
                 f"from {origin}. The step, the schedule and the position in the data are restored."
             )
         # Local steps otherwise find their options in the optimizer's state.
-        if resumed.plan.uses_copy and resumed.manifest.options:
+        if resumed.plan.uses_copy and (resumed.manifest.options or self._had_local_steps(resumed.folder)):
             requested = load_options(hooks.config, self._trainer.accelerator.state.deepspeed_plugin)
             hooks.config = resolve_method(requested, saved=SavedMethod.read(resumed.manifest.options)).config
         return str(resumed.folder)
+
+    def _had_local_steps(self, folder: Path) -> bool:
+        """Ask the run file, because a manifest of 0.6.0 has no options for its default method either. Collective."""
+        saved = saved_method(str(folder), self._trainer.args.ddp_timeout)
+        return saved is not None and saved.has_rounds
 
     def _load_state(
         self, resumed: _Usable, load_optimizer: Callable[[str], None], disabled_loaders: ExitStack, checkpoint: str
