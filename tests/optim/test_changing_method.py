@@ -1,11 +1,13 @@
-"""An optimizer that starts with the default all-reduce, and loads states of methods with local steps."""
+"""An optimizer that continues a saved method with local steps, which its options do not name."""
 
 from __future__ import annotations
+
+import pickle
 
 import torch
 from torch import nn
 
-from decent_opt import checkpoint, decentralize
+from decent_opt import DecentConfig, checkpoint, decentralize
 from decent_opt.testing import run_ranks
 from tests.state.test_weight_like import ScheduleFree
 
@@ -32,5 +34,14 @@ def test_an_optimizer_that_supports_only_pd_resumes_from_a_folder(tmp_path):
         optimizer = start(ScheduleFree)
         checkpoint.load(tmp_path / "saved", optimizer=optimizer)
         assert optimizer.rounds.config == saved.rounds.config
+
+    run_ranks(work, 2, "loopback")
+
+
+def test_a_pickle_of_pd_that_names_onebit():
+    def work(rank):
+        saved = start(ScheduleFree, algorithm="pd")
+        saved._config = DecentConfig(algorithm="onebit")  # as in 0.6.0, where this name selected `pd` for it
+        assert pickle.loads(pickle.dumps(saved)).rounds.config.algorithm == "pd"
 
     run_ranks(work, 2, "loopback")
