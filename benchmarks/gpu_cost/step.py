@@ -31,7 +31,7 @@ from decent_opt.compression.tiles import matrix_of
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.integrations._internal.fsdp.shards import ShardedModel
-from decent_opt.optim import connection
+from decent_opt.optim import integration
 from decent_opt.state.param_groups import ROUND, STEP
 
 SHARDS = 8  # of a replica under FSDP2
@@ -223,7 +223,7 @@ class Rank:
         model = ShardedModel(model)
         model.take_over(self.optimizer)
         groups: Any = StubTransport(SHARDS, self.device), self._transport
-        with mock.patch.object(connection, "connect", lambda transport, timeout: transport):
+        with mock.patch.object(integration, "connect", lambda transport, timeout: transport):
             return Decentralized(self.optimizer, model=model, process_group=ShardedHosts(*groups), **options)
 
     def _new_gradients(self) -> None:
