@@ -106,6 +106,8 @@ def method_in_group(group: Mapping[str, Any]) -> dict[str, Any]:
     if "parts" in preset:
         return {"name": "cpd", "preset": defaults | {"topology": "auto", "parts": None}, "options": options}
     del preset["algorithm"]
+    if options.get("compressor") == "sign":  # It stood for the preset's.
+        del options["compressor"]
     return {"name": "onebit", "preset": defaults | preset, "options": options}
 
 

@@ -80,6 +80,8 @@ def check(
     typer.echo(json.dumps(_main_options(config), indent=2))
     for warning in job.warnings:
         typer.echo(f"Warning: {warning}", err=True)
+    if config.algorithm == "cpd" and config.host_size is None and not job.is_sharded:
+        typer.echo("The ranks of each host average their gradients, and act as one worker.", err=True)
     if config.algorithm == "onebit":
         typer.echo("The rest of its preset depends on the optimizer.", err=True)
     if job.is_sharded and not config.keeps_sharding and (size or job.workers) == 1:

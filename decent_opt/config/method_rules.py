@@ -96,6 +96,7 @@ def _describe_foreign(config: OptionSchema, foreign: Mapping[str, Any]) -> str:
         remedy = f'got "{config.algorithm}"; change it'
     else:
         remedy = f'got the default, "{config.algorithm}"; add algorithm="{methods[0]}"'
+        remedy += " (or the method of the run that you resume)" if len(methods) > 1 else ""
     return f"algorithm must be {_either(methods)} with {name}={short_repr(value)}, {remedy}, or remove {name}"
 
 

@@ -170,7 +170,7 @@ def test_options_at_their_present_values_change_nothing(name, data):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"period": 4}, '"cpd", "onebit" or "pd" with period=4, got the default, "allreduce"; add algorithm="cpd", or'),
+        ({"period": 4}, '"cpd", "onebit" or "pd" with period=4, got the default, "allreduce"; add algorithm="cpd" (or'),
         ({"period": 8}, 'with period=8, got the default, "allreduce"; add algorithm="cpd"'),
         ({"period": 4, "overlap_steps": 2}, 'must be "pd" with period=4, got the default, "allreduce"; add'),
         ({"compressor": "sign"}, """must be "cpd" or "onebit" with compressor='sign', got"""),

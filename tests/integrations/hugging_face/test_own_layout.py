@@ -93,7 +93,7 @@ def only_tensor_parallelism(rank, root):
     with launcher(), mock.patch("decent_opt.monitoring.announcements.say") as say:
         assert torch.equal(script(), expected)
     assert rank or "no data parallelism across hosts" in str(say.call_args_list)
-    with launcher(algorithm="onebit"), pytest.raises(ConfigError, match="its default method"):
+    with launcher(algorithm="onebit"), pytest.raises(ConfigError, match="the default method"):
         script()
 
 
