@@ -5,7 +5,6 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from decent_opt._extras import name_missing_extras
 from decent_opt._upgrades import resolve_pickled_names
 from decent_opt._version import __version__
 from decent_opt.errors import ConfigError, DecentError, Disagreement, NotFinite, PeerLost
@@ -72,7 +71,6 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
-name_missing_extras()
 resolve_pickled_names()
 refuse_unread_blocks()
 if "PYTHON_DECENT_OPT_MARKER" in os.environ:

@@ -19,7 +19,7 @@ ROOT = "the package itself"  # `import decent_opt`: its public names, for those 
 # Low to high. Folders of the same layer do not import each other.
 LAYERS: list[set[str]] = [
     {"_debug"},
-    {"_version", "_compile", "_extras", "_patching", "errors"},
+    {"_version", "_compile", "_patching", "errors"},
     {"_private_api", "_upgrades"},
     {"config", "native"},
     {"monitoring"},
@@ -232,7 +232,7 @@ def test_the_check_lets_pass(module: str, source: str) -> None:
 def test_no_further_module_inspects_the_stack_the_heap_or_the_source() -> None:
     """Released behavior needs these. Answer a new ambiguity with an error and an explicit option instead."""
     launcher = ("averaging", "callers", "optimizers", "rendezvous", "running_process", "slurm")
-    allowed = {"_extras", "worker.local_step", "integrations._internal.fsdp1.grad_access"}
+    allowed = {"worker.local_step", "integrations._internal.fsdp1.grad_access"}
     allowed |= {f"integrations._internal.launcher.{name}" for name in launcher}
     words = (
         r"_getframe|_current_frames|currentframe|inspect\.stack|getsource|linecache|\w+_stack\(frame|gc\.get_(obj|ref)"

@@ -230,7 +230,7 @@ def revert_before_import() -> None:
     from decent_opt.integrations._internal.launcher.install import apply_patches
 
     apply_patches()
-    assert sum(type(finder).__module__.startswith("decent_opt") for finder in sys.meta_path) == 3
+    assert sum(type(finder).__module__.startswith("decent_opt") for finder in sys.meta_path) == 2
     imported: list[object] = []
     after_import("tabnanny", imported.append)
     after_import("pyclbr", imported.append)
