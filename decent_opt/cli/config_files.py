@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -12,12 +11,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import hjson
+
 from decent_opt.config import DecentConfig
 from decent_opt.config.accelerate_file import layer_in, read_settings
 from decent_opt.config.layers import Layers, as_layers
 from decent_opt.config.merge import merge_layers
 from decent_opt.config.method import ResolvedMethod, resolve_method
-from decent_opt.config.sources import LARGEST, OFF, as_written, read_mapping, short_repr
+from decent_opt.config.sources import LARGEST, OFF, as_written, is_off, read_mapping, short_repr
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.deepspeed.block_options import stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
@@ -74,7 +75,7 @@ def read_job(source: str) -> Job | PlainJob:
     Raises:
         ConfigError: If training would reject the options, or their combination with the framework's settings.
     """
-    if source == OFF:
+    if is_off(source):
         return PlainJob("decent-opt is turned off")
     is_yaml = Path(source).suffix.lower() in (".yaml", ".yml")
     if is_yaml and _mentions(source, *_RECIPE_KEYS):
@@ -325,18 +326,12 @@ def _read_deepspeed(file: str) -> dict[str, Any]:
 
 def _parse_deepspeed(file: str) -> dict[str, Any]:
     """Parse the file as DeepSpeed does. Its parser, hjson, accepts comments and trailing commas."""
-    loads = json.loads
-    remedy = ""
     try:
-        from hjson import loads  # type: ignore[no-redef]
-    except ImportError:
-        remedy = "; for comments and trailing commas, install deepspeed or hjson"
-    try:
-        settings = loads(Path(file).read_text("utf-8"), object_pairs_hook=_without_duplicates)
+        settings = hjson.loads(Path(file).read_text("utf-8"), object_pairs_hook=_without_duplicates)
     except OSError as error:
         raise ConfigError(f"DeepSpeed's config must be a readable file, got {file}: {error.strerror}") from None
     except (ValueError, IndexError, RecursionError) as error:  # hjson raises IndexError in an open comment.
-        raise ConfigError(f"DeepSpeed's config must be valid JSON, got {file}: {error}{remedy}") from None
+        raise ConfigError(f"DeepSpeed's config must be valid JSON, got {file}: {error}") from None
     if not isinstance(settings, dict):
         raise ConfigError(f"DeepSpeed's config must be a mapping, got {short_repr(settings)} in {file}")
     return settings

@@ -14,14 +14,13 @@ from __future__ import annotations
 
 import os
 import socket
-import struct
-import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch.distributed as dist
 
 from decent_opt.communication.rdma import nccl_may_use_rdma, nccl_selects
@@ -30,12 +29,6 @@ from decent_opt.communication.transport import Transport
 VARIABLE = "GLOO_SOCKET_IFNAME"
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 ROUTES = Path("/proc/net/route")  # Linux only; elsewhere gloo keeps its default
-
-# From Linux's sockios.h and if.h.
-_SIOCGIFFLAGS = 0x8913
-_SIOCGIFADDR = 0x8915
-_IFF_LOOPBACK = 0x8
-_IFF_RUNNING = 0x40
 
 _peers: set[str] = set()  # Addresses of other machines. They outlast the store, which survivors may have lost.
 
@@ -122,13 +115,10 @@ def gloo_interface() -> str | None:
     return "lo" if address.is_loopback else interface_towards(str(address))
 
 
-def interface_speeds(folder: Path = Path("/sys/class/net")) -> dict[str, int]:
+def interface_speeds() -> dict[str, int]:
     """Return the nominal Mbit/s of each connected interface that reports it."""
-    speeds = {}
-    for name in _running_interfaces():
-        with suppress(OSError, ValueError):
-            speeds[name] = int((folder / name / "speed").read_text("ascii"))
-    return {name: speed for name, speed in speeds.items() if speed > 0}
+    running = _running_interfaces()
+    return {name: stats.speed for name, stats in psutil.net_if_stats().items() if name in running and stats.speed > 0}
 
 
 def counted_interfaces() -> list[str]:
@@ -174,19 +164,12 @@ def interface_towards(other: str) -> str | None:
 
 def _running_interfaces() -> list[str]:
     """Return the connected interfaces that have an IPv4 address, except the loopback, in the kernel's order."""
-    if sys.platform != "linux":
-        return []
-    from fcntl import ioctl
-
+    connected = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
     names = []
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex():
-            request = struct.pack("40s", os.fsencode(name))
-            with suppress(OSError):
-                ioctl(probe, _SIOCGIFADDR, request)  # fails if there is no address
-                (flags,) = struct.unpack_from("H", ioctl(probe, _SIOCGIFFLAGS, request), 16)
-                if flags & _IFF_RUNNING and not flags & _IFF_LOOPBACK:
-                    names.append(name)
+    for name, entries in psutil.net_if_addrs().items():
+        addresses = [IPv4Address(entry.address) for entry in entries if entry.family == socket.AF_INET]
+        if name in connected and addresses and not any(address.is_loopback for address in addresses):
+            names.append(name)
     return names
 
 

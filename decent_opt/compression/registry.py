@@ -32,7 +32,7 @@ def register(compressor: _Class) -> _Class:
     Raises:
         ConfigError: If another class is registered under that name.
     """
-    known = _registry.setdefault(compressor.name, compressor)
+    known = _registry.setdefault(compressor.name.lower(), compressor)
     if known is not compressor and (known.__module__, known.__qualname__) != (
         compressor.__module__,
         compressor.__qualname__,
@@ -40,12 +40,12 @@ def register(compressor: _Class) -> _Class:
         raise ConfigError(
             f"compressor name must be unique, got {compressor.name!r}, which {known.__qualname__} already uses"
         )
-    _registry[compressor.name] = compressor
+    _registry[compressor.name.lower()] = compressor
     return compressor
 
 
 def names() -> tuple[str, ...]:
-    """Return the names of all compressors, in order of registration."""
+    """Return the lower-case names of all compressors, in order of registration."""
     return tuple(_registry)
 
 
@@ -58,6 +58,7 @@ def make_compressor(spec: CompressorSpec) -> Compressor:
     if isinstance(spec, Compressor):
         return spec
     name, _, text = (piece.strip() for piece in spec.partition(":")) if isinstance(spec, str) else ("", "", "")
+    name = name.lower()
     if name not in _registry:
         close = difflib.get_close_matches(name, _registry, n=1)
         hint = f"; did you mean {close[0]!r}?" if close else ""

@@ -10,6 +10,7 @@ from typing import Any
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.layers import Layer, Priority
 from decent_opt.config.sources import NAMED, OFF, as_written, read_mapping, short_repr
+from decent_opt.config.values import plain_scalar
 from decent_opt.errors import ConfigError
 
 KEY = "decent_opt"
@@ -48,9 +49,9 @@ def layer_in(file: str) -> Layer:
         ConfigError: If they are invalid. The message names the file and the key.
     """
     value = read_settings(file)[KEY]
-    if value is False or value == OFF:  # YAML parses an unquoted off as false.
+    if plain_scalar(value) is False:  # That includes off.
         return Layer(Priority.ACCELERATE, f'"{KEY}: off" in {file}', OFF)
-    if value is True or value is None:
+    if plain_scalar(value) is True or value is None:
         value = {}
     is_file_or_json = isinstance(value, str) and (Path(value).suffix or value.lstrip().startswith("{"))
     if not (isinstance(value, Mapping) or str(value).lower() in NAMED or is_file_or_json):

@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -21,7 +20,7 @@ from decent_opt.config.layers import Layers
 from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, accepted_options, check_method, undoes
 from decent_opt.config.presets import PRESETS
 from decent_opt.config.schema import ALLOWED, OptionSchema
-from decent_opt.config.sources import as_written, read, short_repr, unknown, value_hint
+from decent_opt.config.sources import as_written, read, short_repr, unknown
 from decent_opt.errors import ConfigError
 
 Source: TypeAlias = "str | os.PathLike[str] | Mapping[str, Any] | DecentConfig | Layers | None"
@@ -199,8 +198,7 @@ def checked(options: Mapping[str, Any]) -> dict[str, Any]:
         normal = OptionSchema(**options)
     except ValidationError as error:
         name = str(error.errors(include_url=False)[0]["loc"][0])
-        hint = value_hint(options[name], partial(OptionSchema._accepts, name))
-        raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}{hint}") from None
+        raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}") from None
     return {name: getattr(normal, name) for name in options}
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
-from decent_opt.config.sources import OFF, VARIABLE, short_repr
+from decent_opt.config.sources import OFF, VARIABLE, is_off, short_repr
 
 # DeepSpeed forwards names that start with PYTHON. The value is in base64, because launchers paste it into commands.
 INHERITED = "PYTHON_DECENT_OPT_OPTIONS"
@@ -95,7 +95,8 @@ def _layers_with_off() -> list[Layer]:
     if not variable or (layers and variable == layers[0].source):  # The latter is the value from `export_layers`.
         return layers
     others = [layer for layer in layers if layer.priority is not Priority.VARIABLE]
-    return [*others, Layer(Priority.VARIABLE, f"{VARIABLE}={short_repr(variable)}", variable)]
+    source = OFF if is_off(variable) else variable
+    return [*others, Layer(Priority.VARIABLE, f"{VARIABLE}={short_repr(variable)}", source)]
 
 
 def export_layers(layers: Sequence[Layer]) -> None:

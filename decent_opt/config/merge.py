@@ -80,12 +80,14 @@ def merge_layers(layers: Iterable[Layer], default: str = "allreduce") -> DecentC
         used = [layer for layer, _ in sources if any(layer is owner for owner in owners.values())]
         if all(layer.priority is Priority.SCRIPT and isinstance(layer.source, Mapping) for layer in used):
             raise
-        names = " and ".join(str(layer.source) if _is_file(layer) else layer.name for layer in used)
+        names = " and ".join(origin_of(layer) for layer in used)
         raise ConfigError(f"{as_written(str(error)).removesuffix('.')} (in {names})") from None
 
 
-def _is_file(layer: Layer) -> bool:
-    return isinstance(layer.source, (str, os.PathLike)) and os.path.isfile(layer.source)
+def origin_of(layer: Layer) -> str:
+    """Return the file that a source is, or else its name."""
+    is_file = isinstance(layer.source, (str, os.PathLike)) and os.path.isfile(layer.source)
+    return str(layer.source) if is_file else layer.name
 
 
 def _combine(sources: Sources) -> tuple[Options, dict[str, Layer]]:
@@ -149,7 +151,12 @@ def options_of(layer: Layer) -> Options:
     Raises:
         ConfigError: If the source cannot be read, or one of its options is invalid on its own.
     """
-    return DecentConfig.options_in(layer.source, layer.field)
+    try:
+        return DecentConfig.options_in(layer.source, layer.field)
+    except ConfigError as error:
+        if layer.priority is not Priority.BLOCK:
+            raise
+        raise ConfigError(f"{as_written(str(error)).removesuffix('.')} (under {layer.name})") from None
 
 
 def _sets(options: Mapping[str, Any], name: str, value: object) -> bool:

@@ -78,9 +78,7 @@ def choice(key: str, values: Sequence[str]) -> Option:
     """Declare an option that takes one of `values`. The first is the default."""
 
     def read(text: str) -> str:
-        if text not in values:
-            raise ValueError
-        return text
+        return values[[value.lower() for value in values].index(text.lower())]
 
     return Option(key, read, " or ".join(values), values[0])
 
@@ -89,7 +87,7 @@ def shape(key: str) -> Option:
     """Declare an option for rows and columns, such as 4x8."""
 
     def read(text: str) -> tuple[int, int]:
-        match = re.fullmatch("([1-9][0-9]{0,8})x([1-9][0-9]{0,8})", text)
+        match = re.fullmatch("([1-9][0-9]{0,8})x([1-9][0-9]{0,8})", text.lower())
         if not match:
             raise ValueError
         return int(match[1]), int(match[2])
@@ -110,6 +108,7 @@ def read_options(field: str, name: str, text: str, options: Sequence[Option]) ->
             raise ConfigError(
                 f"{field} options must have the form key=value, got {part.strip()!r}; {_allowed(name, options)}"
             )
+        key = next((known for known in by_key if known.lower() == key.lower()), key)
         if key not in by_key:
             raise ConfigError(f"{field} {name} has no option {key!r}; {_allowed(name, options)}")
         if key in values:

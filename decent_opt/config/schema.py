@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
-import numpy as np
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator
 
 from decent_opt.config.values import (
     COMPRESSOR_SCHEMA,
@@ -17,6 +16,7 @@ from decent_opt.config.values import (
     PERIOD_SCHEMA,
     TOPOLOGY_SCHEMA,
     plain_period,
+    plain_scalar,
     plain_topology,
     replace_schema,
 )
@@ -324,31 +324,12 @@ class OptionSchema(BaseModel):
         """Return the explicitly set options."""
         return {name: getattr(self, name) for name in type(self).model_fields if name in self.model_fields_set}
 
-    @classmethod
-    def _accepts(cls, name: str, value: object) -> bool:
-        """Return whether a value is valid for a field, regardless of the other options."""
-        try:
-            BaseModel.__init__(cls.__new__(cls), **{name: value})
-        except ValidationError:
-            return False
-        return True
-
     def __setstate__(self, state: dict[Any, Any]) -> None:
         super().__setstate__(state)
         for name, option in type(self).model_fields.items():
             self.__dict__.setdefault(name, option.default)  # the field may be newer than the pickle
         for name in {"bucket_mb", "buffers", "timeout"} - self.model_fields_set:
             self.__dict__[name] = None  # up to 0.6.0, only `model_fields_set` told that they were not set
-
-    @field_validator("*", mode="before")
-    @classmethod
-    def _numpy_scalars_are_numbers(cls, value: object) -> object:
-        return value.item() if isinstance(value, np.generic) else value
-
-    @field_validator("algorithm", mode="before")
-    @classmethod
-    def _ignore_case(cls, value: object) -> object:
-        return value.lower() if isinstance(value, str) else value
 
     @field_validator("period", mode="before")
     @classmethod
@@ -366,7 +347,10 @@ class OptionSchema(BaseModel):
     @classmethod
     def _check_compressor(cls, value: object) -> object:
         # The compressor registry validates names later. Compressor objects are accepted as they are.
-        if (isinstance(value, str) and value.strip()) or hasattr(value, "decode_add_"):
+        if isinstance(value, str) and value.strip():
+            name, colon, options = value.partition(":")
+            return name.lower() + colon + options
+        if hasattr(value, "decode_add_"):
             return value
         raise ValueError
 
@@ -374,3 +358,18 @@ class OptionSchema(BaseModel):
     @classmethod
     def _check_topology(cls, value: object) -> object:
         return plain_topology(value)
+
+    @field_validator("*", mode="before")  # pydantic runs the last of these validators first.
+    @classmethod
+    def _respell(cls, value: object, info: ValidationInfo) -> object:
+        """Accept any spelling that has only one meaning. pydantic's lax mode would also take True for the number 1."""
+        name = str(info.field_name)
+        if name == "compressor":  # The options of a custom one may be case-sensitive, as name patterns are.
+            return value
+        if name == "dense":
+            return [value] if isinstance(value, str) else value
+        if name == "buffers" and isinstance(value, dict):
+            return {pattern: plain_scalar(rule) for pattern, rule in value.items()}
+        value = plain_scalar(value)
+        is_flag = isinstance(cls.model_fields[name].default, bool)
+        return bool(value) if is_flag and type(value) is int and value in (0, 1) else value

@@ -10,15 +10,15 @@ import re
 import reprlib
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from functools import cache
-from itertools import islice
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import hjson
+
 from decent_opt.config.presets import PRESETS
-from decent_opt.config.unicode import decode
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -30,12 +30,13 @@ NAMED: dict[str, dict[str, Any]] = {name: {"algorithm": name} for name in PRESET
     "lossless": {"algorithm": "allreduce", "lossless": True}
 }
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
-_STRING = r'"[^"]*"?'  # Unclosed strings and comments match too, which keeps the search linear.
-_STRING_OR_COMMENT = re.compile(rf"{_STRING}|//[^\r\n]*|#[^\r\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)
-_STRING_OR_TRAILING_COMMA = re.compile(rf"{_STRING}|,(?=\s*[}}\]])")
-_MOST_MATCHES = 100_000  # Options have far fewer. A large file of another kind would take minutes to fail.
-_BLANKS = bytes(byte if byte in b"\r\n" else ord(" ") for byte in range(256))
+_OTHER_BASE = re.compile(r"[-+]?(?:0[0-9_]+|[0-9_]+(?::[0-9]+)+(?:\.[0-9_]*)?)\Z")
 LARGEST = 2**26  # the maximum file size in bytes; the matrices of a thousand workers take a third of it
+
+
+def is_off(source: object) -> bool:
+    """Return whether a source is `OFF`, in any letter case."""
+    return isinstance(source, str) and source.lower() == OFF
 
 
 def read(source: object, fields: Iterable[str], field: str = "config") -> tuple[dict[str, Any], str]:
@@ -49,7 +50,8 @@ def read(source: object, fields: Iterable[str], field: str = "config") -> tuple[
     """
     if source is None:
         field = VARIABLE
-        source = {} if os.environ.get(VARIABLE, "") in ("", OFF) else os.environ[VARIABLE]
+        source = os.environ.get(VARIABLE) or OFF
+        source = {} if is_off(source) else source
     if isinstance(source, Mapping):
         values, origin = source, ""
     elif isinstance(source, str) and source.lower() in NAMED:
@@ -88,11 +90,12 @@ def read_mapping(field: str, path: Path, is_json: bool, section: str | None = No
     """
     try:
         too_large = path.stat().st_size > LARGEST
-        text = "" if too_large else decode(path.read_bytes())
+        data = b"" if too_large else path.read_bytes()
+        text = data.decode(json.detect_encoding(data))  # YAML has the same rules.
     except OSError as error:
         raise ConfigError(f"{field} must be a readable file, got {short_repr(str(path))}: {error.strerror}") from None
     except ValueError as error:  # undecodable bytes, or a null byte in the path
-        raise ConfigError(f"{field} must be a Unicode text file, got {short_repr(str(path))}: {error}") from None
+        raise ConfigError(f"{field} must be a UTF-8 text file, got {short_repr(str(path))}: {error}") from None
     if too_large:
         raise ConfigError(f"{field} must be a file of at most {LARGEST >> 20} MB, got {short_repr(str(path))}")
     parse = _parse_json if is_json else _parse_yaml
@@ -100,53 +103,51 @@ def read_mapping(field: str, path: Path, is_json: bool, section: str | None = No
 
 
 def _parse_json(field: str, name: str, text: str, section: str | None = None) -> Mapping[Any, Any]:
-    keys_by_id: dict[int, list[str]] = {}  # of each object, with their repetitions
+    """Parse JSON with comments and trailing commas, as DeepSpeed does.
+
+    hjson takes any other unquoted value, up to the end of its line, for a string. That hides no typo, because every
+    string among the options must be a known word, a number, or a pattern that matches a name in the model.
+    """
+    objects: list[tuple[object, list[str]]] = []  # each with its keys, including repeated ones
 
     def options(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         mapping = dict(pairs)
-        keys_by_id[id(mapping)] = [key for key, _ in pairs]
+        objects.append((mapping, [key for key, _ in pairs]))
         return mapping
 
-    def keys_of(value: object) -> list[str]:
-        return keys_by_id[id(value)] if isinstance(value, dict) else []
-
     try:
-        value = json.loads(_without_extensions(text), object_pairs_hook=options)
-    except json.JSONDecodeError as error:
+        value = hjson.loads(text, object_pairs_hook=options)
+    except hjson.HjsonDecodeError as error:
         reason = f"{error.msg[:1].lower()}{error.msg[1:]} in line {error.lineno}, column {error.colno}"
-    except (ValueError, RecursionError):  # an integer with thousands of digits, or very deep nesting
+    except IndexError:
+        reason = "a comment or string is not closed"
+    except (ValueError, OverflowError, RecursionError):
         reason = "a number is too long or the nesting is too deep"
     else:
-        keys = keys_of(value)
-        if section is not None and keys:
-            keys = [key for key in keys if key == section] + keys_of(value.get(section))
-        return _as_mapping(field, name, text, value, keys)
+        if value == {} and not objects:  # as a failed export leaves it
+            raise ConfigError(f"{field} must be valid JSON, got {name}: it is empty")
+        ours = value.get(section) if isinstance(value, dict) else None
+        return _as_mapping(field, name, text, value, _checked_keys(objects, section, ours))
     raise ConfigError(f"{field} must be valid JSON, got {name}: {reason}{syntax_hint(text)}")
-
-
-def _without_extensions(text: str) -> str:
-    """Blank out comments and trailing commas, which DeepSpeed's JSON allows. Errors keep their line and column."""
-    return _blanked(_STRING_OR_TRAILING_COMMA, _blanked(_STRING_OR_COMMENT, text))
-
-
-def _blanked(pattern: re.Pattern[str], text: str) -> str:
-    """Replace the matches that are not strings by spaces, but keep their line breaks."""
-    # A pattern that skips escapes itself would keep state for each of them.
-    without_escapes = text.replace("\\\\", "__").replace('\\"', "__")
-    pieces = []
-    end = 0
-    for found in islice(pattern.finditer(without_escapes), _MOST_MATCHES):
-        if not found[0].startswith('"'):
-            pieces += [text[end : found.start()], found[0].encode("ascii", "replace").translate(_BLANKS).decode()]
-            end = found.end()
-    return "".join([*pieces, text[end:]])
 
 
 def _parse_yaml(field: str, name: str, text: str, section: str | None = None) -> Mapping[Any, Any]:
     import yaml  # only YAML files pay for the import
 
+    objects: list[tuple[object, list[str]]] = []  # the node of each mapping with its keys, including repeated ones
+
     class Loader(yaml.SafeLoader):
-        """Parses 4e-1 as a number, as YAML 1.2 and JSON do. PyYAML would parse it as a string."""
+        """Reads numbers as people do. PyYAML takes 4e-1 for a string, 010 for 8, and 1:30 for 90."""
+
+        def resolve(self, kind: Any, value: Any, implicit: Any) -> Any:
+            if kind is yaml.ScalarNode and _OTHER_BASE.match(value):
+                return self.DEFAULT_SCALAR_TAG
+            return super().resolve(kind, value, implicit)
+
+        def compose_mapping_node(self, anchor: Any) -> Any:
+            node = super().compose_mapping_node(anchor)
+            objects.append((node, [key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode)]))
+            return node
 
     Loader.add_implicit_resolver("tag:yaml.org,2002:float", _EXPONENT, list("-+.0123456789"))
     try:
@@ -156,10 +157,7 @@ def _parse_yaml(field: str, name: str, text: str, section: str | None = None) ->
             _warn_empty(name)
             return {}
         pairs = node.value if isinstance(node, yaml.MappingNode) else []
-        if section is not None:
-            pairs = [pair for pair in pairs if pair[0].value == section]
-            pairs += [pair for _, inner in pairs if isinstance(inner, yaml.MappingNode) for pair in inner.value]
-        keys = [key.value for key, _ in pairs if isinstance(key, yaml.ScalarNode)]
+        ours = next((inner for key, inner in pairs if key.value == section), None)
         value = loader.construct_document(node)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
@@ -175,7 +173,7 @@ def _parse_yaml(field: str, name: str, text: str, section: str | None = None) ->
     ):  # invalid dates, overlong numbers, very deep nesting
         reason = "a number or date is invalid or the nesting is too deep"
     else:
-        return _as_mapping(field, name, text, value, keys)
+        return _as_mapping(field, name, text, value, _checked_keys(objects, section, ours))
     raise ConfigError(f"{field} must be valid YAML, got {name}: {reason}{syntax_hint(text)}")
 
 
@@ -184,14 +182,21 @@ def _warn_empty(name: str) -> None:
     logger.warning("%s sets no options, so decent-opt uses its defaults. Write {} in it if that is intended.", name)
 
 
-def _as_mapping(field: str, name: str, text: str, value: object, keys: Iterable[str]) -> Mapping[Any, Any]:
+def _checked_keys(objects: list[tuple[object, list[str]]], section: str | None, ours: object) -> list[list[str]]:
+    """Return the lists of keys that must be unique, given a file's mappings, of which the top-level one is the last."""
+    if section is None or not objects:
+        return [keys for _, keys in objects]
+    return [[key for key in objects[-1][1] if key == section], *(keys for inner, keys in objects if inner is ours)]
+
+
+def _as_mapping(field: str, name: str, text: str, value: object, key_lists: list[list[str]]) -> Mapping[Any, Any]:
     """Return `value` if it is a mapping without duplicate keys, of which the parsers would silently keep the last."""
     if not isinstance(value, Mapping):
         got = as_written(short_repr(value))
         raise ConfigError(
             f"{field} must contain a mapping of options at the top level, got {got} in {name}{syntax_hint(text)}"
         )
-    for key, count in Counter(keys).items():
+    for key, count in chain.from_iterable(Counter(keys).items() for keys in key_lists):
         if count > 1:
             raise ConfigError(f"{field} must set each option only once, got {short_repr(key)} {count} times in {name}")
     return value
@@ -210,7 +215,7 @@ def as_written(sentence: str) -> str:
 def unknown(name: object, value: object, fields: Iterable[str]) -> str:
     """Return the error message for an unknown option."""
     fields = list(fields)
-    close = difflib.get_close_matches(name, fields, 1) if isinstance(name, str) else []
+    close = difflib.get_close_matches(name.lower(), fields, 1) if isinstance(name, str) else []
     hint = f" (did you mean {close[0]}?)" if close else ""
     label = name if isinstance(name, str) and name.isidentifier() and len(name) <= 60 else short_repr(name)
     choices = ", ".join(fields)
@@ -240,10 +245,8 @@ def drop_none(**options: Any) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-# -- hints on mistakes that look correct; each is a suffix for an error message, or "" ---------------------------------
-
 _MOST_LINES = 10_000  # that are searched for a hint
-_LONGEST = 60  # characters of a value that is worth repeating
+_LONGEST = 60  # characters of a key that is worth repeating
 # Web pages and word processors put these in place of ASCII: other spaces, zero-width marks, quotes and the colon.
 _LOOKALIKE = re.compile(r"[\xa0\u2000-\u200f\u202f\u2060\u3000\ufeff\u2018\u2019\u201c\u201d\uff1a]")
 _BAD_SEPARATOR = re.compile(r"(\w+)(?::\S| *=)")
@@ -258,23 +261,3 @@ def syntax_hint(text: str) -> str:
         if found := _BAD_SEPARATOR.match(line):
             return f"; put a colon and a space after {found[1][:_LONGEST]} in line {number}"
     return ""
-
-
-def value_hint(value: object, is_valid: Callable[[object], bool]) -> str:
-    """Suggest the valid spelling of a value that has the wrong type or case, such as 3 for "3"."""
-    for meant in filter(is_valid, _respellings(value)):
-        kind = "string" if isinstance(value, str) else "float"
-        reason = "" if isinstance(meant, str) else f", which is a {kind}"
-        return f"{reason}; write {meant!r}"
-    return ""
-
-
-def _respellings(value: object) -> Iterator[object]:
-    if isinstance(value, float) and value.is_integer():
-        yield int(value)
-    if isinstance(value, str) and value.strip() and len(value) <= _LONGEST:
-        word = value.strip().lower()
-        with suppress(ValueError):
-            yield None if word == "none" else json.loads(word)
-        yield word
-        yield [value]

@@ -1,8 +1,9 @@
-"""Validation and JSON schemas for periods and topologies, whose types pydantic cannot express."""
+"""The normal form of values, and JSON schemas for periods and topologies, whose types pydantic cannot express."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -31,6 +32,25 @@ _MATRIX_SCHEMA = {"type": "array", "items": {"type": "array", "items": {"type": 
 COMPRESSOR_SCHEMA = {"type": "string", "minLength": 1}
 _ONE_ROUND = [{"type": "string", "minLength": 1}, _MATRIX_SCHEMA]
 TOPOLOGY_SCHEMA = {"anyOf": [*_ONE_ROUND, {"type": "array", "minItems": 1, "items": {"anyOf": _ONE_ROUND}}]}
+_WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False, "null": None}
+
+
+def plain_scalar(value: Any) -> Any:
+    """Return the normal form of a word or a number, such as "gpu" for "GPU", True for "TRUE", and 8 for "8" or 8.0."""
+    if isinstance(value, np.generic):
+        value = value.item()
+    if isinstance(value, str):
+        if value == "None":  # Not "none": in `buffers: none`, that may mean no synchronization, and not the default.
+            return None
+        word = value.strip().lower()
+        with suppress(ValueError):
+            return int(word)
+        try:
+            value = float(word)
+        except ValueError:
+            return _WORDS.get(word, word)
+    # A larger float may have been rounded.
+    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 2**53 else value
 
 
 def plain_period(value: Any) -> object:
@@ -43,7 +63,7 @@ def plain_period(value: Any) -> object:
     for segment in segments:
         if not isinstance(segment, (list, tuple)) or len(segment) != 2:
             raise ValueError
-        start, period = (v.item() if isinstance(v, np.generic) else v for v in segment)
+        start, period = map(plain_scalar, segment)
         if not (type(start) is type(period) is int and 0 <= start <= MAX_INTEGER and 1 <= period <= MAX_INTEGER):
             raise ValueError
         checked.append((start, period))
@@ -88,10 +108,10 @@ def plain_topology(value: Any, in_schedule: bool = False) -> object:
         value = value.tolist()
     if isinstance(value, (list, tuple)) and value:
         value = [item.tolist() if isinstance(item, np.ndarray) else item for item in value]
-        if all(isinstance(leaf, (int, float, np.number)) and not isinstance(leaf, bool) for leaf in _leaves(value)):
+        if all(type(plain_scalar(leaf)) in (int, float) for leaf in _leaves(value)):
             return _weights(value, (2,) if in_schedule else (2, 3))
         if not in_schedule:
-            return [plain_topology(item, in_schedule=True) for item in value]
+            return [plain_topology(plain_scalar(item), in_schedule=True) for item in value]
     # Names and objects are validated later, by the topology package.
     if value is None or value == "" or isinstance(value, (bool, int, float, complex, bytes, list, tuple, set, Mapping)):
         raise ValueError

@@ -1,4 +1,4 @@
-"""Compare the bytes that leave this host, as Linux counts them, with those of decent-opt's messages.
+"""Compare the bytes that leave this host, as the kernel counts them, with those of decent-opt's messages.
 
 Interfaces are never summed, because a byte passes several counters in a bond, a bridge or a tunnel. Of those that the
 job may use, the one that is most often the busiest is taken. The run is judged in intervals, so that a burst, such as
@@ -9,12 +9,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from pathlib import Path
 from typing import NamedTuple
 
-COUNTERS = Path("/proc/net/dev")  # Unlike /sys/class/net, it always shows this process's network namespace.
+import psutil
 
-_TRANSMIT_COLUMN = 8
 _INTERVAL_SECONDS = 1.0  # Some drivers update their counters only periodically.
 _MIN_INTERVALS = 3
 _IGNORED_BYTES = 100_000  # per step; barriers, packet headers and logs can exceed the messages of a tiny model
@@ -122,7 +120,6 @@ def _is_mostly_foreign(nbytes: int, start: Progress, end: Progress) -> bool:
 def _read_counters() -> dict[str, int]:
     """Return the bytes that each interface has transmitted, or nothing if the system does not tell."""
     try:
-        rows = [line.rpartition(":") for line in COUNTERS.read_text("utf-8").splitlines()[2:]]
-        return {name.strip(): int(values.split()[_TRANSMIT_COLUMN]) for name, _, values in rows}
-    except (OSError, ValueError, IndexError):
+        return {name: counts.bytes_sent for name, counts in psutil.net_io_counters(pernic=True, nowrap=False).items()}
+    except (OSError, ValueError):
         return {}

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
+
+import psutil
 
 from decent_opt.monitoring.process import process
 from decent_opt.monitoring.wording import describe_saves
@@ -63,10 +63,6 @@ def _advise_if_costly() -> None:
     report.note(f"advice: {describe_saves(process.saves, process.save_seconds)}; {remedy}")
 
 
-def _process_age() -> float | None:
-    """Return the seconds since Linux started this process, which may have loaded its model before importing us."""
-    try:
-        fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return None
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - int(fields[19]) / os.sysconf("SC_CLK_TCK")  # `starttime`
+def _process_age() -> float:
+    """Return the seconds since this process started, to within one. It may have loaded its model before our import."""
+    return float(time.time() - psutil.Process().create_time())

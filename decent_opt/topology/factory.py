@@ -151,7 +151,7 @@ def make_topology(spec: TopologySpec, size: int) -> CyclicTopology:
 
 def _name(spec: Any) -> str:
     if isinstance(spec, str):
-        return spec.strip()
+        return spec.strip().lower()
     return str(spec.name) if hasattr(spec, "matrix") else "custom"
 
 
@@ -179,7 +179,7 @@ def check_names(spec: Any) -> None:
 
 
 def _read(spec: str) -> tuple[Named, dict[str, Any]]:
-    name, _, text = (piece.strip() for piece in spec.partition(":"))
+    name, _, text = (piece.strip() for piece in spec.lower().partition(":"))
     if name not in NAMED:
         raise ConfigError(f"topology must be a known name, got {name!r}; use {_allowed()}")
     return NAMED[name], read_options("topology", name, text, NAMED[name].options)

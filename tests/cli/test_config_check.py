@@ -135,7 +135,6 @@ def checked_deepspeed(folder: Path, rest: str) -> Result:
     ],
 )
 def test_deepspeed_files_are_read_as_deepspeed_does(rest: str, option: tuple, told: str, tmp_path: Path) -> None:
-    pytest.importorskip("hjson")
     result = checked_deepspeed(tmp_path, rest)
     assert result.exit_code == 0, result.output
     assert option in json.loads(result.stdout).items()
@@ -165,12 +164,6 @@ def test_mistakes_in_deepspeed_files_are_named(rest: str, sentence: str, tmp_pat
     assert result.exit_code == 2 and not result.stdout
     (line,) = result.stderr.splitlines()
     assert sentence in line and "ds.json" in line
-
-
-def test_only_comments_need_deepspeeds_parser(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "hjson", None)
-    assert checked_deepspeed(tmp_path, '"decent_opt": {}}').exit_code == 0
-    assert "install deepspeed or hjson" in checked_deepspeed(tmp_path, '"decent_opt": {},}').stderr
 
 
 @pytest.mark.parametrize("name", ["allreduce", "lossless", "sparse", "onebit", "pd", "cpd", "blocks"])

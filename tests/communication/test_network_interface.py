@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import struct
 import sys
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -142,20 +141,16 @@ def test_gloo_follows_nccl(monkeypatch: pytest.MonkeyPatch, value: str, name: st
     assert network_interface.missing_interface("login") is None
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="NCCL runs only on Linux")
 def test_unusable_interfaces_are_not_selected(monkeypatch: pytest.MonkeyPatch) -> None:
-    flags = {"lo": 73, "unplugged": 4099, "bridged": 4163, "eth0": 4163}  # as ifconfig prints them
-
-    def ioctl(probe: object, operation: int, request: bytes) -> bytes:
-        name = request.rstrip(b"\0").decode()
-        if name == "bridged" and operation == 0x8915:
-            raise OSError("Cannot assign requested address")
-        return struct.pack("16sH22x", request, flags[name])
-
+    ipv4 = {"lo": "127.0.0.1", "unplugged": "10.0.0.1", "ib0": "10.1.0.1", "eth0": "10.2.0.1", "eth0:1": "10.3.0.1"}
+    addresses = {name: [SimpleNamespace(family=socket.AF_INET, address=address)] for name, address in ipv4.items()}
+    addresses["bridged"] = [SimpleNamespace(family=socket.AF_INET6, address="fe80::1")]
+    speeds = {"lo": 0, "eth0": 0, "ib0": 100_000, "unplugged": 1000, "bridged": 1000}
+    stats = {name: SimpleNamespace(isup=name != "unplugged", speed=speed) for name, speed in speeds.items()}
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "^docker")
-    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(flags)))
-    with mock.patch("fcntl.ioctl", ioctl):
-        assert network_interface.nccl_interfaces() == ["eth0"]
+    with mock.patch.multiple("psutil", net_if_addrs=lambda: addresses, net_if_stats=lambda: stats):
+        assert network_interface.nccl_interfaces() == ["ib0", "eth0"]
+        assert network_interface.interface_speeds() == {"ib0": 100_000}
 
 
 @pytest.mark.parametrize("master", ["localhost", "127.0.1.1"])

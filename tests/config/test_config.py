@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import pickle
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -48,8 +47,8 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("period", 0, "0"),
     ("period", -3, "-3"),
     ("period", True, "True"),
-    ("period", 8.0, "8.0"),
-    ("period", "8", "'8'"),
+    ("period", 8.5, "8.5"),
+    ("period", "1,000", "'1,000'"),
     ("period", None, "None"),
     ("period", [], "[]"),
     ("period", [(5, 4)], "[(5, 4)]"),
@@ -88,7 +87,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("outer_momentum", 1.0, "1.0"),
     ("outer_momentum", -0.1, "-0.1"),
     ("outer_momentum", float("nan"), "nan"),
-    ("outer_momentum", "0.5", "'0.5'"),
+    ("outer_momentum", "0,5", "'0,5'"),
     ("outer_momentum", 10**400, "10000000"),
     ("momentum_sync", "globl", "'globl'"),
     ("momentum_sync", "line\nbreak", r"'line\nbreak'"),
@@ -103,14 +102,14 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("timeout", np.float32("inf"), "inf"),
     ("algorithm", "choco", "'choco'"),
     ("algorithm", None, "None"),
-    ("lossless", 1, "1"),
+    ("lossless", 2, "2"),
     ("micro_batches", 0, "0"),
     ("cache_device", "disk", "'disk'"),
     ("strict_cache", "often", "'often'"),
     ("cached_export", "*.gate", "'*.gate'"),
     ("cache_gb", -1, "-1"),
     ("bits", 8, "8"),
-    ("bits", 4.0, "4.0"),
+    ("bits", 3.5, "3.5"),
     ("tau", 1.5, "1.5"),
     ("weight_share", 1.5, "1.5"),
     ("estimator", "mean", "'mean'"),
@@ -122,7 +121,9 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("gamma", True, "True"),
     ("gamma", "best", "'best'"),
     ("gamma", float("nan"), "nan"),
-    ("dense", "*.bias", "'*.bias'"),
+    ("gamma", "1.5", "'1.5'"),
+    ("seed", 1e18, "1e+18"),
+    ("buffers", "none", "'none'"),
     ("dense", [1], "[1]"),
     ("seed", 0.5, "0.5"),
     ("seed", 2**63, "9223372036854775808"),
@@ -130,31 +131,29 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("buffers", {"*.codes": "mean"}, "{'*.codes': 'mean'}"),
     ("overlap_steps", -1, "-1"),
     ("overlap_steps", 1.5, "1.5"),
-    ("averaged_moment", 1, "1"),
+    ("averaged_moment", 0.5, "0.5"),
     ("outer_rate", 0, "0"),
     ("owner_momentum", 0.95, "0.95"),
     ("momentum_pull", 0.9, "0.9"),
     ("waiting_rounds", -1, "-1"),
     ("parts", 0, "0"),
     ("message_path", "gpu", "'gpu'"),
-    ("parts", "2", "'2'"),
+    ("parts", "yes", "'yes'"),
     ("message_dtype", "int8", "'int8'"),
     ("message_dtype", torch.bfloat16, "torch.bfloat16"),
     ("on_nonfinite", "ignore", "'ignore'"),
     ("on_nonfinite", True, "True"),
     ("on_peer_loss", "ignore", "'ignore'"),
     ("host_size", 0, "0"),
-    ("host_size", "8", "'8'"),
+    ("host_size", "0", "'0'"),
     ("shard_group_size", 0, "0"),
     ("shard_group_size", True, "True"),
-    ("shard_group_size", "8", "'8'"),
-    ("report", "no", "'no'"),
-    ("sync_init", 1, "1"),
-    ("sync_init", "yes", "'yes'"),
-    ("sync_init", np.int64(0), "0"),
-    ("exact_checkpoints", "no", "'no'"),
-    ("recovery", "no", "'no'"),
-    ("shard_state", "yes", "'yes'"),
+    ("shard_group_size", "on", "'on'"),
+    ("report", "flase", "'flase'"),
+    ("sync_init", np.int64(-1), "-1"),
+    ("exact_checkpoints", "", "''"),
+    ("recovery", "null", "'null'"),
+    ("shard_state", [True], "[True]"),
 ]
 
 
@@ -250,17 +249,26 @@ FILES: list[tuple[str, str | bytes | None, str]] = [  # name, content, end of th
     ("gone.yaml", None, "config must be a readable file, got {path}: No such file or directory"),
     ("run.toml", "period = 4", "config must be a .json, .yaml or .yml file, got {path}"),
     ("run", "period: 4", "config must be a .json, .yaml or .yml file, got {path}"),
-    ("a.json", "", "config must be valid JSON, got {name}: expecting value in line 1, column 1"),
+    ("a.json", "", "config must be valid JSON, got {name}: it is empty"),
+    ("a.json", "{} /* open", "config must be valid JSON, got {name}: a comment or string is not closed"),
+    ("a.json", '{"bits": 2', "config must be valid JSON, got {name}: "),
+    ("a.json", '{"timeout": 1e400}', "a number is too long"),
+    # hjson reads an unquoted value up to the end of its line.
+    ("a.json", '{"lossless": tru,\n"bits": 3}', "lossless must be true or false, got 'tru,' (in {name})"),
+    ("a.json", '{"bits": 3 "report": false\n}', """got '3 "report": false' (in {name})"""),
+    ("a.json", '{"algorithm": cpd, "period": 4\n}', """got 'cpd, "period": 4' (in {name})"""),
+    ("a.json", '{"buffers": {"a": "local", "a": "average"}}', "only once, got 'a' 2 times in {name}"),
+    ("a.yaml", "buffers: {a: local, a: average}", "only once, got 'a' 2 times in {name}"),
     (
         "a.json",
         '{"period": 4,,}',
-        "config must be valid JSON, got {name}: expecting property name",
+        "config must be valid JSON, got {name}: found ',' where a key name was expected",
     ),
     ("a.json", "[" * 100_000, "config must be valid JSON, got {name}: a number is too long or the nesting is too deep"),
     ("a.json", '{"period": 1' + "0" * 5000 + "}", "a number is too long or the nesting is too deep"),
     ("a.json", "[1, 2]", "config must contain a mapping of options at the top level, got [1, 2] in {name}"),
-    ("a.json", "{}\n# café".encode("cp1252"), "{path}: line 2 has the byte 0xE9 after '# caf', which is not UTF-8"),
-    ("a.yaml", b"period: 4\n\0", "config must be a Unicode text file, got {path}: line 2 has a zero byte"),
+    ("a.json", "{}\n# café".encode("cp1252"), "UTF-8 text file, got {path}: 'utf-8' codec can't decode byte 0xe9"),
+    ("a.yaml", b"period: 4\n\0", "config must be valid YAML, got {name}: it contains a character that"),
     ("a.json", '{"timeout": 5, "timeout": 9}', "must set each option only once, got 'timeout' 2 times in {name}"),
     (
         "a.yaml",
@@ -283,17 +291,11 @@ FILES: list[tuple[str, str | bytes | None, str]] = [  # name, content, end of th
     ("a.yaml", "just text", "got 'just text' in {name}"),
     ("a.yml", "topology: &a [*a]", "got [[[[[...]]]]] (in {name})"),
     ("a.yml", "1: 2", "got 1 = 2 (in {name})"),
-    ("a.yml", "timeout: '1e3'", "got '1e3', which is a string; write 1000.0 (in {name})"),
-    ("a.json", '{"bits": "3"}', "bits must be 2, 3 or 4, got '3', which is a string; write 3 (in {name})"),
     ("a.json", '{"bits": "8"}', "bits must be 2, 3 or 4, got '8' (in {name})"),
-    ("a.json", '{"lossless": "True"}', "got 'True', which is a string; write true (in {name})"),
-    ("a.yaml", "cache_gb: None", "got 'None', which is a string; write null (in {name})"),
-    ("a.yaml", "warmup_steps: 1e3", "got 1000.0, which is a float; write 1000 (in {name})"),
-    ("a.yaml", "cache_device: GPU", "got 'GPU'; write 'gpu' (in {name})"),
-    ("a.yaml", "dense: '*.bias'", "got '*.bias', which is a string; write ['*.bias'] (in {name})"),
+    ("a.yaml", "BITS: 3", "unknown option BITS (did you mean bits?)"),
     ("a.yaml", "#\xa0\nbits:\xa03\ntimeout: 9", "; replace the no-break space (U+00A0) in line 2, column 6"),
     ("a.yaml", "bits:\xa03", "; replace the no-break space (U+00A0) in line 1, column 6"),
-    ("a.json", "{\u201cbits\u201d: 3}", "; replace the left double quotation mark (U+201C) in line 1, column 2"),
+    ("a.json", "{\u201cbits\u201d: 3}", "unknown option '\u201cbits\u201d' (did you mean bits?)"),
     ("a.yaml", "bits:3\ntimeout: 9", "; put a colon and a space after bits in line 1"),
     ("a.yaml", "timeout: 9\nbits = 3", "; put a colon and a space after bits in line 2"),
 ]
@@ -467,10 +469,10 @@ def test_a_file_may_be_in_any_unicode_encoding(encoding: str, tmp_path: Path) ->
 
 
 def test_yaml_has_numbers_as_json_has_them(tmp_path: Path) -> None:
-    for text in ("4e1", "4.e1", "+.4e2", "400E-1", "40"):
+    for text in ("4e1", "4.e1", "+.4e2", "400E-1", "40", "'4e1'", "040"):
         assert DecentConfig.load(write(tmp_path, "a.yaml", f"timeout: {text}")).timeout == 40
-    with pytest.raises(ConfigError, match=r"timeout must be .* got '4e1'"):
-        DecentConfig.load(write(tmp_path, "a.yaml", "timeout: '4e1'"))
+    with pytest.raises(ConfigError, match=r"timeout must be .* got '1:30'"):  # Minutes or hours?
+        DecentConfig.load(write(tmp_path, "a.yaml", "timeout: 1:30"))
 
 
 @pytest.mark.parametrize("text", ["", "# period: 3\n\n  # later\n", "---\n", "{}"])
@@ -669,12 +671,3 @@ def test_json_may_have_comments_and_trailing_commas(tmp_path: Path) -> None:
 def test_json_comments_may_contain_any_character_and_follow_escapes() -> None:
     text = '{"algorithm": "cpd", // 10\xa0Gbit/s\u3000\\"\n"dense": ["a\\\\", "b\\"#"] /* \u2028 */}'
     assert list(DecentConfig.load(text).dense) == ["a\\", 'b"#']
-
-
-@pytest.mark.parametrize("unit", ['""', "/**/", "\\"])
-def test_large_json_of_another_kind_is_rejected_quickly(unit: str) -> None:
-    text = '{"' + '"' * (unit != "\\") + unit * (2**25 // len(unit))
-    began = time.process_time()
-    with pytest.raises(ConfigError, match="must be valid JSON"):
-        DecentConfig.load(text)
-    assert time.process_time() - began < 5

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -28,9 +29,9 @@ UNCOUNTED = "only decent-opt's own messages are counted"
 
 
 @pytest.fixture(autouse=True)
-def new_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def new_process(monkeypatch: pytest.MonkeyPatch) -> None:
     forget_reports()
-    monkeypatch.setattr(host_traffic, "COUNTERS", tmp_path / "dev")
+    monkeypatch.setattr(host_traffic, "psutil", SimpleNamespace(net_io_counters=mock.Mock(return_value={})))
 
 
 class Host:
@@ -46,8 +47,8 @@ class Host:
     def send(self, **megabytes: float) -> None:
         for name, size in megabytes.items():
             self.counters[name] += round(size * MB)
-        rows = [f"{name:>6}:{'7 ' * 8}{count}{' 7' * 7}" for name, count in self.counters.items()]
-        host_traffic.COUNTERS.write_text("\n".join(["Inter-|", " face |", *rows]))
+        counters = {name: SimpleNamespace(bytes_sent=count) for name, count in self.counters.items()}
+        host_traffic.psutil.net_io_counters.return_value = counters
 
     def train(
         self, steps: int, per_rank: float = 1, seconds: float = 0.5, wait: float = 0.2, **megabytes: float
@@ -179,13 +180,11 @@ def test_a_counter_that_misses_our_messages_is_not_shown(megabytes, capsys) -> N
     assert UNCOUNTED in host.finish(capsys)
 
 
-@pytest.mark.parametrize("content", [None, b"", b"\n\neth0: 1 2", b"\n\n\xff"])
-def test_an_unreadable_counter_does_not_fail_the_run(content, capsys) -> None:
+@pytest.mark.parametrize("answer", [FileNotFoundError, ValueError, lambda **_: {}])
+def test_an_unreadable_counter_does_not_fail_the_run(answer, capsys) -> None:
     host = Host()
     host.train(1, eth0=2)
-    host_traffic.COUNTERS.unlink()
-    if content is not None:
-        host_traffic.COUNTERS.write_bytes(content)
+    host_traffic.psutil.net_io_counters.side_effect = answer
     assert UNCOUNTED in host.finish(capsys)
 
 

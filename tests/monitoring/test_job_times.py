@@ -1,12 +1,10 @@
 """The report's time to the first step, its time in saves, and its advice on them."""
 
 import json
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
-import psutil
 import pytest
 
 from decent_opt.monitoring import job_times
@@ -66,8 +64,3 @@ def test_costly_saves_get_advice_once(run: Simulated, capsys, is_sharded: bool, 
     (advice,) = (line for line in lines(capsys) if line.startswith("advice"))
     assert advice.startswith("advice: saving 3 checkpoints took 5.0 min; ")
     assert ("SHARDED_STATE_DICT" in advice) == (is_sharded and is_full)
-
-
-def test_the_start_is_that_of_the_process() -> None:
-    age = time.time() - psutil.Process().create_time()
-    assert job_times._process_age() == pytest.approx(age, abs=2)  # psutil's boot time has whole seconds.

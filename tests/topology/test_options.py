@@ -37,7 +37,7 @@ def test_spaces_order_and_defaults_make_no_difference(spec, same):
     "spec, size, sentence",
     [
         ("", 4, "must be a known name, got ''; use one of ring, complete"),
-        ("Ring", 4, "must be a known name, got 'Ring'; use one of ring, complete"),
+        ("rign", 4, "must be a known name, got 'rign'; use one of ring, complete"),
         ("tours:4x8", 32, "must be a known name, got 'tours'; use one of ring, complete"),
         ("ring:degree=4", 8, "ring has no option 'degree'; ring takes weights= (metropolis or uniform)"),
         ("ring:4", 8, "form key=value, got '4'; ring takes weights= (metropolis or uniform)"),
@@ -46,7 +46,7 @@ def test_spaces_order_and_defaults_make_no_difference(spec, same):
         ("exponential:2", 8, "form key=value, got '2'; exponential takes no options"),
         ("torus:4", 8, "shape of torus must be rows x columns, such as 4x8, got '4'"),
         ("torus:0x8", 8, "shape of torus must be rows x columns, such as 4x8, got '0x8'"),
-        ("torus:4X2", 8, "shape of torus must be rows x columns, such as 4x8, got '4X2'"),
+        ("torus:4*2", 8, "shape of torus must be rows x columns, such as 4x8, got '4*2'"),
         ("torus:2x4,4x2", 8, "option shape of torus must be given only once"),
         ("torus:4x8", 16, "torus must have rows x columns = 16 workers, got 4x8 = 32"),
         ("base:k=0", 8, "k of base must be an integer >= 1, got '0'"),

@@ -6,8 +6,10 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.fields import checked
 from decent_opt.config.layers import Layer, Layers, Priority, as_layers
 from decent_opt.config.sources import unknown
+from decent_opt.config.values import plain_scalar
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
 
@@ -41,7 +43,7 @@ def buffer_blocks(settings: Mapping[str, Any], warmup_steps: int = 0) -> BufferB
     """Return the options in `decent_opt_blocks` that `DecentConfig` lacks."""
     from decent_opt.collectives.allreduce.blocks import BufferBlocks  # Reading other configs needs no torch.
 
-    options = {name: value for name, value in settings[BLOCKS].items() if name in _BUFFER_OPTIONS}
+    options = {name: plain_scalar(value) for name, value in settings[BLOCKS].items() if name in _BUFFER_OPTIONS}
     return BufferBlocks(**options, step_offset=-warmup_steps)
 
 
@@ -56,9 +58,9 @@ def _blocks_options(settings: Mapping[str, Any]) -> dict[str, Any]:
         if name not in (allowed := _CONFIG_OPTIONS + _BUFFER_OPTIONS):
             raise ConfigError(unknown(name, value, allowed))
     buffer_blocks(settings)
-    if options.get("estimator") == "cyclic":
+    given = checked({name: value for name, value in options.items() if name in _CONFIG_OPTIONS})
+    if given.get("estimator") == "cyclic":
         raise ConfigError(f'estimator must not be "cyclic" in {BLOCKS}. Use "{BLOCK}": "sparse" instead.')
-    given = {name: value for name, value in options.items() if name in _CONFIG_OPTIONS}
     return {"algorithm": "blocks", "estimator": "unbiased", **given}
 
 

@@ -20,7 +20,7 @@ from decent_opt.communication import network_interface
 from decent_opt.compression import make_compressor, names
 from decent_opt.config import VARIABLE, DecentConfig, short_repr
 from decent_opt.config.layers import Layer, Priority, export_layers, process_layers
-from decent_opt.config.merge import merge_layers, options_of
+from decent_opt.config.merge import merge_layers, options_of, origin_of
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
@@ -56,22 +56,31 @@ def portable_layers(layers: list[Layer]) -> list[Layer]:
     Raises:
         ConfigError: If the options are invalid, or cannot be passed to other processes.
     """
-    config = merge_layers(layers)
-    if "topology" in config.model_fields_set:
-        from decent_opt.topology.factory import check_names
-
-        check_names(config.topology)
-    # The script may still register other compressors.
-    if isinstance(config.compressor, str) and config.compressor.partition(":")[0].strip() in names():
-        make_compressor(config.compressor)
+    used = merge_layers(layers).given()
     portable = []
     for layer in layers:
         try:
             options = options_of(layer)
         except ConfigError:  # `merge_layers` has said that it ignores this source.
             continue
+        _check_names({name: value for name, value in options.items() if value == used.get(name)}, layer)
         portable.append(replace(layer, source=_encode(options, layer.source), is_inherited=True))
     return portable
+
+
+def _check_names(options: dict[str, Any], layer: Layer) -> None:
+    """Raise `ConfigError` if a source has an invalid topology, or invalid options of a known compressor."""
+    compressor = options.get("compressor")
+    try:
+        if "topology" in options:
+            from decent_opt.topology.factory import check_names
+
+            check_names(options["topology"])
+        # The script may still register other compressors.
+        if isinstance(compressor, str) and compressor.partition(":")[0].strip() in names():
+            make_compressor(compressor)
+    except ConfigError as error:
+        raise ConfigError(f"{error} (in {origin_of(layer)})") from None
 
 
 def _encode(options: dict[str, Any], source: object) -> str:

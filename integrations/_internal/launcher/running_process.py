@@ -25,7 +25,7 @@ from decent_opt._patching import TARGETS
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.layers import Layer, Priority, export_layers, process_layers, spell_source
 from decent_opt.config.merge import merge, merge_layers
-from decent_opt.config.sources import OFF
+from decent_opt.config.sources import OFF, is_off
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import environment
@@ -54,7 +54,7 @@ def enable_here(config: Source) -> None:
         if setting := why_off():
             tell_off(setting)
             return
-    elif isinstance(config, str) and config == OFF:
+    elif is_off(config):
         _switch_off()
         return
     layers = process_layers()

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from decent_opt.config.merge import merge
-from decent_opt.config.sources import OFF
+from decent_opt.config.sources import is_off
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import supervisor
@@ -122,7 +122,7 @@ def _apply_assignments(command: Sequence[str]) -> Sequence[str]:
 
 def _export_settings(config: str | None, flags: Flags) -> bool:
     """Validate and export the options and the flags, or turn decent-opt off. Return whether it is on."""
-    if config == OFF:
+    if is_off(config):
         setting: str | None = "--config off"
     elif config is None or Switch.DISABLE.is_on:
         setting = why_off()

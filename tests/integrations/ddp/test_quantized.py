@@ -309,7 +309,7 @@ def construct(rank, options):
     [
         ({"bits": 2}, "bits must be the same on all ranks"),
         ({"bits": 8}, "bits must be 2, 3 or 4, got 8"),
-        ({"bits": "4"}, "bits must be 2, 3 or 4, got '4'"),
+        ({"bits": "four"}, "bits must be 2, 3 or 4, got 'four'"),
         ({"host_size": 2}, "host_size must be the same on all ranks"),
         ({"host_size": 3}, "divisor of the 4 ranks, got 3"),
         ({"timeout": -1}, "timeout must be"),
