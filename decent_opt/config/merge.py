@@ -156,7 +156,7 @@ def options_of(layer: Layer) -> Options:
     except ConfigError as error:
         if layer.priority is not Priority.BLOCK:
             raise
-        raise ConfigError(f"{as_written(str(error)).removesuffix('.')} (under {layer.name})") from None
+        raise ConfigError(f"{str(error).removesuffix('.')} (under {layer.name})") from None
 
 
 def _sets(options: Mapping[str, Any], name: str, value: object) -> bool:
