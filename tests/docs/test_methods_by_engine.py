@@ -39,9 +39,9 @@ def cell_of(rank, driver, method):
             return "no" if "sparse" in str(error) else str(error)
         if (report := process.leader) is None:  # Only rank 0 has one.
             return None
-        assert report._method.algorithm == method
-        if method == "blocks" and report._method.estimator == "cyclic" and report.is_sharded:
+        if (method, report._method.algorithm) == ("blocks", "sparse") and report.is_sharded:
             return "cyclic"
+        assert report._method.algorithm == method
         return "yes" if report.is_sharded or driver.name in ("DDP", "ZeRO-0") else "per host"
 
 
