@@ -27,10 +27,12 @@ class RawText:
     Attributes:
         columns: the strings under TRL's column names.
         ignored: the keys of the row that this reading leaves out.
+        has_implicit_prompt: whether the prompt is the common beginning of two answers.
     """
 
     columns: dict[str, str]
     ignored: frozenset[str]
+    has_implicit_prompt: bool = False
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ import csv
 import io
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
@@ -15,10 +15,10 @@ from typing import Any
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.support.chat_formats import ANSWERS, CONVERSATIONS, PROMPTS
 from decent_opt.recipes.support.chat_messages import ROLES
-from decent_opt.recipes.support.files import ending, find, is_plain, text_of
+from decent_opt.recipes.support.files import ending, find, stream_text
 from decent_opt.recipes.support.preferences import SIDES
 from decent_opt.recipes.support.rows import HEADER_WITHIN, Row, SpelledFloat, csv_lines
-from decent_opt.recipes.support.tables import each_object, plain_lines
+from decent_opt.recipes.support.tables import each_object
 
 CSV = (".csv", ".tsv", ".tab")
 KNOWN_COLUMNS = {*CONVERSATIONS, *PROMPTS, *ANSWERS, "text"}.union(*SIDES)
@@ -45,9 +45,7 @@ def rows_in(data: Sequence[str]) -> Iterator[Row]:
 def _csv_objects(file: Path, encoding: str) -> Iterator[Row]:
     has_rows = False
     try:
-        read: Callable[[], Iterator[str]] = partial(plain_lines, file)
-        if encoding or not is_plain(file):
-            read = partial(io.StringIO, text_of(file, encoding), newline=None)
+        read = partial(stream_text, file, encoding)
         for place, cells in csv_lines(read, _column_names(read())):
             has_rows = True
             yield f"{place} of {file}", {name: _cell_value(place, name, cell) for name, cell in cells.items()}

@@ -17,9 +17,9 @@ from typing import Any
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.wording import format_count
 from decent_opt.recipes.support.bad_answers import BadAnswers
-from decent_opt.recipes.support.chat_formats import Chat, RawText
+from decent_opt.recipes.support.chat_formats import Chat, RawText, to_chat
 from decent_opt.recipes.support.chat_templates import Template
-from decent_opt.recipes.support.rows import Row
+from decent_opt.recipes.support.rows import Row, source_of
 from decent_opt.recipes.support.workers import world
 
 logger = logging.getLogger(__name__)
@@ -30,9 +30,10 @@ Converter = Callable[[dict[str, Any]], Chat]
 def chat_dataset(
     read: Callable[[], Iterable[Row]],
     tokenizer: Any,
-    convert: Converter,
+    convert: Converter = to_chat,
     skip_invalid: bool = False,
     text_format: str = "auto",
+    label_meaning: str = "auto",
 ) -> tuple[Any, str]:
     """Return a `datasets.Dataset` for TRL, and a digest of its content.
 
@@ -45,6 +46,7 @@ def chat_dataset(
         tokenizer: if not None, its chat template must accept the chats.
         skip_invalid: whether rows that `convert` rejects are left out, with a warning, unless they are the majority.
         text_format: whether rows of strings become a "chat" or stay "raw". With "auto", formatted ones stay raw.
+        label_meaning: see `BadAnswers`.
 
     Raises:
         ConfigError: A file cannot be read, a row is not a valid chat, or the chat template rejects it.
@@ -54,7 +56,7 @@ def chat_dataset(
     from decent_opt.recipes.support.chat_json import ExactJson
 
     template = Template(tokenizer)
-    readings = partial(_readings, read, convert, template, text_format, skip_invalid)
+    readings = partial(_readings, read, convert, template, text_format, skip_invalid, label_meaning)
 
     # The first pass checks the rows and finds the dataset's columns.
     report = _Report()
@@ -106,6 +108,7 @@ class _Report:
     bad: Counter[str] = field(default_factory=Counter)  # by the column that marks them
     ignored: set[str] = field(default_factory=set)
     first_places: dict[str, str] = field(default_factory=dict)  # by the kind of row
+    prompt_places: dict[tuple[str, bool], str] = field(default_factory=dict)  # by the file, and `has_implicit_prompt`
 
     def add(self, place: str, chat: Chat, raw: RawText | None) -> None:
         """Count a row that is kept."""
@@ -114,6 +117,7 @@ class _Report:
         self.wrapped_rows += raw is None and chat.raw is not None
         self.ignored |= (raw or chat).ignored
         self.first_places.setdefault(f"raw {'/'.join(raw.columns)}" if raw else "a chat", place)
+        self.prompt_places.setdefault((source_of(place), bool(raw and raw.has_implicit_prompt)), place)
 
     def check(self) -> None:
         """Raise `ConfigError` unless the rows make a dataset."""
@@ -130,6 +134,9 @@ class _Report:
                 f"The rows must be all chats or all raw text with the same columns, got {kinds}. Convert one kind, "
                 "or read all strings alike with --text_format chat or raw."
             )
+        for (source, is_implicit), place in self.prompt_places.items():
+            if is_implicit and (other := self.prompt_places.get((source, False))):
+                raise ConfigError(f"{place}: the answers must come with a 'prompt', as they do in {other}, got none.")
 
     def warn(self, dropped: Sequence[str] = ()) -> None:
         """List everything that is left out, including the parts that the chat template has `dropped`."""
@@ -141,8 +148,7 @@ class _Report:
         if dropped:
             logger.warning("The chat template ignores %s.", ", ".join(dropped))
         for column, count in self.bad.items():
-            advice = "If the column means something else, rename it."
-            logger.warning("Left out %d of %d rows whose answer %r marks as bad. %s", count, total, column, advice)
+            logger.warning("Left out %d of %d rows whose answer %r marks as bad.", count, total, column)
         if self.invalid:
             logger.warning("Skipped %d of %d rows. The first is %s", len(self.invalid), total, self.invalid[0])
 
@@ -164,10 +170,11 @@ def _readings(
     template: Template,
     text_format: str,
     skip_invalid: bool,
+    label_meaning: str,
     report: _Report,
 ) -> Iterator[tuple[str, Chat, RawText | None]]:
     """Yield the place and chat of each row to train on, and its raw text if that is used instead."""
-    bad_answers = BadAnswers(read)
+    bad_answers = BadAnswers(read, label_meaning)
     for place, row in read():
         try:
             chat = convert(row)

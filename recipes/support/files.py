@@ -1,40 +1,28 @@
 """Find, decompress and decode the data files that a user specifies."""
 
-import bz2
 import glob
 import gzip
+import io
+import json
 import lzma
 import os
 import re
 import zipfile
 import zlib
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TextIO
 
-from decent_opt.config.unicode import decode
+import fsspec
+
 from decent_opt.errors import ConfigError
 
 LARGEST = 2**31  # size limit in bytes for files that are loaded into memory at once
 # Metadata files of Windows and of network storage. Other systems start theirs with a dot.
 LEFT_BEHIND = {"desktop.ini", "thumbs.db", "@eadir"}
-PACKED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ\0": lzma.open}  # by magic number
-PACKED_ENDINGS = {".gz", ".bz2", ".xz", ".zip"}
-# Unsupported formats by magic number, each with a description and advice.
-OTHERS = {
-    b"\xd0\xcf\x11\xe0": "a legacy Office file (.xls or .doc). Save it as .xlsx, CSV or text.",
-    b"%PDF": "a PDF file. Save its text as UTF-8.",
-    b"\x28\xb5\x2f\xfd": "a zstd archive. Extract it first.",
-    b"7z\xbc\xaf": "a 7-Zip archive. Extract it first.",
-    b"SQLite format 3": "an SQLite database. Export the table as CSV.",
-}
-OLDER = (
-    "cp1252 is for Western Europe, cp1250 for Central Europe, cp1251 for Cyrillic, cp1253 for Greek, cp1254 for "
-    "Turkish, cp1255 for Hebrew, cp1256 for Arabic, shift_jis for Japanese, gb18030 for Chinese, cp949 for Korean"
-)
-# The escape sequences of ISO 2022, used in old email. Such text has no byte above 127, so it would pass as UTF-8.
-_SWITCHES = re.compile(rb"\x1b\$[@B]|\x1b\$\)C|\x1b\([IJ]")
-_DAMAGED = (EOFError, lzma.LZMAError, gzip.BadGzipFile, zipfile.BadZipFile, zlib.error)
+_MARKED = ("utf-8-sig", "utf-16", "utf-32")  # what `json.detect_encoding` returns for a byte order mark
+_NOT_TEXT = re.compile("[\0\udc80-\udcff]")  # a zero byte, or one that could not be decoded
 
 
 def find(name: str) -> tuple[list[Path], str]:
@@ -57,17 +45,16 @@ def is_data(file: Path) -> bool:
 def ending(file: Path) -> str:
     """Return the extension of a file's content: `.csv` for `a.CSV.gz`, and for a zip that contains `a.csv`."""
     if file.suffix.lower() == ".zip":
-        with suppress(zipfile.BadZipFile), zipfile.ZipFile(file) as parts:  # `unpacked` reports the error
+        with suppress(zipfile.BadZipFile), zipfile.ZipFile(file) as parts:  # `stream_text` reports the error
             if len(names := _names(parts)) == 1 and (inner := Path(names[0]).suffix):
                 return inner.lower()
-    name = Path(file.stem) if file.suffix.lower() in PACKED_ENDINGS else file
+    name = Path(file.stem) if is_compressed(file) else file
     return name.suffix.lower()
 
 
-def first_bytes(file: Path) -> bytes:
-    """Read enough of a file to identify its format."""
-    with file.open("rb") as stream:
-        return stream.read(16)
+def is_compressed(file: Path) -> bool:
+    """Return whether a file has an extension such as .gz or .zip."""
+    return fsspec.utils.infer_compression(file.name) is not None
 
 
 def check_size(file: Path, size: int) -> None:
@@ -80,95 +67,75 @@ def check_size(file: Path, size: int) -> None:
         raise ConfigError(f"{file} must be at most {LARGEST >> 30} GB, got {size / 2**30:.1f} GB. Split it into parts.")
 
 
-def unpacked(file: Path) -> bytes:
-    """Return a file's content, decompressing gzip, bzip2, xz, or a zip with a single member.
+def text_of(file: Path, encoding: str = "") -> str:
+    """Return the whole text of `stream_text`, or raise `ConfigError` if it is too large."""
+    check_size(file, file.stat().st_size)
+    text = io.StringIO()
+    for piece in stream_text(file, encoding):
+        text.write(piece)
+        check_size(file, text.tell())
+    return text.getvalue()
+
+
+def stream_text(file: Path, encoding: str = "", cut: Callable[[TextIO], Iterable[str]] = iter) -> Iterator[str]:
+    """Yield the text of a file with Unix line endings.
+
+    Args:
+        file: A file, which may be compressed if its extension says so.
+        encoding: Python's name of the encoding, by default UTF-8. A byte order mark takes precedence.
+        cut: Reads the pieces to yield, by default lines.
 
     Raises:
-        ConfigError: If the file is too large or cannot be decompressed.
+        ConfigError: If the file cannot be decompressed, or is not text in its encoding.
         OSError: If the file cannot be read.
     """
-    check_size(file, file.stat().st_size)
-    opening = _opening(file)
     try:
-        if opening is not None:
-            with opening(file) as stream:
-                content: bytes = stream.read(LARGEST + 1)
-        elif zipfile.is_zipfile(file):
-            content = _only_one(file)
-        else:
-            return file.read_bytes()
-    except _DAMAGED as error:
-        raise ConfigError(f"{file} is corrupt ({error}). Compress it again.") from None
-    check_size(file, len(content))
-    return content
+        with _decompressed(file) as data:
+            marked = json.detect_encoding(data.peek(4))
+            codec = marked if marked in _MARKED else encoding or "utf-8"
+            line = 1
+            for piece in cut(io.TextIOWrapper(data, codec, "surrogateescape")):
+                if found := _NOT_TEXT.search(piece):
+                    line += piece.count("\n", 0, found.start())
+                    raise _not_text(file, codec, f"the byte 0x{ord(found[0]) & 0xFF:02X} in line {line}")
+                line += piece.count("\n")
+                yield piece.replace("\ufeff", "")  # Concatenated files also have byte order marks in the middle.
+    except LookupError:
+        raise ConfigError(
+            f"The suffix after {file} must be an encoding such as cp1252 or shift_jis, got {encoding!r}."
+        ) from None
+    except UnicodeError as error:
+        raise _not_text(file, codec, f"an error ({error})") from None
+    except (EOFError, lzma.LZMAError, gzip.BadGzipFile, zipfile.BadZipFile, zlib.error) as error:
+        raise ConfigError(f"{file} is corrupt, or not compressed as its extension says ({error}).") from None
 
 
-def _opening(file: Path) -> Any:
-    begin = first_bytes(file)
-    return next((opening for mark, opening in PACKED.items() if begin.startswith(mark)), None)
+def _not_text(file: Path, codec: str, found: str) -> ConfigError:
+    encoding = codec.upper().removesuffix("-SIG")
+    return ConfigError(
+        f"{file} must be {encoding} text, got {found}. Without a byte order mark, text is read as UTF-8 unless you "
+        f"name its encoding, as in {file}:cp1252 for Western Europe or :cp1251 for Cyrillic. Convert other formats, "
+        "such as .xls or PDF, and give compressed files their extension."
+    )
 
 
-def _names(parts: zipfile.ZipFile) -> list[str]:
-    files = (part.filename for part in parts.infolist() if not part.is_dir())
-    return [name for name in files if is_data(Path(name)) and not name.startswith("__MACOSX/")]
-
-
-def _only_one(file: Path) -> bytes:
-    with zipfile.ZipFile(file) as parts:
+@contextmanager
+def _decompressed(file: Path) -> Iterator[Any]:
+    if file.suffix.lower() != ".zip":
+        # `fsspec.open` would take a name with * or :: for a pattern or a chain of URLs.
+        with fsspec.core.OpenFile(fsspec.filesystem("file"), str(file), compression="infer") as stream:
+            yield io.BufferedReader(stream)
+        return
+    with zipfile.ZipFile(file) as parts:  # fsspec would silently read only the first member.
         names = _names(parts)
         if len(names) != 1:
             raise ConfigError(
                 f"{file} must contain exactly one file, got {len(names)}. Extract it and pass one of them."
             )
         with parts.open(names[0]) as stream:
-            return stream.read(LARGEST + 1)
+            yield stream
 
 
-def open_plain(file: Path) -> TextIO:
-    """Open a file for which `is_plain` is true as a text stream with Unix line endings."""
-    stream: TextIO = (_opening(file) or open)(file, "rt", encoding="utf-8-sig")
-    return stream
-
-
-def is_plain(file: Path) -> bool:
-    """Return whether a file, after decompression, is all UTF-8 text and can be streamed. Others need `text_of`."""
-    try:
-        with open_plain(file) as stream:
-            for number, piece in enumerate(iter(lambda: stream.read(2**18).encode(), b"")):
-                if b"\0" in piece or _SWITCHES.search(piece) or (number == 0 and piece.startswith(tuple(OTHERS))):
-                    return False
-    except (UnicodeDecodeError, *_DAMAGED):
-        return False
-    return True
-
-
-def text_of(file: Path, encoding: str = "") -> str:
-    """Return the text of a file, with its line endings unchanged.
-
-    Args:
-        file: A file, possibly compressed, in any Unicode encoding unless `encoding` is given.
-        encoding: Python's name of a legacy encoding. These are ambiguous, so they are never guessed.
-
-    Raises:
-        ConfigError: If the file is too large or is not text in this encoding.
-        OSError: If the file cannot be read.
-    """
-    data = unpacked(file)
-    if kind := next((kind for mark, kind in OTHERS.items() if data.startswith(mark)), ""):
-        raise ConfigError(f"{file} must be a text file, got {kind}")
-    try:
-        if not encoding and _SWITCHES.search(data):
-            raise ValueError("it contains the escape sequences of an encoding such as ISO-2022-JP")
-        text = data.decode(encoding) if encoding else decode(data)
-        return text.replace("\ufeff", "")  # concatenated files have byte-order marks in the middle
-    except LookupError:
-        raise ConfigError(
-            f"The suffix after {file} must be an encoding such as cp1252 or shift_jis, got {encoding!r}."
-        ) from None
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{file} is not valid {encoding} text ({error.reason} at byte {error.start})") from None
-    except ValueError as error:
-        raise ConfigError(
-            f"{file} is not Unicode text ({error}). Save it as UTF-8, or specify its encoding, as in {file}:cp1252 "
-            f"({OLDER})"
-        ) from None
+def _names(parts: zipfile.ZipFile) -> list[str]:
+    files = (part.filename for part in parts.infolist() if not part.is_dir())
+    return [name for name in files if is_data(Path(name)) and not name.startswith("__MACOSX/")]

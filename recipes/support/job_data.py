@@ -16,6 +16,7 @@ from trl import DatasetMixtureConfig, get_dataset
 from trl.chat_template_utils import get_training_chat_template
 
 from decent_opt.config import DecentConfig
+from decent_opt.config.sources import is_off
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.job_record import ROWS_DIGEST
 from decent_opt.integrations._internal.hugging_face.reference_cache import share_reference_cache
@@ -50,10 +51,11 @@ def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) ->
     Raises:
         ConfigError: On every rank, if an input is missing or invalid on any host.
     """
-    choose_checkpoint(arguments)
+    with settings.job_file.naming():
+        choose_checkpoint(arguments)
     share_reference_cache(arguments)  # With `--decent_opt off`, no mixin does this.
-    with one_first():
-        if arguments.decent_opt != "off":
+    with one_first(), settings.job_file.naming():
+        if not is_off(arguments.decent_opt):
             DecentConfig.load(arguments.decent_opt)
         check_training_options(settings, arguments)
         check_model_options(settings, arguments)
@@ -83,6 +85,7 @@ def load_data(
         convert=convert,
         skip_invalid=settings.skip_invalid_rows,
         text_format=settings.text_format,
+        label_meaning=settings.label_meaning,
     )
     train_set, train_digest = load(_reader(settings.data, settings.datasets))
     has_test_data = settings.test or settings.test_datasets

@@ -1,6 +1,9 @@
 """The options that the sft and dpo recipes add to TRL's. Each is both a flag and a key of a job file."""
 
 import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
@@ -16,6 +19,32 @@ from decent_opt.errors import ConfigError
 NEED_ADAPTERS = ("target_modules", "freeze_lora_a", "use_rslora", "use_dora", "load_in_4bit", "load_in_8bit")
 
 
+@dataclass(frozen=True)
+class JobFile:
+    """The job file, if there is one, and those of its options that no flag overrides."""
+
+    path: str = ""
+    options: dict[str, Any] = field(default_factory=dict)
+
+    @contextmanager
+    def naming(self) -> Iterator[None]:
+        """Add the file's name to a `ConfigError` that begins with one of its keys, or mentions the flag of one."""
+        try:
+            yield
+        except ConfigError as error:
+            if any(re.search(rf"(^|--){key}\b", str(error)) for key in self.options):
+                raise ConfigError(f"{self.path}: {error}") from None
+            raise
+
+    def explain(self, error: Exception) -> str:
+        """Return a library's message after the file's name, and the key whose value it quotes."""
+        for key, value in self.options.items():
+            words = value if isinstance(value, dict | list) else [value]
+            if key not in str(error) and any(isinstance(word, str) and repr(word) in str(error) for word in words):
+                return f"{self.path}: {key}: {error}"
+        return f"{self.path}: {error}" if self.path else str(error)
+
+
 @dataclass
 class DatasetEntry(DatasetConfig):
     """An entry of `datasets`. Besides TRL's keys, `weight` keeps that share of its rows, drawn with `seed`."""
@@ -24,6 +53,12 @@ class DatasetEntry(DatasetConfig):
     seed: int = 0
 
     def __post_init__(self) -> None:
+        for name, number in (("weight", float), ("fraction", float), ("seed", int)):
+            if isinstance(value := getattr(self, name), str):  # in quotes
+                try:
+                    setattr(self, name, number(value))
+                except ValueError:
+                    raise ConfigError(f"{name} must be a number, got {value!r} for {self.path}.") from None
         if self.weight is not None and not (isinstance(self.weight, int | float) and 0 <= self.weight <= 1):
             raise ConfigError(f"weight must be a number from 0 to 1, got {self.weight!r} for {self.path}.")
         if self.weight is not None and self.fraction is not None:
@@ -62,11 +97,22 @@ class _OwnSettings:
             "choices": ["auto", "chat", "raw"],
         },
     )
+    label_meaning: str = field(
+        default="auto",
+        kw_only=True,
+        metadata={
+            "help": "what a 0 or false in a column such as label is: a verdict on the answer, whose row SFT leaves "
+            "out, or a class; auto raises an error if it could be either",
+            "choices": ["auto", "verdict", "class"],
+        },
+    )
 
 
 @dataclass
 class Settings(DatasetMixtureConfig, ModelConfig, _OwnSettings):
     """The model, the data and the adapters."""
+
+    job_file = JobFile()  # It has no annotation, which would make it a flag.
 
     lora_r: int = field(default=0, metadata={"help": "LoRA's rank with --use_peft; 0 selects 16"})
     lora_alpha: int = field(default=0, metadata={"help": "LoRA's alpha; 0 selects twice the rank"})

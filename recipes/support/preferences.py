@@ -1,6 +1,8 @@
 """Convert rows of preference data, each with a chosen and a rejected answer, for TRL's DPOTrainer."""
 
+import re
 from dataclasses import replace
+from itertools import takewhile
 from typing import Any
 
 from decent_opt.recipes.support.chat_fields import Fields
@@ -24,6 +26,9 @@ SIDES = (
     ("chosen_response", "rejected_response"),
     ("response", "rejected_response"),
 )
+PROMPT_KEYS = ("prompt", *CONVERSATIONS, *PROMPTS, "input")
+# The end of a word, or a letter of a script without spaces, such as Thai, Japanese and Chinese.
+_WORD = re.compile(r"\w\W|[\u0e00-\u0eff\u3040-\u9fff]")
 
 
 def to_preference(row: dict[str, Any]) -> Chat:
@@ -40,8 +45,11 @@ def to_preference(row: dict[str, Any]) -> Chat:
         raise ValueError(f"a row must have 'chosen' and 'rejected', got the keys {list(row)}")
     if fields[sides[0]] == fields[sides[1]]:
         raise ValueError(f"{sides[0]!r} and {sides[1]!r} must have different answers, got the same")
-    prompt_key = fields.first_of(("prompt", *CONVERSATIONS, *PROMPTS, "input"))
+    prompt_key = fields.first_of(PROMPT_KEYS)
     if prompt_key is None and (texts := raw_text(fields, chosen=sides[0], rejected=sides[1])):
+        null_key = Fields(dict.fromkeys(row, "")).first_of(PROMPT_KEYS)
+        if null_key and not transcript_messages(texts.columns["chosen"]):
+            raise ValueError(f"{null_key!r} must be a non-empty text, got None")
         return _pair_of_texts(fields, texts)
     pair = _pair(_conversation(fields, prompt_key, sides[0]), _conversation(fields, prompt_key, sides[1]))
     raw = raw_text(fields, prompt=prompt_key, chosen=sides[0], rejected=sides[1]) if prompt_key else None
@@ -84,10 +92,11 @@ def _pair_of_texts(fields: Fields, texts: RawText) -> Chat:
 
     check_no_media(fields)
     chosen, rejected = texts.columns.values()
-    if not chosen or chosen.lstrip()[:1] != rejected.lstrip()[:1] or chosen[0] != rejected[0]:
+    shared = takewhile(lambda letters: letters[0] == letters[1], zip(chosen, rejected, strict=False))
+    if len(_WORD.findall("".join(letter for letter, _ in shared))) < 2:  # Unrelated answers often share one word.
         raise ValueError(f"an answer must come with a 'prompt' or begin with it, got the keys {list(fields)}")
     split: Any = extract_prompt({"chosen": chosen, "rejected": rejected})
-    raw = replace(texts, columns=split)
+    raw = replace(texts, columns=split, has_implicit_prompt=True)
     better = transcript_messages(chosen)
     worse = transcript_messages(rejected)
     have_answers = all(turns and turns[-1]["role"] == "assistant" for turns in (better, worse))

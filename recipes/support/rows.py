@@ -33,11 +33,6 @@ class SpelledFloat(float):
         return self._text
 
 
-def csv_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
-    """Parse a CSV table that is in memory; see `csv_lines`."""
-    return csv_lines(lambda: io.StringIO(text, newline=""), columns)
-
-
 def csv_lines(read: Callable[[], Iterator[str]], columns: Sequence[str]) -> Iterator[Row]:
     """Parse rows separated by commas, semicolons, tabs, pipes, or the delimiter that a first line `sep=` specifies.
 
@@ -176,6 +171,11 @@ def _refuse_formula(sheet: Any, place: str, empty: dict[str, int]) -> None:
                 f"{place} has a formula without a saved result in the column {column}. Open the workbook in a "
                 "spreadsheet program and save it again."
             )
+
+
+def source_of(place: str) -> str:
+    """Return the file of a place such as "line 7 of a.jsonl"."""
+    return place.partition(" of ")[2]
 
 
 def same(name: str) -> str:

@@ -9,13 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.support.files import PACKED_ENDINGS, ending, find, first_bytes, is_plain, open_plain, text_of
+from decent_opt.recipes.support.files import ending, find, is_compressed, stream_text, text_of
 from decent_opt.recipes.support.rows import (
     Row,
     advice_for_chats,
     columns_of,
     csv_lines,
-    csv_rows,
     json_lines,
     json_rows,
     workbook_rows,
@@ -41,7 +40,7 @@ def read_rows(name: str, columns: Sequence[str]) -> list[tuple[str, tuple[str, .
     Args:
         name: A workbook (.xlsx), a Parquet or Arrow file, or JSON (.json, .jsonl, .ndjson) with one object per row, on
             separate lines or in a list. Any other file is read as CSV with a header. Text may be compressed, as in
-            a.csv.gz. "reviews.csv:cp1252" specifies a non-Unicode encoding, and "book.xlsx:Sheet2" a sheet. If no such
+            a.csv.gz. "reviews.csv:cp1252" specifies an encoding, and "book.xlsx:Sheet2" a sheet. If no such
             file exists, "ag_news:train" is the split `train` of the dataset `ag_news`, on the Hub or in a folder of
             that name. A folder written by `Dataset.save_to_disk` also works.
         columns: The required columns. Others are ignored. Whitespace around the values of `label` is stripped.
@@ -49,14 +48,11 @@ def read_rows(name: str, columns: Sequence[str]) -> list[tuple[str, tuple[str, .
     Raises:
         ConfigError: If the file cannot be read, lacks a column, has no rows, or has a row with a missing value.
     """
-    return list(each_row(name, columns, whole=True))
+    return list(each_row(name, columns))
 
 
-def each_row(name: str, columns: Sequence[str], whole: bool = False) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield the rows of `read_rows` one at a time. UTF-8 CSV, UTF-8 JSON Lines and `datasets` formats are streamed.
-
-    Set `whole` if you keep all rows. A text file is then read at once, and raises an error if it is too large.
-    """
+def each_row(name: str, columns: Sequence[str]) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield the rows of `read_rows` one at a time. CSV, JSON Lines and the formats of `datasets` are streamed."""
     files, detail = find(name)
     if len(files) > 1:
         raise ConfigError(f"A table must be a single file, got {len(files)} files that match {name!r}.")
@@ -64,7 +60,7 @@ def each_row(name: str, columns: Sequence[str], whole: bool = False) -> Iterator
     place = str(files[0]) if files else name
     rows = 0
     with _reading(place):
-        for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns, whole):
+        for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns):
             texts = tuple(cell_text(where, column, cells.get(column)) for column in columns)
             empty = [column for column, text in zip(columns, texts, strict=True) if not text.strip()]
             if empty and not on_hub:  # in Hub datasets, empty rows are legitimate blank lines
@@ -91,7 +87,7 @@ def each_object(name: str) -> Iterator[Row]:
     with _reading(place):
         if files and ending(Path(place)) in ENDINGS - JSON:
             raise ValueError("the format must be JSON, JSON Lines, Parquet or Arrow, got a spreadsheet; convert it")
-        for where, cells in _hub(name, ()) if on_hub else _file(Path(place), encoding, (), whole=False):
+        for where, cells in _hub(name, ()) if on_hub else _file(Path(place), encoding, ()):
             rows += 1
             yield f"{where} of {place}", cells
     if not rows:
@@ -140,42 +136,35 @@ def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
         raise ConfigError(f"{name} is {otherwise} ({reason:.150})") from None
 
 
-def _file(file: Path, detail: str, columns: Sequence[str], whole: bool) -> Iterator[Row]:
+def _file(file: Path, detail: str, columns: Sequence[str]) -> Iterator[Row]:
     if kind := _arrow(file):
         table = _load(str(file), f"not a readable {kind} file", kind, data_files=str(file), split="train")
         return _dataset_rows(table, columns)
     if zipfile.is_zipfile(file) and _is_workbook(file):
         return workbook_rows(file, columns, detail)
-    is_json = ending(file) in JSON or not columns
-    if not whole and not detail and is_plain(file):
-        return _plain_json(file, columns) if is_json else csv_lines(lambda: plain_lines(file), columns)
-    text = text_of(file, detail)
-    return json_rows(text, columns) if is_json else csv_rows(text, columns)
+    if ending(file) in JSON or not columns:
+        return _json(file, detail, columns)
+    return csv_lines(lambda: stream_text(file, detail), columns)
 
 
-def plain_lines(file: Path) -> Iterator[str]:
-    """Stream the lines of a file for which `is_plain` is true."""
-    with open_plain(file) as stream:
-        yield from (line.replace("\ufeff", "") for line in stream)  # as `text_of` does
-
-
-def _plain_json(file: Path, columns: Sequence[str]) -> Iterator[Row]:
-    with open_plain(file) as stream:
-        if stream.read(1024).lstrip().startswith("{"):  # A list may be one huge line.
-            top = list(islice(filter(None, map(str.strip, plain_lines(file))), 2))
-            if len(top) == 2 and top[0].endswith("}") and top[1].startswith("{"):
-                return json_lines(plain_lines(file), columns)
-    return json_rows(text_of(file), columns)
+def _json(file: Path, encoding: str, columns: Sequence[str]) -> Iterator[Row]:
+    (begin,) = stream_text(file, encoding, lambda stream: [stream.read(1024)])
+    if begin.lstrip().startswith("{"):  # A list may be one huge line.
+        top = list(islice(filter(None, map(str.strip, stream_text(file, encoding))), 2))
+        if len(top) == 2 and top[0].endswith("}") and top[1].startswith("{"):
+            return json_lines(stream_text(file, encoding), columns)
+    return json_rows(text_of(file, encoding), columns)
 
 
 def _arrow(file: Path) -> str | None:
-    begin = first_bytes(file)
+    with file.open("rb") as stream:
+        begin = stream.read(8)
     return next((kind for mark, kind in ARROW.items() if begin.startswith(mark)), None)
 
 
 def _is_workbook(file: Path) -> bool:
     with zipfile.ZipFile(file) as parts:
-        return "[Content_Types].xml" in parts.namelist() or file.suffix.lower() not in PACKED_ENDINGS
+        return "[Content_Types].xml" in parts.namelist() or not is_compressed(file)
 
 
 def _hub(name: str, columns: Sequence[str]) -> Iterator[Row]:

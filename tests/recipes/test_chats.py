@@ -44,14 +44,15 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def chats_of(*names: object) -> list[Chat]:
     report = chats._Report()
-    readings = chats._readings(lambda: rows_in(list(map(str, names))), to_chat, Template(None), "chat", False, report)
+    data = list(map(str, names))
+    readings = chats._readings(lambda: rows_in(data), to_chat, Template(None), "chat", False, "auto", report)
     found = [chat for _, chat, _ in readings]
     report.warn()
     return found
 
 
 def load_chats(data: list[str], tokenizer: Any = None) -> tuple[Any, str]:
-    return chats.chat_dataset(lambda: rows_in(data), tokenizer, to_chat)
+    return chats.chat_dataset(lambda: rows_in(data), tokenizer)
 
 
 @pytest.mark.parametrize(

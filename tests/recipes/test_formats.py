@@ -38,7 +38,7 @@ def packed(path: Path, content: str) -> Path:
     return path
 
 
-@pytest.mark.parametrize("name", ["a.csv.gz", "a.csv.bz2", "a.csv.xz", "a.csv.zip"])
+@pytest.mark.parametrize("name", ["a.csv.gz", "a.csv.bz2", "a.csv.xz", "a.csv.zip", "a::[*].csv.gz"])
 def test_packed_tables(name: str, tmp_path: Path) -> None:
     file = packed(tmp_path / name, CSV)
     assert read_columns(str(file), COLUMNS) == ROWS
@@ -81,17 +81,16 @@ def test_a_corpus_is_the_text_of_a_file(name: str, content: str, tmp_path: Path)
     [
         ("a.json", json.dumps({"text": {"0": "a"}, "label": {"0": "b"}}), r'With pandas, use orient="records"'),
         ("a.json", json.dumps({"data": [{"text": "a", "label": "b"}]}, indent=1), "per row, .* got a single object"),
-        (
-            "a.xls",
-            b"\xd0\xcf\x11\xe0\xa1\xb1",
-            r"text file, got a legacy Office file \(.xls or .doc\). Save it as .xlsx",
-        ),
-        ("a.txt", b"%PDF-1.7", "must be a text file, got a PDF file"),
-        ("a.txt", "Привет".encode("cp1251"), r"a.txt:cp1252 \(.*cp1251 for Cyrillic"),
-        ("a.txt", "こんにちは".encode("iso2022_jp"), "escape sequences of an encoding such as ISO-2022-JP"),
+        ("a.xls", b"\xd0\xcf\x11\xe0\xa1\xb1", r"byte 0xD0 in line 1\. .* Convert other formats, such as \.xls"),
+        ("a.txt", b"%PDF-1.7\n%\xe2\xe3\xcf\xd3", r"byte 0xE2 in line 2\. .* or PDF"),
+        ("a.txt", "Привет".encode("cp1251"), r"a.txt:cp1252 .*cp1251 for Cyrillic"),
+        ("a.csv", CSV.encode("utf-16-le"), "Without a byte order mark, text is read as UTF-8 unless you name"),
+        ("a.csv", CSV.encode("utf-16")[:-1], "must be UTF-16 text"),
+        ("a.csv", gzip.compress(CSV.encode(), mtime=0), "give compressed files their extension"),
+        ("a.csv.gz", CSV, "not compressed as its extension says"),
         ("a.csv.gz", gzip.compress(CSV.encode(), mtime=0)[:-12], "is corrupt"),
         ("a.txt.gz", gzip.compress(b"", mtime=0)[:10] + b"\xff" * 20, "is corrupt"),
-        ("a.txt", "In the beginning it was so\0\n", "line 1 has a zero byte"),
+        ("a.txt", "In the beginning it was so\0\n", "the byte 0x00 in line 1"),
         ("a.csv", CSV + CSV, "line 4 repeats the header"),
     ],
 )
@@ -108,6 +107,10 @@ def test_zip_archive_is_unpacked(tmp_path: Path) -> None:
         parts.writestr("folder/", "")
         parts.writestr("folder/a.jsonl", '{"text": "one"}\n{"text": "two"}\n')
     assert read_text([str(tmp_path / "archive.zip")]) == "one\ntwo"
+    with zipfile.ZipFile(tmp_path / "archive.zip", "a") as parts:
+        parts.writestr("b.jsonl", '{"text": "three"}')
+    with pytest.raises(ConfigError, match="exactly one file, got 2"):
+        read_text([str(tmp_path / "archive.zip")])
 
 
 @pytest.mark.parametrize("name", ["a.txt.gz", pytest.param("a.jsonl.gz", marks=pytest.mark.long)])
@@ -148,8 +151,6 @@ def test_a_corpus_is_a_table_of_any_size(
     assert "\n".join(cell for (cell,) in read_columns(str(file), ("text",))) == text
     monkeypatch.setattr(files, "LARGEST", 10)
     assert read_text([str(file)]) == text
-    with pytest.raises(ConfigError, match="Split it into parts"):
-        read_columns(str(file), ("text",))
 
 
 def test_an_object_on_several_lines_is_a_row(tmp_path: Path) -> None:

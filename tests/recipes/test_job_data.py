@@ -89,8 +89,12 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     AcceleratorState._reset_state(reset_partial_state=True)
 
 
-def loaded(rows: list[Any], tokenizer: Any, text_format: str = "auto", file: str = "", **options: Any) -> Any:
-    settings = Settings(data=[file or write_lines(Path("a.jsonl"), rows)], text_format=text_format)
+def loaded(
+    rows: list[Any], tokenizer: Any, text_format: str = "auto", file: str = "", meaning: str = "auto", **options: Any
+) -> Any:
+    settings = Settings(
+        data=[file or write_lines(Path("a.jsonl"), rows)], text_format=text_format, label_meaning=meaning
+    )
     if rows[0].keys() & {"rejected", "rejected_response", "non_preferred_output"}:
         return load_data(settings, DPOConfig(**CPU, **options), tokenizer, to_preference)[0]
     return load_data(settings, SFTConfig(**CPU, **options), tokenizer)[0]
@@ -254,7 +258,7 @@ def test_ignored_data_is_listed(row: Any, warning: str, caplog: pytest.LogCaptur
 
 @pytest.mark.parametrize(
     ("key", "good", "bad"),
-    [("label", True, False), ("kto_tag", "TRUE", "FALSE"), ("is_correct", 1, 0.0), ("Label", "good", "bad")],
+    [("Correct", True, False), ("kto_tag", "TRUE", "FALSE"), ("is_correct", 1, 0.0), ("desirable", "yes", "no")],
 )
 def test_bad_answers_are_left_out(key: str, good: Any, bad: Any, caplog: pytest.LogCaptureFixture) -> None:
     rows = [{"messages": [ASK, BAD], key: bad}] * 2 + [CHAT | {key: good}]
@@ -262,10 +266,31 @@ def test_bad_answers_are_left_out(key: str, good: Any, bad: Any, caplog: pytest.
     assert f"Left out 2 of 3 rows whose answer {key.lower()!r} marks as bad" in caplog.text
 
 
-@pytest.mark.parametrize(("key", "unrated"), [("label", float("nan")), ("is_correct", "unknown")])
-def test_an_unrated_answer_does_not_turn_verdicts_into_classes(key: str, unrated: Any) -> None:
-    rows = [{"messages": [ASK, BAD], key: 0.0}, CHAT | {key: 1.0}, CHAT | {key: unrated}]
-    assert list(loaded(rows, chat_tokenizer())) == [CHAT | {"tools": None}] * 2
+@pytest.mark.parametrize(
+    ("key", "values"),
+    [
+        ("label", [1, 0]),
+        ("label", [1.0, 0.0, float("nan")]),
+        ("label", [True, False]),
+        ("Label", ["Yes", "No"]),
+        ("label", ["good", "bad", "neutral"]),
+        ("correct", [1, 0]),
+        ("thumbs_up", [1, -1]),
+    ],
+)
+def test_a_column_of_verdicts_or_classes_needs_a_flag(key: str, values: list[Any]) -> None:
+    rows = [{"messages": [ASK, GOOD | {"content": str(number)}], key: value} for number, value in enumerate(values)]
+    with pytest.raises(ConfigError, match=r"^line 2 of a.jsonl: .*--label_meaning verdict .*--label_meaning class"):
+        loaded(rows, chat_tokenizer())
+    chats = [row["messages"] for row in rows]
+    assert list(loaded(rows, chat_tokenizer(), meaning="class")["messages"]) == chats
+    assert list(loaded(rows, chat_tokenizer(), meaning="verdict")["messages"]) == chats[:1] + chats[2:]
+
+
+@pytest.mark.parametrize(("key", "meaning"), [("label", "verdict"), ("is_correct", "auto"), ("is_correct", "class")])
+def test_an_unrated_answer_does_not_turn_verdicts_into_classes(key: str, meaning: str) -> None:
+    rows = [{"messages": [ASK, BAD], key: 0.0}, CHAT | {key: 1.0}, CHAT | {key: "unknown"}]
+    assert list(loaded(rows, chat_tokenizer(), meaning=meaning)) == [CHAT | {"tools": None}] * 2
 
 
 def test_class_zero_is_not_a_bad_answer() -> None:
@@ -275,7 +300,12 @@ def test_class_zero_is_not_a_bad_answer() -> None:
 @pytest.mark.parametrize(
     ("rows", "options", "message"),
     [
-        ([CHAT | {"label": False}], {}, "got only answers that 'label' marks as bad"),
+        ([CHAT | {"kto_tag": False}], {}, "got only answers that 'kto_tag' marks as bad"),
+        (
+            [{"prompt": "Hi"} | ANSWERS, {"chosen": "I am sure it is.", "rejected": "I am sure it is not."}],
+            {"text_format": "raw"},
+            "line 2 of a.jsonl: the answers must come with a 'prompt', as they do in line 1",
+        ),
         ([{"messages": [ASK, BAD | {"train": False}]}], {}, "'train' must be 1, got False"),
         ([{"messages": [ASK, BAD | {"label": False}]}], {}, "'label' must be true"),
         ([CHAT, {"text": "Hi"}], {}, "got a chat in line 1 of a.jsonl and raw text in line 2"),

@@ -144,6 +144,56 @@ def test_yaml_words_keep_their_meaning() -> None:
     assert (arguments.output_dir, arguments.resume_from_checkpoint) == ("2027-01-01", None)
 
 
+def test_letter_case_and_quotes_do_not_change_a_value() -> None:
+    clean = {
+        "lr_scheduler_type": "cosine",
+        "optim": "adamw_torch",
+        "dtype": "bfloat16",
+        "save_strategy": "no",
+        "report_to": "none",
+        "attn_implementation": "sdpa",
+        "max_steps": 8,
+        "lora": 0,
+        "learning_rate": 1e-5,
+        "use_flash_attention_2": False,
+    }
+    nested = (
+        "\nlr_scheduler_kwargs: {{num_cycles: {0}2{0}}}\ngradient_checkpointing_kwargs: {{use_reentrant: {0}false{0}}}"
+    )
+    data = "datasets: [{{path: json, weight: {0}0.5{0}, seed: {0}3{0}}}]\n"
+    settings, arguments = parsed(data.format("") + yaml.safe_dump(clean) + nested.format(""))
+    typed = {key: str(value).upper() for key, value in clean.items()} | {"max_steps": 8.0}
+    other_settings, others = parsed(data.format('"') + yaml.safe_dump(typed) + nested.format('"'))
+    assert (other_settings, others.to_dict()) == (settings, arguments.to_dict())
+    assert parsed("run_name: '007'", "--lr_scheduler_type=COSINE")[1].run_name == "007"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "lr_scheduler_type:",
+        "gradient_checkpointing:",
+        "lora:",
+        "optim: true",
+        "max_length: true",
+        "metric_for_best_model: {name: loss}",
+        "accelerator_config: missing.json",
+        "streaming: true",
+        "model: other",
+        "gradient_accumulation_steps: 0",
+        "eos_token: <stop>",
+    ],
+)
+def test_a_refusal_names_the_job_file_and_the_key(text: str) -> None:
+    with pytest.raises(ConfigError, match=rf"^job\.yaml: .*{text.partition(':')[0]}"):
+        sft.load_inputs(*parsed(text), sft.load_data)
+
+
+def test_a_wrong_flag_is_not_blamed_on_the_job_file() -> None:
+    with pytest.raises(ConfigError, match=r"^--streaming must"):
+        parsed("streaming: false", "--streaming")
+
+
 def test_model_options_reach_from_pretrained() -> None:
     text = "attn_implementation: eager\nlora: 4\nload_in_4bit: true\ndtype: bfloat16"
     with mock.patch.object(job_model, "AutoModelForCausalLM") as auto:

@@ -187,7 +187,7 @@ def test_json_of_another_kind_is_rejected(tmp_path: Path) -> None:
         ("text,label\n", "has no rows"),
         ("\r\n", "has no rows"),
         ("text,label\na,b\nonly this\n", "line 3 must have 2 cells like the header, got 1"),
-        ("text,label\n\udcff,b\n", "is not Unicode text .line 2 has the byte 0xFF"),
+        ("text,label\n\udcff,b\n", "must be UTF-8 text, got the byte 0xFF in line 2"),
         (None, "cannot be read"),
     ],
 )

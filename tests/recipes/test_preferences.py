@@ -36,6 +36,10 @@ def test_earlier_turns_and_the_system_message_belong_to_the_prompt() -> None:
     ("row", "message"),
     [
         ({"chosen": "Hello", "rejected": "Go away"}, "must come with a 'prompt'"),
+        ({"chosen": "Hello", "rejected": "Hush"}, "must come with a 'prompt'"),
+        ({"promt": "Hi", "chosen": "A cat.", "rejected": "A cow."}, "must come with a 'prompt'"),
+        ({"prompt": None, "chosen": "Hello", "rejected": "Hush"}, "'prompt' must be a non-empty text"),
+        ({"Question": None, "chosen": "It is so.", "rejected": "It is not."}, "'question' must be a non-empty text"),
         ({"prompt": "Hi", "chosen": "Hello", "rejected": ""}, "with 'rejected', .* non-empty"),
         ({"prompt": "Hi", "chosen": "Hello", "rejected": "Hello"}, "must have different answers"),
         ({"chosen": [ASK, GOOD], "rejected": [ASK | {"content": "Bye"}, BAD]}, "must share a prompt"),
@@ -44,3 +48,12 @@ def test_earlier_turns_and_the_system_message_belong_to_the_prompt() -> None:
 def test_an_invalid_pair_is_rejected(row: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         to_preference(row)
+
+
+@pytest.mark.parametrize(
+    ("prompt", "row"),
+    [("The sky is", {}), ("2+2=", {}), ("天空是", {}), ("\n\nHuman: Hi\n\nAssistant:", {"prompt": None})],
+)
+def test_texts_may_begin_with_their_prompt(prompt: str, row: dict[str, Any]) -> None:
+    raw = to_preference(row | {"chosen": f"{prompt}4", "rejected": f"{prompt}5"}).raw
+    assert raw is not None and raw.columns == {"prompt": prompt, "chosen": "4", "rejected": "5"}

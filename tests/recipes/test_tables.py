@@ -29,9 +29,9 @@ READ = {
 
 
 @pytest.mark.parametrize("content", READ.values(), ids=READ)
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 def test_common_table_variants(content: str, encoding: str, tmp_path: Path) -> None:
-    (tmp_path / "table.CSV").write_bytes(content.encode(encoding))
+    (tmp_path / "table.CSV").write_bytes(f"\ufeff{content}".encode(encoding))
     assert read_columns(str(tmp_path / "table.CSV"), ("text", "label")) == CLEAN
 
 
@@ -76,8 +76,8 @@ REFUSED = {
         '{"text": "so \\ud83d", "label": "b"}',
         "line 1 has an unpaired Unicode surrogate in its",
     ),
-    "an old encoding": ("a.csv", "text,label\na,b\ncafé,b\n".encode("cp1250"), "line 3 has the byte 0xE9 after 'caf'"),
-    "no text at all": ("a.xls", b"\xd0\xcf\x11\xe0\0\0", "a.xls must be a text file, got a legacy Office file"),
+    "an old encoding": ("a.csv", "text,label\na,b\ncafé,b\n".encode("cp1250"), "the byte 0xE9 in line 3"),
+    "no text at all": ("a.xls", b"\xd0\xcf\x11\xe0\0\0", "a.xls must be UTF-8 text, .* such as .xls"),
 }
 
 
@@ -134,7 +134,8 @@ def test_workbook_that_is_damaged_is_rejected(tmp_path: Path) -> None:
 
 
 def test_file_past_limit_is_rejected_before_reading(tmp_path: Path) -> None:
-    with (tmp_path / "a.csv").open("wb") as file:
+    with (tmp_path / "a.json").open("wb") as file:
+        file.write(b"[" + b" " * 2000)
         file.truncate(files.LARGEST + 1)  # takes no room on the disk
-    with pytest.raises(ConfigError, match=r"a.csv must be at most 2 GB, got 2.0 GB. Split it into parts"):
-        read_columns(str(tmp_path / "a.csv"), ("text", "label"))
+    with pytest.raises(ConfigError, match=r"a.json must be at most 2 GB, got 2.0 GB. Split it into parts"):
+        read_columns(str(tmp_path / "a.json"), ("text", "label"))

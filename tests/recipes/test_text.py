@@ -125,17 +125,28 @@ def test_patterns_and_their_errors(file: Path, tmp_path: Path) -> None:
         text.read_text([str(tmp_path / "*.md")])
     (tmp_path / "latin").write_bytes("é".encode("latin-1"))
     with pytest.raises(
-        ConfigError, match=r"latin is not Unicode text \(line 1 has the byte 0xE9 .* as in .*latin:cp1252"
+        ConfigError, match=r"latin must be UTF-8 text, got the byte 0xE9 in line 1.* as in .*latin:cp1252"
     ):
         text.read_text([str(tmp_path / "latin")])
     assert text.read_text([str(tmp_path / "latin:cp1252")]) == "é"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-16-le", "utf-32-be"])
-def test_text_in_any_unicode_encoding(encoding: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("encoding", "suffix"),
+    [
+        ("utf-8-sig", ""),
+        ("utf-16", ""),
+        ("utf-32", ""),
+        ("utf-16-le", ":utf-16-le"),
+        ("utf-8-sig", ":cp1252"),
+        ("utf-16-be", ":utf-16-be"),
+        ("gb18030", ":gb18030"),
+    ],
+)
+def test_a_byte_order_mark_or_else_a_name_selects_the_encoding(encoding: str, suffix: str, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes("一切 začalo\r\nv zimě\r".encode(encoding))
     (tmp_path / "desktop.ini").write_bytes("[.ShellClassInfo]\r\n".encode("utf-16"))  # Windows' own
-    assert text.read_text([str(tmp_path / "*")]) == "一切 začalo\nv zimě\n"
+    assert text.read_text([f"{tmp_path}/*{suffix}"]) == "一切 začalo\nv zimě\n"
 
 
 def test_the_tokenizer_learns_from_long_words_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
