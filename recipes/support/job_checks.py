@@ -44,7 +44,8 @@ def check_training_options(settings: Settings, arguments: Any) -> None:
             raise ConfigError(f"--report_to must be installed ({', '.join([*installed, 'none'])}), got {name!r}.")
     if arguments.fsdp:
         keys = [key for key in arguments.fsdp_config if not key.startswith("xla")]
-        check_keys(keys, FSDP_KEYS, "an option of the Trainer in fsdp_config")
+        with settings.job_file.inside("fsdp_config"):
+            check_keys(keys, FSDP_KEYS, "an option of the Trainer in fsdp_config")
     if settings.chat_template and "{" not in settings.chat_template:
         raise ConfigError(f"--chat_template must be Jinja text, got {settings.chat_template!r:.60}.")
     if settings.chat_template and getattr(arguments, "chat_template_path", None):

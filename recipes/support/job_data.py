@@ -56,7 +56,8 @@ def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) ->
     share_reference_cache(arguments)  # With `--decent_opt off`, no mixin does this.
     with one_first(), settings.job_file.naming():
         if not is_off(arguments.decent_opt):
-            DecentConfig.load(arguments.decent_opt)
+            with settings.job_file.inside("decent_opt"):
+                DecentConfig.load(arguments.decent_opt)
         check_training_options(settings, arguments)
         check_model_options(settings, arguments)
         tokenizer = pretrained(AutoTokenizer, settings.model, **hub_options(settings, arguments))

@@ -115,6 +115,8 @@ class JobParser(TrlParser):
         problems += [_unknown_dataset_keys(name, job.get(name, [])) for name in ("datasets", "test_datasets")]
         if any(problems):
             raise ConfigError("; ".join(filter(None, problems)) + ".")
+        for entry in (*job.get("datasets", []), *job.get("test_datasets", [])):
+            DatasetEntry(**entry)  # Its errors get the file's name here.
         variables = job.pop("env", {})
         if not isinstance(variables, dict):
             raise ConfigError(f"env must map environment variables to values, got {variables!r}.")

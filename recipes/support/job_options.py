@@ -36,6 +36,16 @@ class JobFile:
                 raise ConfigError(f"{self.path}: {error}") from None
             raise
 
+    @contextmanager
+    def inside(self, key: str) -> Iterator[None]:
+        """Begin a `ConfigError` about the content of an option with its key, if the job file sets it."""
+        try:
+            yield
+        except ConfigError as error:
+            if key in self.options and not str(error).startswith(key):
+                raise ConfigError(f"{key}: {error}") from None
+            raise
+
     def explain(self, error: Exception) -> str:
         """Return a library's message after the file's name, and the key whose value it quotes."""
         for key, value in self.options.items():

@@ -111,7 +111,7 @@ def test_one_error_lists_all_unknown_keys_with_their_replacements():
         ("dataset_name: hub\ndata: a.jsonl", "only one of data and dataset_name"),
         ("dataset_name: hub\nwarmup_ratio: 10", "warmup_ratio must"),
         ("dataset_mixture: [hub]", "dataset_mixture must"),
-        ("dataset_mixture: {datasets: [{id: hub, weight: 2}]}", "weight must be a number from 0 to 1, got 2"),
+        ("dataset_mixture: {datasets: [{id: hub, weight: 2}]}", "^job.yaml: weight must be .* 0 to 1, got 2"),
         ("dataset_mixer: {hub: 1}\ndataset_splits: [dev]", "dataset_splits must"),
         ("dataset_name: hub\ntest_split_size: 40", "--test_split_size must"),
         ("dataset_name: hub\nchat_template: chatml", "--chat_template must"),

@@ -164,7 +164,8 @@ def test_letter_case_and_quotes_do_not_change_a_value() -> None:
     settings, arguments = parsed(data.format("") + yaml.safe_dump(clean) + nested.format(""))
     typed = {key: str(value).upper() for key, value in clean.items()} | {"max_steps": 8.0}
     other_settings, others = parsed(data.format('"') + yaml.safe_dump(typed) + nested.format('"'))
-    assert (other_settings, others.to_dict()) == (settings, arguments.to_dict())
+    assert other_settings == settings
+    assert others.to_dict() | {"logging_dir": ""} == arguments.to_dict() | {"logging_dir": ""}  # It may hold the time.
     assert parsed("run_name: '007'", "--lr_scheduler_type=COSINE")[1].run_name == "007"
 
 
@@ -180,6 +181,7 @@ def test_letter_case_and_quotes_do_not_change_a_value() -> None:
         "accelerator_config: missing.json",
         "streaming: true",
         "model: other",
+        "decent_opt: {bits: 99}",
         "gradient_accumulation_steps: 0",
         "eos_token: <stop>",
     ],
