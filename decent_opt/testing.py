@@ -28,6 +28,7 @@ import torch.distributed as dist
 
 from decent_opt._private_api import DTENSOR_CACHE
 from decent_opt.communication import LoopbackTransport, LoopbackWorld, set_thread_transport
+from decent_opt.communication.network_interface import LOOPBACK, VARIABLE, serve_store
 
 __all__ = ["RankFailed", "run_ranks", "seeded"]
 
@@ -200,7 +201,7 @@ class RankPool:
 
     def _grow(self, n: int) -> None:
         if self._store is None:
-            self._store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+            self._store = serve_store()
         for rank in range(len(self._processes), n):
             ours, theirs = self._context.Pipe()
             # Not a daemon, because daemons cannot start DataLoader workers.
@@ -257,8 +258,7 @@ def _serve(rank: int, pipe: Connection, port: int) -> None:
     threading.Thread(target=leave_with_parent, daemon=True).start()
     torch.set_num_threads(1)
     gc.freeze()  # the Trainer collects garbage in every run, and would otherwise scan all imported modules
-    if sys.platform == "linux":
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    os.environ[VARIABLE] = LOOPBACK  # The user's value is meant for jobs on several machines.
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
     current = 0
     while True:

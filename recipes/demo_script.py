@@ -4,6 +4,7 @@ It trains a small transformer in bf16 on the tokens in FOLDER/data.pt, and write
 """
 
 import json
+import os
 import statistics
 import sys
 import time
@@ -51,10 +52,10 @@ def written_bytes() -> int:
     return int(words[words.index("wchar:") + 1])
 
 
-def main(folder: Path) -> None:
+def main(folder: Path, init_method: str) -> None:
     """Train and evaluate on this rank."""
     sys.dont_write_bytecode = True  # Late imports would add to the written bytes.
-    dist.init_process_group("gloo")
+    dist.init_process_group("gloo", init_method, rank=int(os.environ["RANK"]), world_size=int(os.environ["WORLD_SIZE"]))
     assert dist.group.WORLD is not None
     mesh = DeviceMesh.from_group(dist.group.WORLD, "cpu")
     data = torch.load(folder / "data.pt", weights_only=True)
@@ -86,4 +87,4 @@ def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), sys.argv[2])

@@ -33,7 +33,14 @@ from torch.distributed import distributed_c10d as torch_groups
 from decent_opt._version import __version__
 from decent_opt.communication.hosts import host_name, ranks_by_name
 from decent_opt.communication.keepalive import keep_connections_alive
-from decent_opt.communication.network_interface import default_variable, note_peers, rendezvous_address, told_to_gloo
+from decent_opt.communication.network_interface import (
+    default_variable,
+    loopback_identity,
+    note_peers,
+    rendezvous_address,
+    share_loopback,
+    told_to_gloo,
+)
 from decent_opt.communication.stalls import note_hosts
 from decent_opt.communication.transport import Transport
 from decent_opt.errors import Disagreement, PeerLost
@@ -89,6 +96,7 @@ def new_group(
     store = torch_groups._get_default_store()
     address = rendezvous_address()
     own = {"address": address, "cpu_only": cpu_only, "host": host_name(), "version": __version__}
+    own["loopback"] = loopback_identity()
     keep_connections_alive(store)
     name, notes = _meet(store, members, place, patience(timeout), own)
     _check_versions(members, notes)
@@ -100,10 +108,11 @@ def new_group(
     arguments: dict[str, Any] = {"timeout": limit, "group_desc": GROUP_DESCRIPTION}
     if torch_groups.BackendConfig(backends).get_device_backend_map().get("cuda") in _NCCL_BACKENDS:
         arguments |= _nccl_arguments(process_group, limit, channels)
+    is_local = share_loopback(note.get("loopback", "") for note in notes)
     make: Any = torch_groups._new_process_group_helper
     # gloo would read its peers' addresses one by one, in three round trips each. With this variable it waits with the
     # store's timeout, which is enough because all members have arrived.
-    with _unbound(), told_to_gloo(), default_variable("GLOO_ENABLE_STORE_V2_API", "1"):
+    with _unbound(), told_to_gloo(is_local), default_variable("GLOO_ENABLE_STORE_V2_API", "1"):
         group, _ = make(len(members), place, members, backends, store, name, **arguments)
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
     keep_connections_alive(store)  # again, now that all members have announced their hosts

@@ -8,12 +8,15 @@ machines, our groups therefore use the first of:
 2. an interface that NCCL_SOCKET_IFNAME selects;
 3. gloo's default, unless that is a loopback address;
 4. the route to the rendezvous host or, on that host itself, to a peer.
+
+A group whose ranks are all on one machine uses the loopback interface, unless GLOO_SOCKET_IFNAME is set.
 """
 
 from __future__ import annotations
 
 import os
 import socket
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from ipaddress import IPv4Address, IPv4Network
@@ -28,15 +31,22 @@ from decent_opt.communication.transport import Transport
 
 VARIABLE = "GLOO_SOCKET_IFNAME"
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
+LOOPBACK = "lo0" if sys.platform == "darwin" else "lo"
 ROUTES = Path("/proc/net/route")  # Linux only; elsewhere gloo keeps its default
 
 _peers: set[str] = set()  # Addresses of other machines. They outlast the store, which survivors may have lost.
 
 
 @contextmanager
-def told_to_gloo() -> Iterator[None]:
-    """Make gloo groups created inside the context use an interface that reaches the other machines, if any."""
-    name = missing_interface(_other_machine()) if _many_machines() else None
+def told_to_gloo(is_local: bool = False) -> Iterator[None]:
+    """Make gloo groups created inside the context use an interface that reaches the other machines, if any.
+
+    Args:
+        is_local: Whether all ranks of the groups have the same `loopback_identity`.
+    """
+    name = LOOPBACK if is_local else None
+    if not is_local and _many_machines():
+        name = missing_interface(_other_machine())
     with nullcontext() if name is None else default_variable(VARIABLE, name):
         yield
 
@@ -53,10 +63,34 @@ def default_variable(name: str, value: str) -> Iterator[None]:
             del os.environ[name]
 
 
-def first_machine() -> str:
-    """Return the name or address of the rendezvous host."""
+def serve_store(address: str = "127.0.0.1") -> dist.TCPStore:
+    """Start a store on a free port of this address alone. By itself, `TCPStore` listens on all interfaces."""
+    server = socket.create_server((address, 0))
+    port = server.getsockname()[1]
+    return dist.TCPStore(address, port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach())
+
+
+def loopback_identity() -> str:
+    """Return a text that is equal only in processes that reach each other over loopback, or "" if that is unknown."""
+    try:
+        kernel = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
+        # Virtual machines that were restored from one snapshot have the same boot ID, but not the same address.
+        return f"{kernel} {os.readlink('/proc/self/ns/net')} {socket.gethostname()} {rendezvous_address()}"
+    except OSError:
+        return ""
+
+
+def share_loopback(identities: Iterable[str]) -> bool:
+    """Return whether the processes with these results of `loopback_identity` all reach each other over loopback."""
+    first, *others = set(identities)
+    return bool(first) and not others
+
+
+def first_machine(store: Any = None) -> str:
+    """Return the name or address of a store's host, by default of the rendezvous host."""
     # MASTER_ADDR is not set if the program passes `init_method="tcp://..."` or its own store.
-    store: Any = dist.distributed_c10d._get_default_store() if dist.is_initialized() else None
+    if store is None and dist.is_initialized():
+        store = dist.distributed_c10d._get_default_store()
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
     return str(getattr(store, "host", os.environ.get("MASTER_ADDR", "localhost")))
@@ -77,6 +111,8 @@ def note_peers(addresses: Iterable[str]) -> None:
 
 def reachable_address(transport: Transport) -> str:
     """Return the address at which the transport's other ranks can reach this one. Collective."""
+    if share_loopback(transport.gather(loopback_identity())):
+        return "127.0.0.1"
     own = address_towards(first_machine())
     away = [a for a in transport.gather(own) if not IPv4Address(a).is_loopback]
     # On the rendezvous host itself, its name may resolve to a loopback address.

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from decent_opt.communication.distributed import DistributedPending, DistributedTransport, session_in
 from decent_opt.communication.message_thread import MessageThread
-from decent_opt.communication.network_interface import reachable_address, told_to_gloo
+from decent_opt.communication.network_interface import first_machine, reachable_address, serve_store, told_to_gloo
 from decent_opt.communication.stalls import Watcher
 from decent_opt.communication.transport import Transport, ring_all_reduce_bytes
 from decent_opt.communication.watchdog import StatusBoard
@@ -53,7 +53,7 @@ class RollCall:
         self.generation = 0
         self.reach = min(_MAX_CONNECT_SECONDS, timeout / 4)  # connection timeout in seconds
         address = reachable_address(transport)
-        self.store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
+        self.store = serve_store(address)
         self._probed = socket.create_server((address, 0))
         threading.Thread(target=self._answer_probes, name="decent_opt roll call", daemon=True).start()
         gathered = transport.gather((address, self.store.port, self._probed.getsockname()[1]))
@@ -172,8 +172,9 @@ class SurvivorsTransport(DistributedTransport):
         self._group = None
         self.message_thread = MessageThread()
         self.session = session_in(store)
+        is_local = first_machine(store) == "127.0.0.1"  # All survivors have reached the leader's store there.
         make = partial(dist.ProcessGroupGloo, store, rank, size, timedelta(seconds=timeout))
-        with told_to_gloo():
+        with told_to_gloo(is_local):
             self._group = cast(dist.ProcessGroup, self._guarded(make, None, -1))
         self._board = StatusBoard(dist.PrefixStore("board", store), rank)
 

@@ -14,6 +14,7 @@ import torch
 from rich import box
 from rich.table import Table
 
+from decent_opt.communication.network_interface import LOOPBACK
 from decent_opt.config import VARIABLE
 from decent_opt.config.switches import Switch
 from decent_opt.native import build
@@ -106,11 +107,14 @@ def _write_data(corpus: Corpus, steps: int, folder: Path) -> None:
 
 def _launch(prefix: Sequence[str], folder: Path) -> tuple[dict[str, Any], str]:
     """Run the script under torchrun, and return its result and its output."""
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={HOSTS}"]
+    # torch's TCP stores listen on all interfaces, so torchrun and its ranks meet in files.
+    stores = Path(tempfile.mkdtemp(dir=folder))
+    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={HOSTS}"]
+    torchrun += ["--rdzv-backend=c10d", "--rdzv-conf=store_type=file", f"--rdzv-endpoint={stores / 'torchrun'}"]
     torchrun.append("--local-addr=127.0.0.1")  # The default is the machine's name, which a laptop may not resolve.
-    command = [*prefix, *torchrun, "-m", "decent_opt.recipes.demo_script", str(folder)]
+    command = [*prefix, *torchrun, "-m", "decent_opt.recipes.demo_script", str(folder), f"file://{stores}/ranks"]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
-    environment["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
+    environment |= {"GLOO_SOCKET_IFNAME": LOOPBACK, "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
     for name in (VARIABLE, *(switch.value for switch in Switch)):
         environment.pop(name, None)
     environment[Switch.METRICS.value] = str(folder / _METRICS)

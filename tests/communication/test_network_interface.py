@@ -78,6 +78,7 @@ def test_the_first_machine_is_reached_though_its_name_stands_for_the_loopback(mo
     monkeypatch.setenv("MASTER_ADDR", "node0")
     own = {"node0": "127.0.1.1", "10.1.0.5": "10.1.0.4"}
     monkeypatch.setattr(network_interface, "address_towards", own.__getitem__)
+    monkeypatch.setattr(network_interface, "loopback_identity", lambda: "")
     several, one = (SimpleNamespace(gather=lambda mine, a=a: [mine, a]) for a in ("10.1.0.5", "127.0.1.1"))
     assert network_interface.reachable_address(several) == "10.1.0.4"  # type: ignore[arg-type]
     assert network_interface.reachable_address(one) == "127.0.1.1"  # type: ignore[arg-type]

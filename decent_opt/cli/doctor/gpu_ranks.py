@@ -69,7 +69,7 @@ class LocalRanks:
 def _attempt_on_rank(rank: int, check: Check, store: str) -> Outcome:
     if dist.get_backend() != "nccl":  # The pool connects new ranks over gloo.
         os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # NCCL's log has host names, which the report must not.
-        os.environ["LOCAL_WORLD_SIZE"] = str(LOCAL_RANKS)
+        os.environ.update(LOCAL_WORLD_SIZE=str(LOCAL_RANKS), NCCL_SOCKET_IFNAME="lo")
         dist.destroy_process_group()
         join(f"file://{store}")
     passed, found = attempt(check, torch.device("cuda", torch.cuda.current_device()))
