@@ -127,7 +127,7 @@ class DistributedTransport:
             create = partial(new_group, process_group, timeout, self.in_world, cpu_only=cpu_only, channels=channels)
             self._group = self._guarded(create, None, -1)
         self.size = dist.get_world_size(self.group)
-        self._hosts = hosts_of.get(self.group)
+        self._hosts = hosts_of[self.group]
         store = dist.PrefixStore(f"decent_opt {self.group.group_name}", dist.distributed_c10d._get_default_store())
         self._board = StatusBoard(store, self.rank)
         self.session = session_in(store)
@@ -247,10 +247,6 @@ class DistributedTransport:
         return wait
 
     def gather(self, item: Item) -> list[Item]:
-        if self._hosts is None:  # A rank of version 0.5 or earlier must get far enough to be told of the mismatch.
-            items = [item] * self.size
-            self._collective(partial(dist.all_gather_object, items, item, group=self.group))
-            return items
         return self._collective(partial(gather_by_host, item, self.rank, self._hosts, self._exchange_bytes))
 
     def close(self) -> None:

@@ -5,13 +5,18 @@
     3. each of them passes the result on to the other ranks of its host
 
 torch's `all_gather_object` sends two messages around a ring, and gloo takes a round trip for each of their steps.
+It also runs whatever a peer has pickled, so the package never calls it: the functions below take its place.
 """
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from decent_opt.communication.objects import decode, encode
 
 _Item = TypeVar("_Item")
 # Sends a buffer to each peer in the first mapping, fills one from each peer in the second, and waits.
@@ -27,7 +32,7 @@ def gather_by_host(item: _Item, rank: int, hosts: Sequence[Sequence[int]], excha
     local_peers = [peer for peer in (first, *others) if peer != rank]
     remote_peers = [ranks[0] for ranks in hosts if rank not in ranks]
 
-    items = {rank: pickle.dumps(item)}
+    items = {rank: encode(item)}
     items |= _swap(items, local_peers, local_peers, exchange)
     if remote_peers and rank == first:
         remote = _swap(items, remote_peers, remote_peers, exchange)
@@ -35,17 +40,49 @@ def gather_by_host(item: _Item, rank: int, hosts: Sequence[Sequence[int]], excha
         items |= remote
     elif remote_peers:
         items |= _swap({}, [], [first], exchange)
-    return [pickle.loads(items[member]) for member in sorted(items)]
+    return [decode(items[member]) for member in sorted(items)]
+
+
+def gather_in_group(item: _Item, group: dist.ProcessGroup | None = None) -> list[_Item]:
+    """Return the item of every rank of a process group for which there is no transport. Collective."""
+    if not dist.is_initialized():
+        return [item]
+    data = torch.frombuffer(bytearray(encode(item)), dtype=torch.uint8).to(_device_of(group))
+    lengths = [data.new_zeros(1, dtype=torch.int64) for _ in range(dist.get_world_size(group))]
+    dist.all_gather(lengths, data.new_full((1,), len(data), dtype=torch.int64), group=group)
+    longest = int(torch.cat(lengths).max())
+    rows = [data.new_empty(longest) for _ in lengths]
+    dist.all_gather(rows, torch.nn.functional.pad(data, (0, longest - len(data))), group=group)
+    return [decode(row.cpu().numpy().tobytes()) for row in rows]
+
+
+def broadcast_in_world(item: _Item, source: int) -> _Item:
+    """Return the item of one rank of the default process group. Collective."""
+    data = torch.frombuffer(bytearray(encode(item)), dtype=torch.uint8).to(_device_of(None))
+    length = data.new_full((1,), len(data), dtype=torch.int64)
+    dist.broadcast(length, source)
+    if dist.get_rank() != source:
+        data = data.new_empty(int(length))
+    dist.broadcast(data, source)
+    received: _Item = decode(data.cpu().numpy().tobytes())
+    return received
+
+
+def _device_of(group: dist.ProcessGroup | None) -> str:
+    """Return the type of device on which a group carries objects: the CPU, unless it has no backend for it."""
+    world: Any = dist.group.WORLD
+    types: list[str] = [device.type for device in (world if group is None else group)._device_types]
+    return "cpu" if "cpu" in types or not types else types[0]
 
 
 def _swap(
     items: Mapping[int, bytes], targets: Sequence[int], sources: Sequence[int], exchange: Exchange
 ) -> dict[int, bytes]:
-    """Send the pickled items of some ranks to the targets, and return those that the sources send."""
+    """Send the encoded items of some ranks to the targets, and return those that the sources send."""
     if not (targets or sources):
         return {}
     distinct = {data: data for data in items.values()}  # Most votes are equal, and pickle writes one object only once.
-    body = pickle.dumps({rank: distinct[data] for rank, data in items.items()})
+    body = encode({rank: distinct[data] for rank, data in items.items()})
     message = bytearray((_LENGTH_BYTES + len(body)).to_bytes(_LENGTH_BYTES, "little") + body).ljust(_HEAD_BYTES, b"\0")
 
     heads = {peer: bytearray(_HEAD_BYTES) for peer in sources}
@@ -56,5 +93,5 @@ def _swap(
 
     received: dict[int, bytes] = {}
     for peer, head in heads.items():
-        received |= pickle.loads(head[_LENGTH_BYTES:] + tails.get(peer, b""))
+        received |= decode(head[_LENGTH_BYTES:] + tails.get(peer, b""))
     return received

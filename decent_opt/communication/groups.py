@@ -58,7 +58,7 @@ HOST_CHANNELS = 16
 _NCCL_BACKENDS = ("nccl", "nccl2", "nccl-lazy", "nccl-legacy")
 # Groups in which a call has failed.
 broken: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
-# The ranks of each host in a group, unless a member has a version that does not gather by host.
+# The ranks of each host in a group.
 hosts_of: weakref.WeakKeyDictionary[dist.ProcessGroup, list[list[int]]] = weakref.WeakKeyDictionary()
 # Groups whose owner was dropped. Weak references, so that the groups of a world that was destroyed are not kept.
 _dropped: list[weakref.ref[dist.ProcessGroup]] = []

@@ -28,6 +28,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.communication.gather import gather_in_group
 from decent_opt.communication.host_broadcast import HostBroadcast
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.transport import Item, Pending, Traffic, Transport, global_rank
@@ -187,12 +188,7 @@ def _detect_hosts(gather: Callable[[str], Sequence[Any]]) -> dict[str, list[int]
 
 
 def _named_hosts(world: int) -> list[list[int]]:
-    def gather(name: str) -> list[str]:
-        names = [""] * world
-        dist.all_gather_object(names, name)
-        return names
-
-    hosts = _detect_hosts(gather)
+    hosts = _detect_hosts(gather_in_group)
     if len({len(ranks) for ranks in hosts.values()}) > 1:
         counts = ", ".join(f"{len(ranks)} on {name}" for name, ranks in hosts.items())
         raise ConfigError(f"All hosts must have the same number of ranks, got {counts}")

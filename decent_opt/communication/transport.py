@@ -72,7 +72,7 @@ class Transport(Protocol):
         ...
 
     def gather(self, item: Item) -> list[Item]:
-        """Return the small picklable item of every rank, in rank order."""
+        """Return the small item of every rank, in rank order. `objects.py` says what it may contain."""
         ...
 
     def close(self) -> None:

@@ -74,7 +74,7 @@ def digest_of(topology: Topology) -> str:
 
 
 def ask_everyone(item: object, inter_node: Transport, intra_node: Transport | None) -> list[object]:
-    """Gather a small picklable item from every rank, in the same order on all ranks.
+    """Gather a small item from every rank, in the same order on all ranks.
 
     This is a collective call, first across hosts and then within each host. The ranks of a host run rounds together, so
     they must base decisions on the same answers, not only on those of their counterparts on other hosts.

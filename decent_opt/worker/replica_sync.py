@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
+from decent_opt.communication.objects import sendable
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.state.buffer_rules import asked_rule, persistent_buffers
@@ -165,7 +166,8 @@ def _broadcast_state_(optimizer: torch.optim.Optimizer, transport: Transport, so
     """Load one rank's optimizer state on all ranks. It is serialized, because the others may have no state yet."""
     state_dict = optimizer.state_dict()
     # Hyperparameters go separately, because `weights_only` rejects some of them, such as NumPy's floats.
-    groups = transport.gather(state_dict.pop("param_groups"))
+    own_groups = state_dict.pop("param_groups")
+    groups = transport.gather([sendable(group) for group in own_groups])
     rates = [[float(group.get("lr") or 0) for group in of_rank] for of_rank in groups]
     if rates[transport.rank] != rates[source]:
         logger.warning(
@@ -180,4 +182,5 @@ def _broadcast_state_(optimizer: torch.optim.Optimizer, transport: Transport, so
     transport.broadcast_(torch.frombuffer(data, dtype=torch.uint8).split(bucket_bytes), source)
     if transport.rank != source:
         received = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
-        optimizer.load_state_dict({**received, "param_groups": groups[source]})
+        merged = [own | sent for own, sent in zip(own_groups, groups[source], strict=True)]
+        optimizer.load_state_dict({**received, "param_groups": merged})

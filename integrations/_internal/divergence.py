@@ -10,6 +10,7 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import flatten
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.communication.gather import gather_in_group
 from decent_opt.errors import Disagreement
 from decent_opt.state.checksums import checksums
 from decent_opt.state.initial_sync import COMPARE_EVERY, differing
@@ -64,7 +65,5 @@ class DivergenceCheck:
             if any(other != digest for other, _ in answers):
                 names.update(differing(transport, shards))
         for group in self._groups:
-            everyone = [names] * group.size()
-            dist.all_gather_object(everyone, names, group=group)
-            names = names.union(*everyone)
+            names = names.union(*gather_in_group(names, group))
         return names

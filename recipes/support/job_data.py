@@ -10,11 +10,11 @@ from textwrap import shorten
 from typing import Any
 
 import numpy as np
-from accelerate.utils import gather_object
 from transformers import AutoTokenizer
 from trl import DatasetMixtureConfig, get_dataset
 from trl.chat_template_utils import get_training_chat_template
 
+from decent_opt.communication.gather import gather_in_group
 from decent_opt.config import DecentConfig
 from decent_opt.config.sources import is_off
 from decent_opt.errors import ConfigError
@@ -67,7 +67,7 @@ def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) ->
         train_set, test_set, digests = load(settings, arguments, tokenizer)
         check_data_options(arguments, tokenizer, train_set)
     # Ranks with different data would take different numbers of steps, and wait for each other forever.
-    if len(set(gather_object([digests]))) > 1:
+    if len(set(gather_in_group(digests))) > 1:
         raise ConfigError("--data and --test must contain the same chats on every host. Copy the same files to all.")
     setattr(arguments, ROWS_DIGEST, digests[0])
     return tokenizer, train_set, test_set

@@ -4,10 +4,10 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from accelerate.utils import gather_object
 from transformers import TrainerCallback
 from transformers.trainer_utils import SaveStrategy
 
+from decent_opt.communication.gather import gather_in_group
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.same_job import same_job
 from decent_opt.recipes.support.preemption import saving_on_notice
@@ -50,10 +50,10 @@ def choose_checkpoint(arguments: Any) -> None:
         ConfigError: On every rank, if the job must resume and no host has anything to resume from.
     """
     asked = arguments.resume_from_checkpoint
-    has_saved = bool(gather_object(list(_checkpoints(arguments))))
+    has_saved = any(gather_in_group(bool(_checkpoints(arguments))))
     chosen = {"auto": has_saved, "true": True, "false": None}.get(str(asked).lower(), asked) or None
     is_found = has_saved if chosen is True else chosen is None or any(Path(chosen).glob("*"))
-    if not any(gather_object([is_found])):
+    if not any(gather_in_group(is_found)):
         raise ConfigError(
             f"--resume_from_checkpoint must be a checkpoint, auto, false, or true if {arguments.output_dir} has a "
             f"checkpoint, got {asked}."
@@ -90,7 +90,8 @@ def _earlier_export(trainer: Any) -> list[str]:
 def _saved_steps(arguments: Any) -> list[int]:
     """Return the steps whose Trainer state is on any host. Collective."""
     found = _checkpoints(arguments)
-    return list(gather_object([step for step in found if (found[step] / "trainer_state.json").exists()]))
+    own = [step for step in found if (found[step] / "trainer_state.json").exists()]
+    return [step for steps in gather_in_group(own) for step in steps]
 
 
 def _checkpoints(arguments: Any) -> dict[int, Path]:

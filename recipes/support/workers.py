@@ -9,6 +9,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
+from decent_opt.communication.gather import gather_in_group
 from decent_opt.errors import ConfigError
 
 LET_GO = 0.3  # seconds; without this delay, one exit in four failed on two cores with ten busy processes
@@ -85,11 +86,10 @@ def one_first() -> Iterator[None]:
         yield
     except Exception as error:
         failure = error
-    reasons: list[str | None] = [None] * dist.get_world_size()
     try:
         if first:
             dist.barrier()
-        dist.all_gather_object(reasons, str(failure) if failure else None)
+        reasons = gather_in_group(str(failure) if failure else None)
     finally:  # After a kernel has crashed, the collectives fail too, and must not hide the cause.
         if failure is not None:
             raise failure

@@ -26,6 +26,7 @@ from torch import Tensor
 from decent_opt._patching import once, patch
 from decent_opt.collectives.allreduce.quantized import BUCKET_BYTES
 from decent_opt.communication import Transport, connect, time_limit
+from decent_opt.communication.gather import gather_in_group
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations._internal.deepspeed.equal_start import local_part
 from decent_opt.state.checksums import checksums
@@ -107,8 +108,7 @@ class _Snapshot:
     def share_changes(self) -> None:
         """Find the parameters that this shard group has edited since, and update the replicas. Collective."""
         changed = [old != new for old, new in zip(self._before, self._checksums(), strict=True)]
-        of_shards = [changed] * self._group.size()
-        dist.all_gather_object(of_shards, changed, group=self._group)
+        of_shards = gather_in_group(changed, self._group)
         try:
             _replicas[self._group].copy_edits_(self._parameters, [any(flags) for flags in zip(*of_shards, strict=True)])
         except PeerLost as error:

@@ -12,6 +12,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 from decent_opt._private_api import FSDP_ISLANDS
+from decent_opt.communication.gather import broadcast_in_world
 from decent_opt.errors import ConfigError
 from decent_opt.state.replica import OWN_PREFIX
 
@@ -84,11 +85,12 @@ class WholeModel:
         for index, parameter in enumerate(self._optimized_parameters()):
             own = self.optimizer.state[self._whole[parameter]] if self._whole else {}
             entries = {key: value for key, value in own.items() if not str(key).startswith(OWN_PREFIX)}
-            received = [{key: _broadcast_value(value, parameter) for key, value in entries.items()}]
-            dist.broadcast_object_list(received, 0)
+            received = broadcast_in_world(
+                {key: _broadcast_value(value, parameter) for key, value in entries.items()}, 0
+            )
             state[index] = {
                 key: _shard(entries.get(key), parameter, value) if isinstance(value, torch.dtype) else value
-                for key, value in received[0].items()
+                for key, value in received.items()
             }
         state = {index: entries for index, entries in state.items() if entries}
         self._steps.load_state_dict({**self._steps.state_dict(), "state": state})

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from decent_opt._patching import once, patch, patch_everywhere
 from decent_opt._private_api import HOROVOD
 from decent_opt.collectives.replacements import Replacements
+from decent_opt.communication.objects import sendable
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError
@@ -115,12 +116,18 @@ class LocalStepsOptimizer(Decentralized):
 
     def broadcast_state(self, root_rank: int) -> None:
         """Take the root's hyperparameters, and also its state unless each rank has its own of that step. Collective."""
-        if self.rounds.transport.size < hvd.size():
+        transport = self.rounds.transport
+        if transport.size < hvd.size():
             raise ConfigError("process_set must have all ranks for hvd.broadcast_optimizer_state, got only some.")
-        if len(set(hvd.allgather_object((self.decent_step, bool(self.state))))) > 1:
-            self.load_state_dict(hvd.broadcast_object(self.state_dict(), root_rank))
-        own = [without_ours(group) | {"params": None} for group in self.param_groups]
-        for group, options in zip(self.param_groups, hvd.broadcast_object(own, root_rank), strict=True):
+        if len(set(transport.gather((self.decent_step, bool(self.state))))) > 1:
+            state = self.state_dict()
+            groups = state.pop("param_groups")
+            sent = (state, [sendable(group) for group in groups]) if transport.rank == root_rank else ({}, [])
+            state, of_root = transport.gather(sent)[root_rank]
+            merged = [own | root for own, root in zip(groups, of_root, strict=True)]
+            self.load_state_dict(state | {"param_groups": merged})
+        own = [sendable(without_ours(group) | {"params": None}) for group in self.param_groups]
+        for group, options in zip(self.param_groups, transport.gather(own)[root_rank], strict=True):
             group.update(options, params=group["params"])
 
 

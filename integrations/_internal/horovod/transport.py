@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import itertools
 import logging
-import pickle
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -25,6 +24,7 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import bytes_of
 from decent_opt.communication import Traffic, ring_all_reduce_bytes
+from decent_opt.communication.objects import decode, encode
 from decent_opt.communication.transport import Item
 from decent_opt.errors import ConfigError, PeerLost
 
@@ -132,10 +132,10 @@ class HorovodTransport:
             tensor.detach().copy_(value.view(tensor.shape))
 
     def gather(self, item: Item) -> list[Item]:
-        data = torch.frombuffer(bytearray(pickle.dumps(item)), dtype=torch.uint8)
+        data = torch.frombuffer(bytearray(encode(item)), dtype=torch.uint8)
         sizes = self.wait(self.start(partial(hvd.allgather_async, torch.tensor([data.numel()])), "gather.sizes"))
         rows = self.wait(self.start(partial(hvd.allgather_async, data), "gather.data"))
-        return [pickle.loads(row.numpy().tobytes()) for row in rows.split(sizes.tolist())]
+        return [decode(row.numpy().tobytes()) for row in rows.split(sizes.tolist())]
 
     def close(self) -> None:
         """Do nothing. The transport holds no resources, and the program is responsible for shutting down Horovod."""

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from accelerate import PartialState
-from accelerate.utils import broadcast_object_list, gather_object
 
 from decent_opt._patching import after_import, patch, replaced
+from decent_opt.communication.gather import broadcast_in_world, gather_in_group
 from decent_opt.state.checksums import checksums
 
 
@@ -60,16 +60,16 @@ def _with_copies(original: Callable[..., Any]) -> Callable[..., Any]:
 def _digest_of_shards(model: Any) -> str:
     """Identify a ZeRO-3 model. TRL hashes its empty placeholders, so it would reuse another's results. Collective."""
     shards = {name: param.ds_tensor for name, param in model.named_parameters() if hasattr(param, "ds_tensor")}
-    return sha256(str(gather_object([checksums(shards)])).encode()).hexdigest()[:16] if shards else ""
+    return sha256(str(gather_in_group(checksums(shards))).encode()).hexdigest()[:16] if shards else ""
 
 
 def _copy_to_all_ranks(file: Path) -> None:
     """Give every rank the file if any has it. Its name may differ between ranks. Collective."""
     rank = PartialState().process_index
-    has_file = gather_object([file.exists()])
+    has_file = gather_in_group(file.exists())
     if any(has_file) and not all(has_file):
         source = has_file.index(True)
-        (content,) = broadcast_object_list([file.read_bytes() if rank == source else None], source)
+        content = broadcast_in_world(file.read_bytes() if rank == source else b"", source)
         if not has_file[rank]:
             unfinished = file.with_suffix(f".rank{rank}")  # A later run must never find half a file.
             unfinished.write_bytes(content)

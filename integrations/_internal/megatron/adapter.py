@@ -33,6 +33,7 @@ from decent_opt.collectives.attachment import (
 )
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.collectives.sharded.group import shard_group
+from decent_opt.communication.gather import gather_in_group
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Unsupported
@@ -298,8 +299,7 @@ def _check_tensor_parallel_peers(model: Any, config: DecentConfig) -> None:
         return
     group = shard_group(model.dp_cp_group, config)
     own = None if group is None else group.hosts
-    everyone = [own] * model.tp_group.size()
-    dist.all_gather_object(everyone, own, group=model.tp_group)
+    everyone = gather_in_group(own, model.tp_group)
     if any(other != own for other in everyone):
         raise Unsupported(
             "The data-parallel ranks of all tensor-parallel peers must be spread alike over the hosts, got "

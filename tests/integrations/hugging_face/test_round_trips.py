@@ -51,7 +51,7 @@ def count_save(rank, root, kind, hosts, options):
                 stack.enter_context(counting(DistributedTransport, "__init__", lambda *_, **__: {"groups": 1}))
                 stack.enter_context(counting(DistributedTransport, "gather", lambda *_: {"gathers": 1}))
                 stack.enter_context(counting(DistributedTransport, "_exchange_bytes", crossing))
-                stack.enter_context(counting(dist, "all_gather_object", ring))
+                stack.enter_context(counting(dist, "all_gather", ring))
                 super()._maybe_log_save_evaluate(*args, **kwargs)
 
     sys.modules["decent_opt.communication.connect"]._controls.clear()  # An earlier test may have had other hosts.
