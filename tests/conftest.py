@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import secrets
 import sys
 from collections import Counter
 from collections.abc import Generator, Iterator
@@ -114,6 +115,8 @@ def pytest_configure(config: pytest.Config) -> None:
         providers._get_local_constants = lambda: providers._local_constants
     # Models that are not there are asked for in tests; the hub would be tried six times, which takes 47 s.
     os.environ["HF_HUB_OFFLINE"] = "1"
+    # Otherwise islands would generate a secret in the developer's home folder.
+    os.environ.setdefault("DECENT_OPT_SECRET", secrets.token_hex(32))
     # Two cores are shared by up to eight ranks; and sums keep one order, whatever the machine.
     torch.set_num_threads(1)
     # gloo's receiving thread spins while a sender holds the connection's lock. With more ranks than cores, this policy

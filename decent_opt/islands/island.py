@@ -278,7 +278,8 @@ class Island:
             self._changed.notify_all()
 
     def _own_side(self) -> Message:
-        return {"names": self.view.names, "steps": self._members.steps, "address": self.me.address}
+        side = {"names": self.view.names, "steps": self._members.steps, "address": self.me.address}
+        return side | {"is_joining": self.to_join is not None}
 
     def _join_side(self, address: str) -> None:
         """Tell all members of this partition to join another one, each between two of its steps."""

@@ -80,7 +80,10 @@ def handshake(connection: socket.socket, secret: bytes, calls: bool) -> tuple[by
         right = hmac.compare_digest(_receive(connection, _MAC), proof(b"caller"))
         connection.sendall(b"y" + proof(b"listener") if right else b"n" + bytes(_MAC))
     if not right:
-        raise Refused("the peer has a different secret. DECENT_OPT_SECRET must be the same on all machines.")
+        raise Refused(
+            "the peer has a different secret. DECENT_OPT_SECRET must be the same on all machines. An island without "
+            "it uses the text in ~/.config/decent_opt/secret on its machine."
+        )
     to_listener, to_caller = proof(b"to listener"), proof(b"to caller")
     return (to_listener, to_caller) if calls else (to_caller, to_listener)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import threading
 import time
@@ -12,22 +11,17 @@ from ipaddress import ip_address
 
 from decent_opt.errors import ConfigError
 from decent_opt.islands.link import Link, Refused, handshake
+from decent_opt.islands.secret import read_secret
 
-SECRET = "DECENT_OPT_SECRET"  # an environment variable, because other users can see command-line arguments
 PATIENCE = 5.0  # seconds for the handshake
 _STRANGERS = 16  # maximum number of concurrent unauthenticated connections
-
-
-def secret() -> bytes:
-    """Return the run's secret, which is empty if none is set."""
-    return os.environ.get(SECRET, "").encode()
 
 
 def read_address(text: str) -> tuple[str, int]:
     """Parse an address into its host and port.
 
     Raises:
-        ConfigError: If the address is invalid, or is not a loopback address while no secret is set.
+        ConfigError: If the address is invalid.
     """
     host, _, port = text.rpartition(":") if isinstance(text, str) else ("", "", "")
     host = host.strip("[]")
@@ -35,11 +29,6 @@ def read_address(text: str) -> tuple[str, int]:
         raise ConfigError(f'meet must be the "host:port" of any island of the run, got {text!r}')
     if host in ("0.0.0.0", "::"):
         raise ConfigError(f"meet must be an address at which the other machines can reach this one, got {text!r}")
-    if not secret() and not _is_loopback(host):
-        raise ConfigError(
-            f"meet must be a loopback address unless a secret is set, got {text!r}. Set {SECRET} to the same long "
-            "random string on all machines."
-        )
     return host, int(port)
 
 
@@ -80,6 +69,7 @@ class _Reset(ConfigError):
 
 def _connect(address: str, patience: float) -> Link | None:
     host, port = read_address(address)
+    secret = read_secret()
     try:
         connection = socket.create_connection((host, port), timeout=patience)
     except ConnectionRefusedError:
@@ -89,7 +79,7 @@ def _connect(address: str, patience: float) -> Link | None:
         raise kind(f"{address} cannot be reached: {error}") from None
     connection.settimeout(patience)
     try:
-        return Link(connection, handshake(connection, secret(), calls=True))
+        return Link(connection, handshake(connection, secret, calls=True))
     except (Refused, OSError) as error:
         connection.close()
         why = str(error) if isinstance(error, Refused) else "the peer did not complete the island handshake"
@@ -115,6 +105,7 @@ class Listener:
     """
 
     def __init__(self, host: str, port: int, enter: Callable[[Link], object]) -> None:
+        self._secret = read_secret()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._socket, self._enter = socket.create_server((host, port), family=family, backlog=64), enter
         self._closed = False
@@ -146,7 +137,7 @@ class Listener:
     def _welcome(self, connection: socket.socket) -> None:
         try:
             connection.settimeout(PATIENCE)
-            link = Link(connection, handshake(connection, secret(), calls=False))
+            link = Link(connection, handshake(connection, self._secret, calls=False))
         except (Refused, OSError):
             connection.close()
             return

@@ -1,7 +1,8 @@
 """Merge a run after a network partition. Both sides have kept training, and the islands of one rejoin the other.
 
-If both sides have members of the same run, the smaller side joins. Between sides of equal size, the one that is far
-behind joins, as after a pause, and otherwise the one without the oldest member.
+If both sides have members of the same run, the side that is ahead stays, and the other joins it. A side is ahead if it
+is many steps further, and its islands together have taken more steps since the split: one fast island does not undo
+the work of ten. If neither is ahead, the smaller side joins, or else the one without the oldest member.
 
 If the sides do not know each other, the one with fewer steps joins. This happens when the machine that started the run
 is restarted and starts a new run.
@@ -33,7 +34,7 @@ class PartitionMerger:
     """Contacts lost members until one answers, and decides which side of the partition joins the other.
 
     Args:
-        own: Returns a description of this side, with the keys "names", "steps" and "address".
+        own: Returns a description of this side, with the keys "names", "steps", "address" and "is_joining".
         join: Called with the address of the other side if this side must join it.
     """
 
@@ -41,6 +42,7 @@ class PartitionMerger:
         self._own, self._join = own, join
         self._known: list[str] = []  # all past and present members, oldest first
         self._missed: dict[str, float] = {}  # address -> when it was lost
+        self._parted: dict[str, int] = {}  # name of a lost member -> the step at which it was lost
         self._next = 0.0
 
     def members_changed(self, view: View, missed: Collection[Member]) -> None:
@@ -48,6 +50,7 @@ class PartitionMerger:
         self._known += [name for name in view.names if name not in self._known]
         now = time.monotonic()
         self._missed.update({member.address: now for member in missed})
+        self._parted |= {member.name: int(self._own()["steps"]) for member in missed}
         for member in view.members:
             self._missed.pop(member.address, None)
 
@@ -64,7 +67,7 @@ class PartitionMerger:
 
     def take_over(self, before: PartitionMerger) -> None:
         """Keep what this island knew before it rejoined, in case the other side disappears too."""
-        self._known, now = before._known, time.monotonic()
+        self._known, self._parted, now = before._known, before._parted, time.monotonic()
         self._missed = dict.fromkeys(before._missed, now)
 
     def seek(self) -> None:
@@ -84,7 +87,7 @@ class PartitionMerger:
     def meet(self, theirs: Message) -> Message:
         """Reply to another side's message, and join that side if this one must."""
         mine = self._own_message()
-        self._join_if_smaller(mine, theirs)
+        self._join_if_behind(mine, theirs)
         return mine
 
     def _call(self, address: str) -> None:
@@ -94,12 +97,12 @@ class PartitionMerger:
                     link.send(CONTROL, 0, encode_message(mine := self._own_message()))
                     answer = decode_message(link.receive().body)
                 if answer["kind"] == "side":
-                    self._join_if_smaller(mine, answer)
+                    self._join_if_behind(mine, answer)
 
     def _own_message(self) -> Message:
-        return {"kind": "side", "known": self._known, **self._own()}
+        return {"kind": "side", "known": self._known, "parted": dict(self._parted), **self._own()}
 
-    def _join_if_smaller(self, mine: Message, theirs: Message) -> None:
+    def _join_if_behind(self, mine: Message, theirs: Message) -> None:
         if joins(mine, theirs):
             address = str(theirs["address"])
             self._missed[address] = time.monotonic()  # until it is in a view with this island
@@ -111,12 +114,24 @@ def joins(mine: Message, theirs: Message) -> bool:
     ours, others = set(mine["names"]), set(theirs["names"])
     if ours & others:
         return False  # the membership is changing
+    if theirs.get("is_joining"):
+        return False  # it was behind a moment ago, and may have caught up since
     if not (others & set(mine["known"]) or ours & set(theirs["known"])):
         return (int(theirs["steps"]), str(theirs["address"])) > (int(mine["steps"]), str(mine["address"]))
+    if _is_ahead(mine, theirs) or _is_ahead(theirs, mine):
+        return _is_ahead(theirs, mine)
     if len(ours) != len(others):
         return len(ours) < len(others)
-    if abs(behind := int(theirs["steps"]) - int(mine["steps"])) > FAR_BEHIND:
-        return behind > 0
     both = ours | others
     history = max(mine["known"], theirs["known"], key=lambda known: (len(both & set(known)), known))
     return next(name for name in history if name in both) in others
+
+
+def _is_ahead(side: Message, other: Message) -> bool:
+    """Return whether a side is many steps further than the other, and has trained more since they split."""
+    steps, other_steps = int(side["steps"]), int(other["steps"])
+    partings = [side.get("parted", {}).get(name) for name in other["names"]]
+    partings += [other.get("parted", {}).get(name) for name in side["names"]]
+    split = min([steps, other_steps, *(int(step) for step in partings if step is not None)])
+    has_trained_more = (steps - split) * len(side["names"]) > (other_steps - split) * len(other["names"])
+    return steps - other_steps > FAR_BEHIND and has_trained_more

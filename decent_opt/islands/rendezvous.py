@@ -21,6 +21,7 @@ from decent_opt.islands.connections import MembersChanging
 from decent_opt.islands.island import Island
 from decent_opt.islands.listener import check_own, open_link, own_address, read_address
 from decent_opt.islands.ranks import CopiedModel, IslandRanks
+from decent_opt.islands.secret import read_secret
 from decent_opt.islands.sharded import GatheredModel, ShardedIslandRanks, ShardedOptimizer
 from decent_opt.islands.state import CHUNK, HasState
 from decent_opt.islands.training import IslandTraining
@@ -188,8 +189,9 @@ def _claims(rounds: Worker) -> dict[str, str]:
 
 
 def check(address: str, config: DecentConfig, several: bool) -> None:
-    """Raise `ConfigError` for an invalid address or an unsupported option. `several` means a multi-rank island."""
+    """Raise `ConfigError` for an invalid address, secret or option. `several` means a multi-rank island."""
     read_address(address)
+    read_secret()
     if not config.has_rounds:
         raise ConfigError(
             f'algorithm must be "onebit", "pd" or "cpd" with meet, got "{config.algorithm}", which needs a fixed set '

@@ -76,7 +76,7 @@ def main(folder: Path, host: int, meet: str) -> None:
         jumps += optimizer.decent_step != before + 1
         seen = {"step": optimizer.decent_step, "islands": shard(optimizer)[1] // 2}
         say(folder / f"{worker}.json", {**seen, "jumps": jumps, "longest": sorted(seconds)[-5:]})
-        time.sleep(0.04)
+        time.sleep(0.04 if seen["islands"] > 1 else 0.2)  # An island that is cut off must not get ahead.
     optimizer.consensus_()
     say(folder / f"{worker}-loss.json", loss_of(model))
     optimizer.close()

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from benchmarks.cluster import Cluster, wait_for, why_not
-from decent_opt.islands.listener import SECRET
+from decent_opt.islands.secret import SECRET
 from decent_opt.testing import run_ranks
 from tests.islands import cluster_worker
 
@@ -39,7 +39,7 @@ class Machines:
             str(host),
             f"{self.cluster.address(meet)}:{PORT}",
         ]
-        more = {"PYTHONPATH": str(ROOT), SECRET: "of this test", "WORLD_SIZE": "2"}
+        more = {"PYTHONPATH": str(ROOT), SECRET: "0123456789abcdefghijklmnopqrstuv", "WORLD_SIZE": "2"}
         more |= {"MASTER_ADDR": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
         self.running[host] = [self.cluster.start(host, command, **more, RANK=str(rank)) for rank in range(2)]
 

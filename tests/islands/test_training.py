@@ -21,7 +21,18 @@ from decent_opt.islands.link import Link
 from decent_opt.islands.listener import read_address
 from decent_opt.islands.serialization import Message
 from tests.helpers.combinations import quick
-from tests.islands.training import ONEBIT, PD, Worker, cut, end, free_address, island_of, members, wait_until
+from tests.islands.training import (
+    BETWEEN_STEPS,
+    ONEBIT,
+    PD,
+    Worker,
+    cut,
+    end,
+    free_address,
+    island_of,
+    members,
+    wait_until,
+)
 
 CONFIGURATIONS = {
     "default": {},
@@ -125,7 +136,8 @@ def reachable(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     return event
 
 
-def test_both_partitions_train_and_smaller_rejoins(reachable: threading.Event) -> None:
+@pytest.mark.parametrize("behind", [[0], [1, 2]], ids=["the smaller", "the larger"])
+def test_both_partitions_train_and_the_one_behind_rejoins(reachable: threading.Event, behind: list[int]) -> None:
     address = free_address()
     workers = [Worker(address, 0, PD)]
     wait_until(lambda: workers[0].steps > 5, workers)
@@ -133,11 +145,19 @@ def test_both_partitions_train_and_smaller_rejoins(reachable: threading.Event) -
     wait_until(lambda: all(members(worker) == 3 for worker in workers), workers)
     cut(workers[0])
     wait_until(lambda: [members(worker) for worker in workers] == [1, 2, 2], workers)
-    steps = [worker.steps for worker in workers]
-    wait_until(lambda: all(worker.steps > before + 20 for worker, before in zip(workers, steps, strict=True)), workers)
+    with BETWEEN_STEPS:
+        pause = max(workers[index].optimizer.decent_step for index in behind) + 20
+        for index in behind:
+            workers[index].pauses_at = pause
+    goals = [pause if index in behind else 2 * pause + 20 for index in range(3)]
+    wait_until(lambda: all(w.optimizer.decent_step >= goal for w, goal in zip(workers, goals, strict=True)), workers)
     reachable.set()
+    wait_until(lambda: all(island_of(workers[index]).to_join for index in behind), workers)
+    for worker in workers:
+        worker.pauses_at = float("inf")
     wait_until(lambda: all(members(worker) == 3 for worker in workers), workers)
-    assert shard(workers[0].optimizer) == (2, 3)  # it began the run, and is the youngest now
+    assert shard(workers[0].optimizer) == (2 if 0 in behind else 0, 3)  # An island that rejoins is the youngest.
+    assert all(worker.optimizer.decent_step >= max(goals) for worker in workers)
     end(workers)
     assert len({worker.scheduler.last_epoch for worker in workers}) == 1
 

@@ -16,7 +16,8 @@ from torch import nn
 from decent_opt import ConfigError
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import hand_over, link, rendezvous
-from decent_opt.islands.listener import SECRET, open_link
+from decent_opt.islands.listener import open_link
+from decent_opt.islands.secret import SECRET
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.state import SmallState
 from tests.islands.training import PD, Worker, free_address, wait_until
@@ -99,7 +100,6 @@ def test_no_listener(monkeypatch: pytest.MonkeyPatch) -> None:
         ("127.0.0.1:port", 'meet must be the "host:port"'),
         ("127.0.0.1:70000", 'meet must be the "host:port"'),
         ("0.0.0.0:29700", "meet must be an address at which the other machines can reach"),
-        ("10.0.0.5:29700", f"meet must be a loopback address unless a secret is set.*{SECRET}"),
     ],
 )
 def test_addresses(address: str, pattern: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,8 +107,13 @@ def test_addresses(address: str, pattern: str, monkeypatch: pytest.MonkeyPatch) 
     refuse(address, pattern)
 
 
+@pytest.mark.parametrize("secret", ["x", "a-long-random-text-of-this-run", "a" * 64, "password" * 4, "0123456789" * 9])
+def test_a_weak_secret_is_rejected(secret: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(SECRET, secret)
+    refuse(free_address(), f"{SECRET} must have at least 32 random characters")
+
+
 def test_hostname_resolves_to_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(SECRET, "of this test")
     monkeypatch.setattr(socket, "gethostbyname", lambda _: "127.0.1.1")
     monkeypatch.setattr(rendezvous, "open_link", lambda _: None)  # nobody is there
     refuse("this-machine:29700", "meet must be .*, got this-machine, which resolves to the loopback address 127.0.1.1")

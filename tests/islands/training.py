@@ -40,6 +40,8 @@ def free_address() -> str:
 class Worker(threading.Thread):
     """Trains until it is told to stop; takes the same steps as the others."""
 
+    pauses_at = float("inf")  # the step after which it waits until this is raised
+
     def __init__(self, address: str, seed: int, options: dict[str, Any]) -> None:
         super().__init__(daemon=True)
         self.address, self.seed, self.options = address, seed, options
@@ -83,6 +85,8 @@ class Worker(threading.Thread):
             with BETWEEN_STEPS:
                 pass
             time.sleep(0.002)
+            while optimizer.decent_step >= self.pauses_at:
+                time.sleep(0.01)
         if self.evaluates:
             with optimizer.averaged():
                 pass
