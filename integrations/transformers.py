@@ -23,6 +23,7 @@ from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt._private_api import TRANSFORMERS
+from decent_opt.checkpoint.disk_full import DiskFullError
 from decent_opt.checkpoint.manifest import MANIFEST
 from decent_opt.config import Source
 from decent_opt.config.layers import Layer, Layers, Priority, spell_source
@@ -33,7 +34,6 @@ from decent_opt.integrations._internal.hugging_face.recovery import recovery_for
 from decent_opt.integrations._internal.hugging_face.reference_cache import share_reference_cache
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
 from decent_opt.integrations._internal.hugging_face.same_job import same_job
-from decent_opt.integrations._internal.hugging_face.saving import raising_if_not_saved
 from decent_opt.integrations._internal.hugging_face.sharding import (
     engines_by_host,
     options_before_agreement,
@@ -41,6 +41,7 @@ from decent_opt.integrations._internal.hugging_face.sharding import (
 )
 from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
+from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.job_times import timed_save
 
 __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrainingArguments"]
@@ -190,7 +191,7 @@ class DecentTrainerMixin(_Base):
             super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        with self.decent.saving_optimizer(output_dir), raising_if_not_saved(self.deepspeed):
+        with self.decent.saving_optimizer(output_dir):
             super()._save_optimizer_and_scheduler(output_dir)
 
     def _save_rng_state(self, output_dir: str) -> None:
@@ -206,9 +207,18 @@ class DecentTrainerMixin(_Base):
             with self.decent.saving_checkpoint(folder):
                 plain()
 
-        if self.decent.recovery is None or not self.decent.recovery.save(folder, save):
-            (folder / MANIFEST).unlink(missing_ok=True)  # It would describe the checkpoint that is overwritten.
-            save()
+        best = self.state.best_model_checkpoint
+        try:
+            if self.decent.recovery is None or not self.decent.recovery.save(folder, save):
+                (folder / MANIFEST).unlink(missing_ok=True)  # It would describe the checkpoint that is overwritten.
+                save()
+        except DiskFullError as error:  # Only here is it certain that no script deletes earlier checkpoints next.
+            self.state.best_model_checkpoint = best
+            if self.args.process_index == 0:
+                say(
+                    f"{folder} was not saved because a disk is full: {error.strerror}. Training continues, and "
+                    "earlier checkpoints are kept."
+                )
 
     def _load_from_checkpoint(self, resume_from_checkpoint: str, *args: Any, **kwargs: Any) -> None:
         load = partial(super()._load_from_checkpoint, resume_from_checkpoint, *args, **kwargs)

@@ -142,7 +142,7 @@ def collect_together(
         exact: Whether to save each worker's own state. If False, the workers' average is saved without any
             worker-specific entries.
     """
-    with _saving_ranks(given.optimizer, process_group, cpu_only=exact) as transport:
+    with saving_ranks(given.optimizer, process_group, cpu_only=exact) as transport:
         with agreement(transport):
             path, rank, ranks = given.part(folder, process_group)
         sees = who_sees(path.parent, rank, transport)
@@ -249,7 +249,7 @@ def _averaged_parameters(optimizer: torch.optim.Optimizer | None) -> AbstractCon
 
 
 @contextmanager
-def _saving_ranks(
+def saving_ranks(
     optimizer: torch.optim.Optimizer | None, process_group: dist.ProcessGroup | None, cpu_only: bool
 ) -> Iterator[Transport]:
     """Yield a transport to all ranks that save, or to the surviving ranks after a peer loss."""

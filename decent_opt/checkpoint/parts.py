@@ -14,6 +14,7 @@ With `exact=False`, the workers save their average collectively, and each writes
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -25,8 +26,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.checkpoint.api import CheckpointException
 
-from decent_opt.checkpoint.collect import HasState, SaveRequest, collect, collect_together
-from decent_opt.checkpoint.disk_full import is_full, say_not_saved
+from decent_opt.checkpoint.collect import HasState, SaveRequest, collect, collect_together, saving_ranks
+from decent_opt.checkpoint.disk_full import DiskFullError, is_full, write_together
 from decent_opt.checkpoint.files import write
 from decent_opt.checkpoint.mixture import own_is_wanted
 
@@ -45,8 +46,6 @@ def save(
 ) -> None:
     """Save this rank's part of a checkpoint. Every rank must call this, in any order and at any time.
 
-    If the disk is full, this logs a warning and returns, so that training continues. Earlier checkpoints are kept.
-
     With `hosts=`, the ranks of a host must call this together. They hold one replica, so if you write your own files
     instead, they must all load the same one, except for their parts of the optimizer state with `shard_state`.
 
@@ -64,8 +63,13 @@ def save(
 
     Raises:
         ConfigError: If this rank's part already exists, or if `extra` cannot be loaded without running code.
+        OSError: If the part cannot be written. With `exact=False`, all ranks raise an error.
     """
-    _write(*_collect(folder, SaveRequest(model, optimizer, hook, extra), process_group, exact))
+    part, entries = _collect(folder, SaveRequest(model, optimizer, hook, extra), process_group, exact)
+    if exact:
+        _write(part, entries)
+    else:
+        _write_together(part, entries, optimizer, process_group)
 
 
 def async_save(
@@ -83,7 +87,7 @@ def async_save(
     Training can continue, because the copy is complete when this function returns.
 
     Returns:
-        A future whose result is False if the disk is full. Call its `result()` before the next save.
+        A future. Call its `result()` before the next save: it returns True, or raises the error of a failed write.
     """
     part, entries = _collect(folder, SaveRequest(model, optimizer, hook, extra), process_group, exact)
     copies = {name: tensor.detach().to("cpu", copy=True) for name, tensor in entries.items()}
@@ -96,9 +100,10 @@ def save_together(
     optimizer: torch.optim.Optimizer | None,
     extra: Any,
     exact: bool,
-) -> bool:
-    """Save collectively, writing tensors that are identical across ranks once. Return False if the disk is full."""
-    return _write(*collect_together(folder, SaveRequest(model, optimizer, None, extra), None, exact))
+) -> None:
+    """Save collectively, writing tensors that are identical across ranks once. A failure raises on all ranks."""
+    part, entries = collect_together(folder, SaveRequest(model, optimizer, None, extra), None, exact)
+    _write_together(part, entries, optimizer, None)
 
 
 def _collect(
@@ -110,14 +115,29 @@ def _collect(
         return collect_together(folder, given, process_group, exact=False)
 
 
+def _write_together(
+    part: Path,
+    entries: dict[str, Tensor],
+    optimizer: torch.optim.Optimizer | None,
+    process_group: dist.ProcessGroup | None,
+) -> None:
+    with saving_ranks(optimizer, process_group, cpu_only=True) as transport:
+        try:
+            write_together(transport, part, lambda: _write(part, entries))
+        except DiskFullError:
+            shutil.rmtree(part, ignore_errors=True)  # It needs the tensors that the failed rank was to write.
+            raise
+
+
 def _write(part: Path, entries: dict[str, Tensor]) -> bool:
-    """Write a part. If the disk is full, log a warning and return False."""
+    """Write a part. If the disk is full, remove what was written."""
     try:
         write(part, entries)
-    except (Exception, CheckpointException) as error:  # the latter does not derive from Exception
-        if not is_full(error, part):
-            raise
-        shutil.rmtree(part, ignore_errors=True)
-        say_not_saved(part)
-        return False
+    except (Exception, CheckpointException) as error:  # The latter does not derive from Exception.
+        if is_full(error, part):
+            shutil.rmtree(part, ignore_errors=True)
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(part)) from error
+        if isinstance(error, CheckpointException):
+            raise OSError(f"{part} was not saved: {next(iter(error.failures.values()))[0]}") from error
+        raise
     return True

@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 
 from decent_opt.buckets.collectives import average_
-from decent_opt.communication import Transport, gather_results
+from decent_opt.checkpoint.disk_full import write_together
+from decent_opt.communication import Transport
 from decent_opt.state.checksums import checksums
 
 _BATCH = 64 * 2**20  # bytes that are averaged at once
@@ -173,7 +174,11 @@ def who_sees(folder: Path, rank: int, transport: Transport) -> tuple[int, ...]:
         (folder / name).touch()
         return rank, name
 
-    markers = gather_results(transport, mark)
+    try:
+        markers = write_together(transport, folder, mark)
+    except Exception:
+        stop_marking(folder, rank)
+        raise
     return tuple(other for other, marker in markers if (folder / marker).exists())
 
 

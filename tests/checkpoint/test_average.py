@@ -82,7 +82,7 @@ def met(rank: int, folder: str, resumes: bool) -> tuple[Tensor, Tensor]:
     else:
         train(model, optimizer, rank, 5)
         optimizer.consensus_()
-        assert save_together(folder, model, optimizer, None, exact=True)
+        save_together(folder, model, optimizer, None, exact=True)
     start = flat(model)
     train(model, optimizer, rank, 5, 10)
     return start, flat(model)

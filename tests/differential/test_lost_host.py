@@ -214,7 +214,7 @@ def test_a_full_disk_loses_no_checkpoint(tmp_path, monkeypatch, engine):
         job = tmp_path / f"{engine}-{share}"
         with small_disk(job / "disk1", int(share * size)):
             run = jobs.run("train", [job.name])
-            assert "disk is full" in run.output
+            assert "a disk is full" in run.output
             assert [folder.name for folder in job.glob("disk*/[!.]*")] == ["checkpoint-2"] * 2
             jobs.assert_exact(run, job.name, step=0)
     with small_disk(tmp_path / engine / "new", 16384):  # A new host has no room for the checkpoint.

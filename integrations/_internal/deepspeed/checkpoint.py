@@ -14,7 +14,6 @@ import glob
 import json
 import os
 import secrets
-import shutil
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from typing import Any
 import torch
 
 from decent_opt._upgrades import add_missing_options
-from decent_opt.checkpoint.disk_full import say_not_saved
+from decent_opt.checkpoint.disk_full import write_together
 from decent_opt.checkpoint.disks import fetch_matching
 from decent_opt.communication import control
 from decent_opt.config import DecentConfig
@@ -30,7 +29,7 @@ from decent_opt.config.method import SavedMethod, options_to_save
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.global_settings import warn_if_batch_changed
-from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
+from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, removed_if_full, written_by
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.state.param_groups import STEP
@@ -63,8 +62,8 @@ class Checkpoints:
 
         Waits for a round in flight and saves its pending correction. `client_state` is per rank.
 
-        Returns:
-            True on success. If a disk is full, emits a warning, keeps the earlier checkpoints and returns False.
+        Raises:
+            OSError: On every rank, if any disk is full. Earlier checkpoints are kept.
         """
         engine = self.decent.engine
         rounds = self.decent.rounds
@@ -79,20 +78,18 @@ class Checkpoints:
         part = {**self._layout(), "run": self._run, "exact": exact, "carrier": carrier}
         part["padding"] = [padding.clone() for padding in self.decent.masters.padding()]
         averaging = nullcontext() if exact else average_of_all(self.decent)
-        with averaging, written_by(engine, writes, folder) as disk_full_errors:
+        with removed_if_full(folder, tag), averaging, written_by(engine, writes, folder):
             path = _part_path(folder, tag, engine.global_rank if exact else self._shard)
-            path.parent.mkdir(parents=True, exist_ok=True)
+            engine.checkpoint_engine.makedirs(str(path.parent), exist_ok=True)
             engine.checkpoint_engine.save(part, str(path))
             self._save(str(folder), tag, client_state or {}, False, **kwargs)
-        if any(all_gather_object(bool(disk_full_errors))):
-            shutil.rmtree(folder / tag, ignore_errors=True)
-            if engine.global_rank == 0:
-                say_not_saved(folder / tag)
-            return False
-        with raise_on_all_ranks():  # no rank may return before `latest` is written
-            if save_latest and self._shard == 0:  # update `latest` only once the checkpoint is complete
+
+        def mark_complete() -> None:
+            if save_latest and self._shard == 0:
                 Path(save_dir, tag).mkdir(exist_ok=True)  # the Trainer resumes only if each host has this folder
                 write_latest(save_dir, tag, rounds.transport.rank)
+
+        write_together(control(), folder, mark_complete)  # no rank may return before `latest` is written
         return True
 
     def load_checkpoint(

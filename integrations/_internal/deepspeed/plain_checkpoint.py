@@ -8,7 +8,6 @@ Options other than the default ones, and the state of m/n blocks, are stored bes
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from decent_opt._upgrades import FLAT_BLOCKS_FILE, split_flat_blocks
-from decent_opt.checkpoint.disk_full import is_full, say_not_saved
+from decent_opt.checkpoint.disk_full import write_together
 from decent_opt.checkpoint.disks import begin_shards, fetch_matching
 from decent_opt.communication import control
 from decent_opt.config.method import resolve_method
@@ -34,7 +33,7 @@ from decent_opt.integrations._internal.deepspeed.checkpoint import (
     tag_of,
     write_latest,
 )
-from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, written_by
+from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, removed_if_full, written_by
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.state.initial_sync import differing
@@ -61,8 +60,8 @@ class PlainCheckpoints:
     ) -> bool:
         """Save a checkpoint, with the same arguments as DeepSpeed's `save_checkpoint`.
 
-        Returns:
-            True on success. If a disk is full, emits a warning, keeps the earlier checkpoints and returns False.
+        Raises:
+            OSError: On every rank, if any disk is full. Earlier checkpoints are kept.
         """
         engine = self.decent.engine
         rank = engine.global_rank
@@ -161,7 +160,7 @@ def save_on_all_or_none(
     *,
     writes: bool = True,
 ) -> bool:
-    """Write DeepSpeed's files, then ours, then `latest` on each disk. Return False if any disk is full. Collective.
+    """Write DeepSpeed's files, then ours, then `latest` on each disk. A failure raises on all ranks. Collective.
 
     Args:
         save: DeepSpeed's `save_checkpoint`, whose arguments start with `save_dir`.
@@ -176,36 +175,28 @@ def save_on_all_or_none(
     deferred = save_latest and engine.checkpoint_engine.is_decoupled()
     has_files = engine.zero_optimization() or engine.save_non_zero_checkpoint  # Saving experts clears this flag.
     begin_shards(folder / tag, ["*mp_rank_*_states.pt"], sharing, control())
-    with written_by(engine, writes, folder) as disk_full_errors:
-        save(os.fspath(save_dir), tag, client_state or {}, deferred, exclude_frozen_parameters)
-    with raise_on_all_ranks():
-        has_room = not disk_full_errors and _save_method(engine, folder / tag, writes_options=is_first)
-    saved = all(all_gather_object(has_room))
-    with raise_on_all_ranks():  # no rank may return before `latest` is written
-        if is_first and not saved:
-            if folder / tag != folder:  # with an empty tag, the folder may hold the script's other files
-                shutil.rmtree(folder / tag, ignore_errors=True)
-            say_not_saved(folder / tag)
-        elif is_first and has_files:
+    with removed_if_full(folder, tag):
+        with written_by(engine, writes, folder):
+            save(os.fspath(save_dir), tag, client_state or {}, deferred, exclude_frozen_parameters)
+        write_together(control(), folder, lambda: _save_method(engine, folder / tag, writes_options=is_first))
+
+    def mark_complete() -> None:
+        if is_first and has_files:
             for stale in parts_in(folder, tag):  # of another method's checkpoint, which was just overwritten
                 stale.unlink()
             if save_latest and not deferred:
                 write_latest(folder, tag, rank)
-    return saved
 
-
-def _save_method(engine: Any, folder: Path, writes_options: bool) -> bool:
-    """Write our own files into a checkpoint, and return False if the disk is full."""
-    try:
-        (folder / FLAT_BLOCKS_FILE.format(rank=engine.global_rank)).unlink(missing_ok=True)  # of an overwritten one
-        save_blocks(engine.decent.allreduce.state, folder)
-        if writes_options:
-            save_options(folder, engine.decent.config)
-    except (OSError, RuntimeError) as error:
-        if not is_full(error, folder):
-            raise
-        return False
+    write_together(control(), folder, mark_complete)  # no rank may return before `latest` is written
     return True
+
+
+def _save_method(engine: Any, folder: Path, writes_options: bool) -> None:
+    """Write our own files into a checkpoint."""
+    (folder / FLAT_BLOCKS_FILE.format(rank=engine.global_rank)).unlink(missing_ok=True)  # of an overwritten one
+    save_blocks(engine.decent.allreduce.state, folder)
+    if writes_options:
+        save_options(folder, engine.decent.config)
 
 
 def _check_single_replica(folder: Path, tag: str) -> None:

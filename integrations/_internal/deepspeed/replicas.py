@@ -6,6 +6,7 @@ loads several saved ones in turn and sums their tensors.
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -17,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._patching import replaced
-from decent_opt.checkpoint.disk_full import is_full
+from decent_opt.checkpoint.disk_full import DiskFullError, write_together
 from decent_opt.checkpoint.disks import ranks_on_disk
 from decent_opt.communication import control
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
@@ -80,31 +81,43 @@ def ranks_sharing(folder: Path) -> tuple[int, ...]:
 
 
 @contextmanager
-def written_by(engine: Any, writes: bool, folder: Path) -> Iterator[list[Exception]]:
-    """Wrap DeepSpeed's checkpoint writer so that it writes only if `writes` is true.
+def written_by(engine: Any, writes: bool, folder: Path) -> Iterator[None]:
+    """Make DeepSpeed's checkpoint writer write only if `writes` is true, and fail on all ranks or on none. Collective.
 
-    The rest of DeepSpeed's save runs in either case.
-
-    Yields:
-        A list that collects disk-full errors. Saving continues after one, because the other ranks wait for this rank.
+    The rest of DeepSpeed's save runs in either case, also after a failed write, because the other ranks wait for it.
     """
     writer = engine.checkpoint_engine
-    disk_full_errors: list[Exception] = []
+    failures: list[Exception] = []
 
-    def guarded(write: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def guarded(write: Callable[..., Any], is_wanted: bool, *args: Any, **kwargs: Any) -> Any:
         try:
-            return write(*args, **kwargs) if writes and not disk_full_errors else None
+            return write(*args, **kwargs) if is_wanted and not failures else None
         except Exception as error:
-            if not is_full(error, folder):
-                raise
-            disk_full_errors.append(error)
+            failures.append(error)
+
+    def raise_failure() -> None:
+        if failures:
+            raise failures[0]
 
     with (
-        replaced(writer, save=partial(guarded, writer.save)),
-        replaced(engine, _copy_recovery_script=partial(guarded, engine._copy_recovery_script)),
+        replaced(writer, save=partial(guarded, writer.save, writes), makedirs=partial(guarded, writer.makedirs, True)),
+        replaced(engine, _copy_recovery_script=partial(guarded, engine._copy_recovery_script, writes)),
         replaced(engine, _get_shared_params=partial(_tied_parameters, engine._get_shared_params)),
     ):
-        yield disk_full_errors
+        yield
+    write_together(control(), folder, raise_failure)
+
+
+@contextmanager
+def removed_if_full(folder: Path, tag: str) -> Iterator[None]:
+    """Remove a partial checkpoint if the block raises `DiskFullError`. Collective."""
+    try:
+        yield
+    except DiskFullError:
+        if folder / tag != folder:  # With an empty tag, the folder may hold the script's other files.
+            shutil.rmtree(folder / tag, ignore_errors=True)
+        control().gather("has removed")  # The script may make room and save again.
+        raise
 
 
 def _tied_parameters(find: Callable[[], dict[str, str]]) -> dict[str, str]:

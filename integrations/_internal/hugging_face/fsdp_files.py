@@ -7,7 +7,6 @@ replica, and is otherwise spread over the folders (`fsdp_reader.py`). The files 
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -35,7 +34,7 @@ from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP_EXPORT, FSDP_FILES
-from decent_opt.checkpoint.disk_full import is_full
+from decent_opt.checkpoint.disk_full import is_full, raise_if_full
 from decent_opt.checkpoint.disks import begin_shards
 from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.collectives.attachment import attachment_of
@@ -193,8 +192,7 @@ def _failing_together(folder: Path) -> Iterator[None]:
         if not (isinstance(error, dcp.CheckpointException) or is_full(error, folder)):
             raise
         failure = error
-    if any(all_gather_object(failure is not None and is_full(failure, folder))):
-        raise OSError(errno.ENOSPC, "No space left on a host's disk", str(folder)) from failure
+    raise_if_full(all_gather_object(failure is not None and is_full(failure, folder)), folder)
     if failure is not None:
         raise failure
 

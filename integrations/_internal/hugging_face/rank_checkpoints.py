@@ -7,7 +7,6 @@ small remaining state.
 
 from __future__ import annotations
 
-import errno
 import os
 import shutil
 from collections.abc import Iterator
@@ -117,7 +116,7 @@ class RankParts:
             in_files: If True, the framework's files hold the model and optimizer, and the part holds only the rest.
 
         Raises:
-            OSError: If the disk is full. It is raised only after the collectives, so no other rank is left waiting.
+            DiskFullError: On every rank, if any disk is full.
         """
         # Wait for a round in flight before reading the counters, so that they include it.
         self.optimizer.rounds.flush_state()
@@ -128,8 +127,7 @@ class RankParts:
         }
         model = None if in_files else self.model
         optimizer = None if in_files else self.optimizer
-        if not save_together(Path(folder, self.name), model, optimizer, extra, exact):
-            raise OSError(errno.ENOSPC, "Not enough disk space for this worker's part of the checkpoint")
+        save_together(Path(folder, self.name), model, optimizer, extra, exact)
 
     def load(self, folder: str | os.PathLike[str]) -> None:
         """Load this rank's part. This is a collective call.

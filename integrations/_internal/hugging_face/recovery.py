@@ -253,8 +253,6 @@ class Recovery:
 
     def save(self, folder: Path, save_as_usual: Callable[[], None]) -> bool:
         """Save a checkpoint, or return False if all ranks share one disk, which leaves nothing to add."""
-        state = self._trainer.state
-        best = state.best_model_checkpoint
         transport = control(self._trainer.args.ddp_timeout)
         sharing = ranks_on_disk(folder.parent, transport)
         if len(sharing) == transport.size and not self._needs_copy:
@@ -264,8 +262,6 @@ class Recovery:
         saving = Saving()
         with saving.checkpoint(folder, _remove):
             self._save_on_each_disk(folder, save_as_usual, sharing, transport, saving)
-        if self._complete != folder:
-            state.best_model_checkpoint = best
         return True
 
     def _save_on_each_disk(
@@ -282,8 +278,6 @@ class Recovery:
         # 1.
         with saving.step(), _writing_on_each_disk(trainer, writes) as rotations:
             save()
-        if not any(transport.gather(folder.exists())):  # A disk was full, and that has been reported.
-            return
         with saving.step():
             fetch_matching(folder, [RANDOM_STATES], transport)
 

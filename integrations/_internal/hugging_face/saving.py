@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
-from decent_opt._patching import replaced
-from decent_opt.checkpoint.disk_full import is_full, say_not_saved
+from decent_opt.checkpoint.disk_full import DiskFullError, is_full, raise_if_full
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.communication import control
 from decent_opt.communication.connect import disconnecting_on_error
@@ -21,10 +20,6 @@ from decent_opt.optim import Decentralized
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
-
-
-class DiskFullError(Exception):
-    """Raised on every rank when the disk of any rank is full."""
 
 
 class Saving:
@@ -39,21 +34,16 @@ class Saving:
 
     @contextmanager
     def checkpoint(self, folder: Path, discard: Callable[[Path], object]) -> Iterator[None]:
-        """Guard a whole checkpoint. If a disk is full, discard the partial checkpoint and continue training."""
+        """Guard a whole checkpoint. If a disk is full, discard the partial checkpoint and raise on every rank."""
         self.folder = folder
-        full = False
         try:
             with self.step():
                 yield
         except DiskFullError:
-            full = True
+            discard(self.folder)
+            raise
         finally:
-            folder = self.folder
             self.folder = None
-        if full:
-            discard(folder)
-            if control().rank == 0:
-                say_not_saved(folder)
 
     @contextmanager
     def step(self) -> Iterator[None]:
@@ -74,12 +64,11 @@ class Saving:
                 with disconnecting_on_error():
                     raise
             full = True
-        if any(control().gather(full)):
-            raise DiskFullError
+        raise_if_full(control().gather(full), self.folder)
 
 
 def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable[[Path], object]) -> Callable[..., Any]:
-    """Return a version of `accelerator.save_state` that lets training continue if a disk is full."""
+    """Return a version of `accelerator.save_state` that raises on all ranks if any disk is full."""
     save = accelerator.save_state
 
     @wraps(save)
@@ -91,23 +80,6 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
             return save(*args, **kwargs)
 
     return save_state
-
-
-def raising_if_not_saved(engine: Any) -> AbstractContextManager[None]:
-    """Return a context in which a DeepSpeed engine of ours raises `DiskFullError` on all ranks if a disk is full.
-
-    Otherwise its `save_checkpoint` returns False, which the Trainer would ignore before deleting earlier checkpoints.
-    """
-    if not hasattr(engine, "decent"):
-        return nullcontext()
-    save = engine.save_checkpoint
-
-    @wraps(save)  # The Trainer inspects the signature.
-    def save_checkpoint(*args: Any, **kwargs: Any) -> None:
-        if save(*args, **kwargs) is False:
-            raise DiskFullError
-
-    return replaced(engine, save_checkpoint=save_checkpoint)
 
 
 def follow_rotation(earlier: list[Path]) -> None:

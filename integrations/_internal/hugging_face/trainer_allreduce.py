@@ -106,7 +106,6 @@ class AllReduceHooks(TrainerHooks):
         """Add the run file. If all hosts write, save on all of them or on none, and rotate checkpoints on each."""
         trainer: Any = self.trainer
         args = trainer.args
-        best = trainer.state.best_model_checkpoint
         earlier = self.make_folder(folder)
         if args.should_save:
             shutil.rmtree(folder / PARTS, ignore_errors=True)  # Left by an overwritten checkpoint of another method.
@@ -124,8 +123,6 @@ class AllReduceHooks(TrainerHooks):
             yield
         if (self.is_sharded or has_blocks) and args.save_total_limit:
             follow_rotation(earlier)
-        if trainer.state.best_model_checkpoint == str(folder) and not folder.exists():
-            trainer.state.best_model_checkpoint = best
 
     @contextmanager
     def saving_optimizer(self, folder: str) -> Iterator[None]:

@@ -7,7 +7,7 @@ The mixin calls these hooks without knowing the method. Their defaults leave the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -224,7 +224,8 @@ class TrainerHooks:
         """
         earlier = list(folder.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"))
         if self.is_sharded:
-            folder.mkdir(parents=True, exist_ok=True)
+            with suppress(OSError):  # The save then fails too, at a point where all ranks notice it.
+                folder.mkdir(parents=True, exist_ok=True)
         return earlier
 
 

@@ -271,15 +271,11 @@ class LocalStepsHooks(TrainerHooks):
     @contextmanager
     def saving_checkpoint(self, folder: Path) -> Iterator[None]:
         """Save on all ranks or on none, and rotate the checkpoints on every machine."""
-        state = self.trainer.state
-        best = state.best_model_checkpoint
         earlier = self.make_folder(folder)
         with self.saving.checkpoint(folder, self.discard):
             yield
         if (self.saves_parts or self.is_sharded) and self.trainer.args.save_total_limit:
             follow_rotation(earlier)
-        if state.best_model_checkpoint == str(folder) and not folder.exists():
-            state.best_model_checkpoint = best
 
     @contextmanager
     def saving_optimizer(self, folder: str) -> Iterator[None]:

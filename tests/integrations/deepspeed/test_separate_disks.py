@@ -100,14 +100,19 @@ def fill_disks(rank, root):
     engine = engine_of(2, {"bits": 2})
     engine.save_checkpoint(disk, "kept")
     before = files_in(disk)
-    for failing, write in [(3, "torch.save"), (0, "deepspeed.runtime.engine.copyfile"), (2, "pathlib.Path.write_text")]:
+    writes = [(3, "torch.save"), (0, "deepspeed.runtime.engine.copyfile"), (2, "pathlib.Path.write_text")]
+    for failing, write in [*writes, (1, "pathlib.Path.touch"), (3, "os.makedirs")]:
         dist.barrier()
         full = mock.patch(write, side_effect=OSError(errno.ENOSPC, "full")) if rank == failing else nullcontext()
-        with full, mock.patch("decent_opt.checkpoint.disk_full.logger") as logger:
-            assert engine.save_checkpoint(disk, "lost") is False
-        assert logger.warning.called == (rank in (0, 2))
+        with full, pytest.raises(OSError, match=rf"No space left on device \(rank {failing}\)"):
+            engine.save_checkpoint(disk, "lost")
+        dist.barrier()
         assert files_in(disk) == before
-        assert (disk / "latest").read_text("utf-8") == "kept"
+    dist.barrier()
+    broken = mock.patch("torch.save", side_effect=OSError(errno.EIO, "broken disk")) if rank == 3 else nullcontext()
+    with broken, pytest.raises((OSError, ConfigError), match="broken disk"):
+        engine.save_checkpoint(disk, "lost")
+    assert (disk / "latest").read_text("utf-8") == "kept"
 
 
 def test_a_full_disk_keeps_the_earlier_checkpoint_on_all_hosts(deepspeed_ranks, tmp_path):

@@ -36,7 +36,7 @@ def wrap_checkpoints(engine: Any, replacements: Replacements) -> None:
     """Wrap `save_checkpoint` and `load_checkpoint` of an engine whose `decent` will be a `ShardedEngine`.
 
     Both keep their signatures and are collective, except for `load_module_only` below stage 3. If a disk is full,
-    `save_checkpoint` warns and returns False on all ranks.
+    `save_checkpoint` raises `OSError` on all ranks.
     """
     ZERO_CHECKPOINTS.check()
     load_host_checkpoints(engine)
