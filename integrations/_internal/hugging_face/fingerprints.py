@@ -1,4 +1,4 @@
-"""Fingerprints of weights and data that do not depend on paths, devices or the number of ranks.
+"""Fingerprints of weights and settings that do not depend on paths, devices or the number of ranks.
 
 Checkpoints store them, so their values must never change. Weights get a linear sketch instead of a hash, because the
 sketches of shards add up to the model's, and because weights that a script computes, such as the embeddings of added
@@ -27,7 +27,6 @@ _COLUMNS = 4096
 _CHUNK_ELEMENTS = 2**22
 _LARGEST = 256.0  # Masks and packed quantized weights would otherwise hide all other values.
 _TOLERANCE = 1e-4  # relative; rounding to bf16 changes weights by more than ten times as much
-_MAX_ROWS = 2**20  # Larger datasets are sampled evenly.
 
 
 def sketch_weights(weights: Mapping[str, Any], device: torch.device, reads_whole: bool) -> Tensor:
@@ -57,28 +56,6 @@ def is_same_sketch(first: Sequence[float], second: Sequence[float]) -> bool:
     return math.dist(first, second) <= _TOLERANCE * math.hypot(*first)
 
 
-def data_digest(dataset: Any, uses_tokens: bool) -> str:
-    """Return a digest of a dataset's rows, or only of its length if reading a row would run the script's code.
-
-    Args:
-        uses_tokens: Whether a tokenized dataset is described by its tokens, and not by its text.
-    """
-    length = len(dataset) if hasattr(dataset, "__len__") else 0
-    rows = range(0, length, length // _MAX_ROWS + 1)
-    if isinstance(dataset, list | tuple) and uses_tokens:
-        return digest(dataset[:: rows.step], skips_paths=True)
-    if not hasattr(dataset, "select"):
-        return digest(length)
-    types = {field.name: str(field.type) for field in dataset.features.arrow_schema}
-    columns = [name for name in types if "binary" not in types[name]]  # Images and audio would be decoded.
-    if any(name.endswith("_ids") for name in columns):
-        columns = [name for name in columns if ("string" in types[name]) != uses_tokens]
-    if not columns:  # The number of packed rows depends on the tokens.
-        return digest(length if uses_tokens else None)
-    batches = dataset.with_format("numpy", columns).select(rows, keep_in_memory=True).iter(1024)
-    return digest(batches, skips_paths=True)
-
-
 def digest(value: object, skips_paths: bool = False) -> str:
     """Hash the integers and strings in nested containers, without floats, whose last bits vary by host.
 
@@ -86,26 +63,37 @@ def digest(value: object, skips_paths: bool = False) -> str:
         skips_paths: Whether to leave out the absolute paths of files, such as a dataset's images, which may move.
     """
     hasher = hashlib.sha256()
-    for leaf in _leaves(value, skips_paths):
-        hasher.update(len(leaf).to_bytes(8, "little") + leaf)
+    for data in _leaves(value, skips_paths):
+        hasher.update(data)
     return f"checksum {hasher.hexdigest()[:12]}"
 
 
+def is_file_path(text: str) -> bool:
+    """Return whether a text is the absolute path of a file."""
+    return os.path.isabs(text) and os.path.isfile(text)
+
+
 def _leaves(value: Any, skips_paths: bool) -> Iterator[bytes]:
+    """Yield the size and then the bytes of each leaf, those of a large array in chunks."""
     if isinstance(value, Tensor):
         value = None if value.is_floating_point() else value.numpy(force=True)
     if isinstance(value, int | np.integer) or (isinstance(value, list) and set(map(type, value)) == {int}):
         value = np.array(value)
     if isinstance(value, np.ndarray) and (value.ndim == 0 or value.dtype.kind in "biuf"):
-        yield value.astype("<i8").tobytes() if value.dtype.kind in "biu" else b""
+        size = value.size if value.dtype.kind in "biu" else 0
+        yield (8 * size).to_bytes(8, "little")
+        flat = value.reshape(-1) if value.flags.c_contiguous else value.flat
+        for start in range(0, size, _CHUNK_ELEMENTS):
+            yield flat[start : start + _CHUNK_ELEMENTS].astype("<i8").tobytes()
     elif isinstance(value, Mapping):
         yield from _leaves([(key, value[key]) for key in sorted(value, key=str)], skips_paths)
     elif isinstance(value, list | tuple | np.ndarray | Iterator):
         for item in value:
             yield from _leaves(item, skips_paths)
     else:
-        is_text = isinstance(value, str) and not (skips_paths and os.path.isabs(value) and os.path.isfile(value))
-        yield value.encode("utf-8", "replace") if is_text else b""
+        is_text = isinstance(value, str) and not (skips_paths and is_file_path(value))
+        data = value.encode("utf-8", "replace") if is_text else b""
+        yield len(data).to_bytes(8, "little") + data
 
 
 def _own_part(weight: Any) -> tuple[Tensor, int, int]:

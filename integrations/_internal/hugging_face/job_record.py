@@ -5,20 +5,18 @@ A description maps names to text, or to sketches of weights. It omits paths, the
 
 from __future__ import annotations
 
+import inspect
 import json
 from typing import Any
 
 import torch
+from transformers import PretrainedConfig
 
-from decent_opt.communication import Transport, agreement
+from decent_opt.communication import Transport, agreement, gather_results
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
-from decent_opt.integrations._internal.hugging_face.fingerprints import (
-    data_digest,
-    digest,
-    is_same_sketch,
-    sketch_weights,
-)
+from decent_opt.integrations._internal.hugging_face.data_digest import data_digest, data_digest_of_0_6_0, is_of_0_6_0
+from decent_opt.integrations._internal.hugging_face.fingerprints import digest, is_same_sketch, sketch_weights
 from decent_opt.integrations._internal.hugging_face.layout import has_own_parallelism, is_fsdp1
 from decent_opt.integrations._internal.hugging_face.recovery_copy import frozen_adapters, unwrapped_name
 
@@ -72,6 +70,22 @@ def describe_job(trainer: Any, transport: Transport, has_fixed_start: bool) -> d
     return jobs[0] | {BATCH: str(batches[0] if trainer.accelerator.split_batches else sum(batches)), "seed": seeds[0]}
 
 
+def has_data_of_0_6_0(job: dict[str, Any]) -> bool:
+    """Return whether a stored description has the digest of the data that version 0.6.0 calculated."""
+    return _DATA in job and is_of_0_6_0(job[_DATA])
+
+
+def as_of_0_6_0(job: dict[str, Any], trainer: Any, transport: Transport) -> dict[str, Any]:
+    """Return a description that can be compared with one of version 0.6.0. Collective."""
+    if _DATA not in job:
+        return job
+
+    def own_digest() -> str | None:
+        return data_digest_of_0_6_0(trainer.train_dataset, not _has_date(trainer)) if transport.rank == 0 else None
+
+    return job | {_DATA: gather_results(transport, own_digest)[0]}
+
+
 def differences(job: dict[str, Any], other: dict[str, Any]) -> dict[str, str]:
     """Return a phrase for each entry that differs. Entries that one lacks, as with other libraries, do not count."""
     changes = {}
@@ -115,7 +129,7 @@ def _settings(trainer: Any) -> dict[str, str]:
     values = {name: vars(trainer.args)[name] for name in _ARGUMENTS.split() if name in vars(trainer.args)}
     values["optim"] = values["optim"].removesuffix("_fused")
     configs = {f"the {name} adapter's": vars(config) for name, config in getattr(model, "peft_config", {}).items()}
-    configs["the model's"] = getattr(getattr(model, "config", None), "__dict__", {})
+    configs["the model's"] = _architecture(getattr(model, "config", None))
     deepspeed = getattr(trainer.accelerator.state.deepspeed_plugin, "deepspeed_config", {})
     configs |= {
         f"the DeepSpeed {key}'s": deepspeed.get(key, {}).get("params", {}) for key in ("optimizer", "scheduler")
@@ -130,14 +144,33 @@ def _settings(trainer: Any) -> dict[str, str]:
     return {TRAINED: digest(shapes)} | {name: _as_text(value) for name, value in values.items()}
 
 
+def _architecture(config: object) -> dict[str, Any]:
+    """Return the fields that a config of transformers declares. Scripts keep anything else there, such as the rank."""
+    if not isinstance(config, PretrainedConfig):
+        return {}
+    declared = {"rope_theta", "rope_scaling", "rope_parameters"}
+    for kind in type(config).__mro__:
+        declared |= {*inspect.get_annotations(kind), *inspect.signature(kind.__init__).parameters}  # type: ignore[misc]
+    return {name: value for name, value in vars(config).items() if name in declared}
+
+
 def _as_text(value: object) -> str:
     return json.dumps(value, sort_keys=True, default=lambda item: type(item).__name__).removesuffix(".0")
 
 
+def _tokenizer(trainer: Any) -> Any:
+    return getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
+
+
+def _has_date(trainer: Any) -> bool:
+    """Return whether the tokens change every day, as with the chat template of Llama 3.2."""
+    return "strftime_now" in str(getattr(_tokenizer(trainer), "chat_template", None))
+
+
 def _data(trainer: Any) -> dict[str, str]:
-    tokenizer: Any = getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
+    tokenizer = _tokenizer(trainer)
     template = getattr(tokenizer, "chat_template", None)
-    has_date = "strftime_now" in str(template)  # The tokens change every day, as with Llama 3.2.
+    has_date = _has_date(trainer)
     data = {_DATA: data_digest(trainer.train_dataset, uses_tokens=not has_date)}
     if has_date and hasattr(trainer.args, ROWS_DIGEST):
         data["the text of the training data"] = digest(getattr(trainer.args, ROWS_DIGEST))

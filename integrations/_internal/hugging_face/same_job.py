@@ -24,7 +24,14 @@ from decent_opt.checkpoint.history import Disk, Launch, Save, abandoned_steps, c
 from decent_opt.checkpoint.manifest import MANIFEST, read_manifest
 from decent_opt.communication import Transport, agreement, control
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.hugging_face.job_record import BATCH, TRAINED, describe_job, differences
+from decent_opt.integrations._internal.hugging_face.job_record import (
+    BATCH,
+    TRAINED,
+    as_of_0_6_0,
+    describe_job,
+    differences,
+    has_data_of_0_6_0,
+)
 from decent_opt.integrations._internal.hugging_face.resume_check import PREFIX, STATE_FILE, step_of
 from decent_opt.monitoring.announcements import say
 
@@ -59,6 +66,7 @@ def same_job(trainer: Any, asked: Any, *, is_recipe: bool = False, export: Seque
 
 class _SameJob(TrainerCallback):
     def __init__(self, trainer: Any, transport: Transport, is_recipe: bool, export: Sequence[str]) -> None:
+        self._trainer = trainer
         self._args = trainer.args
         self._folder = Path(trainer.args.output_dir)
         self._transport = transport
@@ -76,6 +84,8 @@ class _SameJob(TrainerCallback):
         self._moved: set[str] = set()
         self._is_automatic = False
         self._chosen: Save | None = None
+        self._old_job = self._job
+        self._prepare_comparison(save for disk in self._disks for save in disk.saves)
 
     def select(self, asked: Any) -> Any:
         """Check the save that `asked` selects, and set aside those that could be loaded in its place."""
@@ -87,6 +97,7 @@ class _SameJob(TrainerCallback):
             return asked
         steps, elsewhere, found = zip(*requests, strict=True)
         if any(elsewhere):  # That folder is not ours to change.
+            self._prepare_comparison(filter(None, found))
             self._accept(next(filter(None, found), None))
             return asked
 
@@ -136,10 +147,18 @@ class _SameJob(TrainerCallback):
                 partial.write_text(launch.model_dump_json(), "utf-8")
                 partial.replace(self._folder / _LAUNCH_FILE)
 
+    def _prepare_comparison(self, saves: Iterable[Save]) -> None:
+        """Describe the job as version 0.6.0 did, if that has written any of these saves. Collective."""
+        if self._old_job is self._job and any(has_data_of_0_6_0(save.launch.job) for save in saves):
+            self._old_job = as_of_0_6_0(self._job, self._trainer, self._transport)
+
     def _accept(self, save: Save | None) -> None:
         """Choose a save. If it is of another job, raise for an automatic resume, and otherwise warn."""
         self._chosen = save
-        if save is None or not (changes := differences(self._job, save.launch.job)):
+        if save is None:
+            return
+        job = self._old_job if has_data_of_0_6_0(save.launch.job) else self._job
+        if not (changes := differences(job, save.launch.job)):
             return
         if BATCH in changes:
             needed = self._args.gradient_accumulation_steps * int(save.launch.job[BATCH]) / int(self._job[BATCH])

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from argparse import Namespace
+from dataclasses import make_dataclass
+
+import numpy as np
+import pyarrow as pa
 import pytest
 import torch
 from datasets import Dataset, concatenate_datasets
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
+from transformers import LlamaConfig
 
+from decent_opt.integrations._internal.hugging_face.data_digest import data_digest, data_digest_of_0_6_0
 from decent_opt.integrations._internal.hugging_face.fingerprints import (
-    data_digest,
     digest,
     is_same_sketch,
     sketch_weights,
 )
+from decent_opt.integrations._internal.hugging_face.job_record import _architecture
 
 CPU = torch.device("cpu")
 WEIGHT = (torch.arange(101 * 99).view(101, 99) ** 2 % 251 - 125) / 128
@@ -47,6 +56,51 @@ def test_the_digest_detects_other_tokens(kind):
     assert len({data_digest(kind(rows), uses_tokens=True) for rows in variants}) == len(variants)
 
 
+CONTAINERS = {
+    "tensor": torch.tensor,
+    "array": lambda rows: np.asfortranarray(rows, np.uint16),
+    "TensorDataset": lambda rows: TensorDataset(torch.zeros(2), torch.tensor(rows)),
+    "Subset": lambda rows: Subset(Dataset.from_dict({"input_ids": rows}), [1, 0]),
+    "ConcatDataset": lambda rows: ConcatDataset([[row] for row in rows]),
+    "dataclasses": lambda rows: [make_dataclass("Features", ["input_ids"])(row) for row in rows],
+    "text with label_ids": lambda rows: Dataset.from_dict({"text": list(map(str, rows)), "label_ids": [[0], [1]]}),
+    "tokens with labels as text": lambda rows: Dataset.from_list([ROWS[0] | {"label": str(row)} for row in rows]),
+    "chats": lambda rows: Dataset.from_list([{"messages": [{"content": str(row), "score": 0.5}]} for row in rows]),
+}
+
+
+@pytest.mark.parametrize("name", CONTAINERS)
+def test_the_digest_reads_ordinary_datasets(name):
+    first, same, other = (data_digest(CONTAINERS[name]([[1, 2], [3, last]]), uses_tokens=True) for last in (4, 4, 5))
+    assert first == same != other
+
+
+def test_the_digest_does_not_copy_audio():
+    samples = pa.ListArray.from_arrays(np.arange(65) * 2**16, np.zeros(2**22, np.float32))
+    audio = pa.StructArray.from_arrays([samples, pa.array([16000] * 64)], ["array", "rate"])
+    dataset = Dataset(pa.table({"audio": audio, "features": samples}), fingerprint="audio").shuffle(seed=0)
+    data_digest(dataset.select([0]), uses_tokens=True)  # imports
+    original = pa.default_memory_pool()
+    pool = pa.proxy_memory_pool(original)
+    pa.set_memory_pool(pool)
+    tracemalloc.start()
+    try:
+        data_digest(dataset, uses_tokens=True)
+        peak = tracemalloc.get_traced_memory()[1] + pool.max_memory()
+    finally:
+        tracemalloc.stop()
+        pa.set_memory_pool(original)
+    assert peak < samples.nbytes / 8
+
+
+def test_only_the_declared_fields_of_a_config_describe_the_model():
+    config = LlamaConfig(rms_norm_eps=1e-3, rank=1)
+    config.local_rank = 1
+    assert _architecture(config)["rms_norm_eps"] == 1e-3
+    assert not {"rank", "local_rank"} & _architecture(config).keys()
+    assert not _architecture(Namespace(rank=1))
+
+
 def test_the_digest_ignores_storage_and_computed_floats():
     def digest(dataset, log_probability):
         return data_digest(dataset.add_column("ref_logps", [log_probability] * 2), uses_tokens=True)
@@ -64,6 +118,10 @@ def test_tokens_that_contain_the_date_are_left_out():
 def test_stored_fingerprints_never_change():
     assert sketch(WEIGHT)[:3] == [-12.4375, -22.078125, 29.796875]
     assert [data_digest(kind(ROWS), uses_tokens=True) for kind in (list, Dataset.from_list)] == [
+        "checksum 371b5e025a7a (format 2)",
+        "checksum e7ea72598428 (format 2)",
+    ]
+    assert [data_digest_of_0_6_0(kind(ROWS), uses_tokens=True) for kind in (list, Dataset.from_list)] == [
         "checksum 0f268b8eac12",
         "checksum 19ff88a86c2b",
     ]
