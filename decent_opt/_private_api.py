@@ -197,6 +197,11 @@ DDP_HOSTS = PrivateApi(
 
 # -- FSDP2 ---------------------------------------------------------------------------------------------------------
 
+KEPT_GRADIENTS = PrivateApi(
+    "deferring gradients that exist already",
+    {"torch": ("Tensor._base", "Tensor._use_count", "UntypedStorage._cdata", "_C._storage_Use_Count")},
+)
+
 _FULLY_SHARD = "torch.distributed.fsdp._fully_shard"
 
 FSDP = PrivateApi(

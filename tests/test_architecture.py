@@ -50,7 +50,7 @@ INTEGRATION_LAYERS: list[set[str]] = [
     {"launcher_state"},
     {"broadcasts", "distributed", "divergence", "duplicates", "fallback"},
     {"forward_passes"},
-    {"deferred_gradients"},
+    {"deferred_gradients", "kept_gradients"},
     {"ddp", "block_files"},
     {"fsdp", "fsdp1", "deepspeed", "horovod", "megatron"},
     {"hugging_face", "dispatch"},

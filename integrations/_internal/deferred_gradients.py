@@ -9,7 +9,8 @@ Instead:
 
 The gradients therefore do not depend on the measured latency. Only a backward hook could see one between steps 2 and 3.
 The ranks vote on that in each pass, and do not defer in the first steps, which show whether the script has such a hook.
-If it first appears later, its access completes the gradients, and is thus collective.
+If it first appears later, its access completes the gradients, and is thus collective. A gradient that the script has
+kept can be read without any access, so the ranks do not defer while there is one (`kept_gradients.py`).
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class DeferredGradients:
         attachment: Attachment,
         collective: Collective,
         make_watch: Callable[[Callable[[], None]], Watch],
-        is_observed: Callable[[], bool] = lambda: False,
+        is_observed: Callable[[], bool],
     ) -> None:
         self._steps = attachment.steps
         self._device = attachment.device

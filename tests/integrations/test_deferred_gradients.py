@@ -154,6 +154,51 @@ def test_a_parameter_hook_on_one_rank_sees_complete_gradients(pool):
     pool.run(partial(compare_links, observe=late_parameter_hook_on_one_rank), 4, ("fsdp2",))
 
 
+KEEP = {
+    "gradient": lambda gradient: gradient,
+    "local tensor": lambda gradient: getattr(gradient, "_local_tensor", gradient),
+    "detached": lambda gradient: gradient.detach(),
+    "view": lambda gradient: getattr(gradient, "_local_tensor", gradient).view(-1),
+}
+
+
+def read_kept_gradients(engine, keep, set_to_none):
+    """Rank 1 keeps gradients after a first micro-batch, and its hook reads them. Return them, and the transfers."""
+    seen = []
+    kept = []
+    with launcher(), mock.patch.object(fast_path, "STRICT_STEPS", 1):
+        inner = Model(1)
+        inner.late_in_backward = lambda _: seen.append(flat(kept)) if kept else None
+        model = sharded(engine, inner, None)
+        parameters = list(model.parameters())
+        optimizer = torch.optim.SGD(parameters, 0.1)
+        for step in range(STEPS):
+            for micro_batch in range(2):
+                with counted_transfers() as transfers:
+                    model(torch.full((8, 67), dist.get_rank() + 1.0)).square().mean().backward()
+                if keep and (step, micro_batch, dist.get_rank()) == (STEPS - 1 - (not set_to_none), 0, 1):
+                    kept += [KEEP[keep](p.grad) for p in parameters[-4:] if p.grad is not None]
+            optimizer.step()
+            optimizer.zero_grad(set_to_none)
+    return [values.tolist() for values in seen], transfers.call_count
+
+
+def compare_kept_gradients(rank, engine):
+    for keep, set_to_none in zip(KEEP, (False, False, True, False), strict=True):
+        with link(0):
+            expected, _ = read_kept_gradients(engine, keep, set_to_none)
+        with link(0.04):
+            assert read_kept_gradients(engine, keep, set_to_none)[0] == expected, keep
+        assert bool(expected) == (rank == 1)
+    with link(0.04):
+        return read_kept_gradients(engine, None, set_to_none=False)[1]
+
+
+@pytest.mark.parametrize("engine", ENGINES[:3])
+def test_a_kept_gradient_is_complete_and_others_still_share_a_transfer(pool, engine):
+    assert pool.run(compare_kept_gradients, 4, (engine,)) == [1] * 4
+
+
 def test_one_micro_batch_allows_any_access(pool):
     pool.run(partial(compare_links, observe=partial(backward_hook, 2, [1]), micro_batches=1), 4, ("hsdp",))
 

@@ -52,6 +52,7 @@ from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_para
 from decent_opt.integrations._internal.fsdp.muon import adapt_muon
 from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParam, FSDPParamGroup
 from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
+from decent_opt.integrations._internal.kept_gradients import is_any_gradient_kept
 from decent_opt.monitoring.engine_info import HSDP, EngineInfo
 
 if TYPE_CHECKING:
@@ -179,9 +180,8 @@ class FSDP2Adapter(EngineAdapter):
 
     def _install_for_long_links(self) -> None:
         attachment = self._attachment
-        is_observed = partial(has_any_hooks, self._groups)
         for link in long_links(attachment):
-            self._deferred[link] = DeferredGradients(attachment, link, GradientWatch, is_observed)
+            self._deferred[link] = DeferredGradients(attachment, link, GradientWatch, self._is_observed)
         self.defers_gradients = bool(self._deferred)
         for group in self._groups:
             if self._deferred and hasattr(group, "_reset_iter_state"):
@@ -235,6 +235,10 @@ class FSDP2Adapter(EngineAdapter):
             deferred.finish()
             return nullcontext()
         return deferring(deferred, parameters)
+
+    def _is_observed(self) -> bool:
+        parameters = (parameter.sharded_param for parameter in fsdp_parameters(self._groups))
+        return has_any_hooks(self._groups) or is_any_gradient_kept(parameters)
 
     def _end_deferring(self) -> None:
         for deferred in self._deferred.values():

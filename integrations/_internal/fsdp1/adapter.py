@@ -57,6 +57,7 @@ from decent_opt.integrations._internal.fsdp1.incomplete import (
     watched_parameters,
     why_cannot_hold,
 )
+from decent_opt.integrations._internal.kept_gradients import is_any_gradient_kept
 from decent_opt.monitoring.engine_info import EngineInfo
 
 if TYPE_CHECKING:
@@ -133,7 +134,7 @@ class FSDP1Adapter(EngineAdapter):
             if (attachment.config.micro_batches or 1) > 1:
                 self._install_for_holding()
         for link in long_links(attachment):
-            self._deferred[link] = DeferredGradients(attachment, link, GradientWatch)
+            self._deferred[link] = DeferredGradients(attachment, link, GradientWatch, self._is_observed)
         if self._deferred:
             self.defers_gradients = True
             for handle in self._handles:
@@ -261,6 +262,14 @@ class FSDP1Adapter(EngineAdapter):
         if handle in self._deferring_handles:
             self._deferring_handles.pop(handle).finish()
         return original(*args, **kwargs)
+
+    def _is_observed(self) -> bool:
+        handles = self._handles
+        # The unit that is being reduced has its unsharded gradient there, which FSDP1's own frames refer to.
+        reducing = {handle.flat_param for handle in handles if handle._training_state.name == "BACKWARD_POST"}
+        parameters = (p for handle in handles for p in watched_parameters(handle) if p not in reducing)
+        saved = (getattr(handle.flat_param, "_saved_grad_shard", None) for handle in handles)
+        return is_any_gradient_kept(parameters, saved)
 
     def _end_deferring(self) -> None:
         for deferred in self._deferred.values():
