@@ -20,8 +20,10 @@ STEPS = 6
 BLOCKS, ELEMENTS = "random-blocks:share=0.25,block=64,unbiased=yes", "randk:share=0.1,unbiased=yes"
 
 
-def horovod_optimizer(model: nn.Module, compression: Any, **options: Any) -> torch.optim.Optimizer:
-    base = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+def horovod_optimizer(
+    model: nn.Module, compression: Any, momentum: float = 0.9, **options: Any
+) -> torch.optim.Optimizer:
+    base = torch.optim.SGD(model.parameters(), lr=0.1, momentum=momentum)
     named = list(model.named_parameters())
     return hvd.DistributedOptimizer(base, named, compression=compression, **options)
 
@@ -41,7 +43,8 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: 
 
 def trained(rank: int, spec: str, options: dict[str, Any], horovods: dict[str, Any], dtype: torch.dtype) -> Tensor:
     model = net().to(dtype)
-    optimizer = horovod_optimizer(model, shared(model, spec, **options), **horovods)
+    momentum = 0 if options.get("error_feedback") else 0.9
+    optimizer = horovod_optimizer(model, shared(model, spec, **options), momentum, **horovods)
     train(model, optimizer, rank, range(STEPS), horovods.get("backward_passes_per_step", 1))
     return flat(model)
 
@@ -84,7 +87,7 @@ def reference(spec: str, n: int, error_feedback: bool, passes: int, total: bool)
                 if error_feedback:
                     residuals[rank][index] = p - q
                 mean += q * (1 if error_feedback else scale) / (1 if total else n)
-            momenta[index] = 0.9 * momenta[index] + mean
+            momenta[index] = (0 if error_feedback else 0.9) * momenta[index] + mean
             with torch.no_grad():
                 parameter.sub_(torch.from_numpy(0.1 * momenta[index]).view_as(parameter))
     return flat(model).numpy()

@@ -142,7 +142,7 @@ def unused(rank: int) -> tuple[float, bool, Tensor]:
     compressed = net()
     state = shared(compressed, BLOCKS, error_feedback=True)
     compressed.skip = rank == 1
-    train(compressed, horovod_optimizer(compressed, state), rank, range(4))
+    train(compressed, horovod_optimizer(compressed, state, momentum=0), rank, range(4))
     steps_equal = len(set(state.state_dict()["steps"].values())) == 1
     return moved, steps_equal, flat(compressed)
 
@@ -224,7 +224,7 @@ def test_sixteen_bit_parameters(worlds: Worlds, dtype: torch.dtype, spec: str) -
 def with_an_empty_parameter(rank: int) -> Tensor:
     model = net().bfloat16()
     model.register_parameter("nothing", nn.Parameter(torch.zeros(0, 3, dtype=torch.bfloat16)))
-    train(model, horovod_optimizer(model, shared(model, BLOCKS, error_feedback=True)), rank, range(2))
+    train(model, horovod_optimizer(model, shared(model, BLOCKS, error_feedback=True), momentum=0), rank, range(2))
     return flat(model)
 
 
@@ -269,7 +269,7 @@ def overflow(rank: int) -> tuple[list[bool], bool, bool]:
     """Rank 1 has a gradient that is infinite in its second step: no residual moves, and the whole gradient is NaN."""
     model = net()
     state = shared(model, BLOCKS, error_feedback=True)
-    optimizer = horovod_optimizer(model, state)
+    optimizer = horovod_optimizer(model, state, momentum=0)
     train(model, optimizer, rank, range(1))
     before = state.state_dict()["residuals"]
     optimizer.zero_grad()
@@ -286,17 +286,41 @@ def test_nonfinite_values_keep_residuals_clean(worlds: Worlds) -> None:
         assert all(bad) and kept and any_residual
 
 
+def with_momentum(rank: int) -> None:
+    for kind, spec, is_late in [
+        (torch.optim.SGD, BLOCKS, False),
+        (torch.optim.RMSprop, ELEMENTS, False),
+        (torch.optim.SGD, ELEMENTS, True),
+    ]:
+        model = net()
+        base = kind(model.parameters(), lr=0.01, momentum=0 if is_late else 0.9)
+        compression = shared(model, spec, error_feedback=True)
+        optimizer = hvd.DistributedOptimizer(base, model.named_parameters(), compression=compression)
+        if is_late:
+            train(model, optimizer, rank, range(1))
+            optimizer.param_groups[0]["momentum"] = 0.9
+        before = flat(model)
+        with pytest.raises(ConfigError, match=r"momentum must be 0 with SharedCompression.* got 0\.9"):
+            train(model, optimizer, rank, range(1))
+        assert torch.equal(flat(model), before)
+        optimizer.synchronize()
+
+
+def test_error_feedback_with_momentum_is_rejected(worlds: Worlds) -> None:
+    worlds[2].run(with_momentum)
+
+
 def resumed(rank: int) -> tuple[bool, str]:
     model = net()
     state = shared(model, BLOCKS, error_feedback=True)
-    optimizer = horovod_optimizer(model, state)
+    optimizer = horovod_optimizer(model, state, momentum=0)
     train(model, optimizer, rank, range(3))
     saved = copy.deepcopy([model.state_dict(), optimizer.state_dict(), state.state_dict()])
     train(model, optimizer, rank, range(3, 6))
 
     again = net()
     other = shared(again, BLOCKS, error_feedback=True)
-    optimizer = horovod_optimizer(again, other)
+    optimizer = horovod_optimizer(again, other, momentum=0)
     again.load_state_dict(saved[0])
     optimizer.load_state_dict(saved[1])
     other.load_state_dict(saved[2])

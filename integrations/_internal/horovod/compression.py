@@ -12,16 +12,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
 
+from decent_opt._patching import once
 from decent_opt.collectives.allreduce.compressed import CompressedGradients, Exchange
 from decent_opt.communication import agreement
 from decent_opt.compression import MT19937, CompressorSpec, Layout, RandK, RandomBlocks
 from decent_opt.compression.base import wide
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.transport import REDUCIBLE, HorovodTransport, ProcessSet
+from decent_opt.monitoring.optimizer_events import Order, subscribe
+
+_with_residuals: WeakSet[SharedCompression] = WeakSet()
 
 
 class Sent(NamedTuple):
@@ -153,6 +158,8 @@ class SharedCompression(GradientCompression):
     Do not use `op=hvd.Min`, `hvd.Max` or `hvd.Product`, because rescaling and error feedback assume a sum. They raise
     no error, since Horovod does not pass `op` to its compression object.
 
+    With error feedback, an optimizer with a `momentum` raises `ConfigError` before its step.
+
     The compressor must be "random-blocks" or "randk". See `GradientCompression` for the other arguments.
     """
 
@@ -173,6 +180,8 @@ class SharedCompression(GradientCompression):
                 "compressor must be random-blocks or randk, whose messages an all-reduce can sum, got "
                 f"{self.compressor.spec!r}. Use gather_compressed() for other compressors."
             )
+        if error_feedback:
+            _watch_optimizers()
 
     @torch.no_grad()
     def compress(self, tensor: Tensor) -> tuple[Tensor, Sent | None]:
@@ -185,6 +194,8 @@ class SharedCompression(GradientCompression):
             return tensor.contiguous(), None
         gradient = tensor.reshape(-1).to(wide(tensor.dtype), copy=self._gradients.error_feedback)
         values = sent.exchange.select_(gradient, tensor.dtype if is_reducible else torch.float32)
+        if self._gradients.error_feedback and values.numel() < tensor.numel():
+            _with_residuals.add(self)
         self.bytes_sent += values.nbytes
         return values, sent
 
@@ -192,3 +203,21 @@ class SharedCompression(GradientCompression):
     def decompress(self, tensor: Tensor, sent: Sent | None) -> Tensor:
         """Rebuild the gradient from the all-reduced values. Whole and sparse gradients are returned unchanged."""
         return tensor if sent is None else sent.shaped(sent.exchange.expand_(tensor, sent.new_gradient()))
+
+
+@once
+def _watch_optimizers() -> None:
+    """Horovod does not tell a compression object its optimizer."""
+    subscribe("before_step", Order.METHOD, _check_momentum)
+
+
+def _check_momentum(optimizer: torch.optim.Optimizer, _: bool) -> None:
+    """Raise `ConfigError` if momentum would amplify the late gradients that error feedback sends."""
+    for compression in _with_residuals:
+        for group in optimizer.param_groups:
+            if group.get("momentum") and any(parameter in compression._names for parameter in group["params"]):
+                raise ConfigError(
+                    f"momentum must be 0 with SharedCompression(error_feedback=True), got {group['momentum']}, with "
+                    "which training can diverge. Use gather_compressed(), or an unbiased compressor without error "
+                    "feedback."
+                )
