@@ -32,6 +32,7 @@ from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.integration import DDPIntegration
+from decent_opt.integrations._internal.ddp.pipeline_stages import reject_pipeline_stages
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import CombinedOptimizer, together
@@ -136,6 +137,8 @@ def decentralize(
         together(optimizer, **options) if isinstance(optimizer, Sequence) else [Decentralized(optimizer, **options)]
     )
     wrappers[-1].monitor.report.info = engine_info.DDP
+    if group is None and integration.transport is None and not isinstance(inner, DistributedDataParallel):
+        reject_pipeline_stages(inner)
     return wrappers if isinstance(optimizer, Sequence) else wrappers[0]
 
 

@@ -45,8 +45,8 @@ class Polls:
     arriving. Instead, the first rank that reads a poll closes it, and all readers get the answers given until then.
     """
 
-    def __init__(self) -> None:
-        world = f"decent_opt/polls/{dist.get_world_size()}"
+    def __init__(self, name: str = "polls") -> None:
+        world = f"decent_opt/{name}/{dist.get_world_size()}"
         attempt = _store().add(f"{world}/attempts of {dist.get_rank()}", 1)  # torchrun's store outlives a restart.
         self._prefix = f"{world}/{attempt}"
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from decent_opt import Decentralized
+from decent_opt import ConfigError, Decentralized
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.testing import RankPool, run_ranks, seeded
 
@@ -80,3 +81,37 @@ def test_stages_train_as_whole_replicas_do(ranks: RankPool) -> None:
         for found, expected in zip(path, wanted[replica], strict=True):
             torch.testing.assert_close(found, expected[stage], rtol=0, atol=1e-6)
     assert not torch.equal(wanted[0][0][0], wanted[1][0][0])
+
+
+def pass_through_equal_stages(rank: int, algorithm: str, by_keyword: bool) -> None:
+    module = nn.Linear(4, 4)
+    optimizer = decentralize(module, torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.9), algorithm=algorithm)
+    with torch.no_grad():
+        module(torch.ones(4))
+    if rank == 0:
+        dist.send(module(torch.ones(4)).detach(), 1)
+    else:
+        received = torch.empty(4)
+        dist.recv(received, 0)
+        received.requires_grad_()
+        with pytest.raises(ConfigError, match="process_group must be set for the stages of a pipeline"):
+            module(input=received) if by_keyword else module(received)
+    optimizer.close()
+
+
+@pytest.mark.parametrize(("algorithm", "by_keyword"), [("allreduce", False), ("cpd", True), ("pd", False)])
+def test_stages_that_look_like_replicas_are_rejected(ranks: RankPool, algorithm: str, by_keyword: bool) -> None:
+    ranks.run(pass_through_equal_stages, 2, (algorithm, by_keyword))
+
+
+def differentiate_inputs(rank: int) -> None:
+    for group, needs_gradient in [(None, False), (None, True), (dist.group.WORLD, rank == 1)]:
+        module = nn.Linear(4, 4)
+        optimizer = decentralize(module, torch.optim.SGD(module.parameters(), lr=0.1), process_group=group)
+        module(torch.ones(4, requires_grad=needs_gradient)).sum().backward()
+        optimizer.step()
+        optimizer.close()
+
+
+def test_replicas_may_differentiate_their_inputs(ranks: RankPool) -> None:
+    ranks.run(differentiate_inputs, 2)

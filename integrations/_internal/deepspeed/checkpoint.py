@@ -29,7 +29,13 @@ from decent_opt.config.method import SavedMethod, options_to_save
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.global_settings import warn_if_batch_changed
-from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, removed_if_full, written_by
+from decent_opt.integrations._internal.deepspeed.replicas import (
+    average_of_all,
+    is_first_here,
+    load_mean,
+    removed_if_full,
+    written_by,
+)
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.state.param_groups import STEP
