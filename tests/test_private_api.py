@@ -37,7 +37,7 @@ EXEMPT = {
     # The code also works where these are absent.
     *("_fill_missing_grad_partitions", "_grad_scale_for_cpu_adam", "_zero_padding"),
     *("_get_compact_grad_partition_slice", "_gradient_averaging_world_size", "_offload_partition_only_param_ids"),
-    *("_can_copy_back_from_cpu_adam", "_opt_called", "_reset_iter_state"),
+    *("_can_copy_back_from_cpu_adam", "_opt_called", "_reset_iter_state", "_saved_grad_shard"),
     *("_foreach_supported_types", "_is_accelerate_prepared", "_load_pretrained_model", "_orig_mod"),
     *("_host_emptyCache", "_post_init_method", "_profiler_enabled", "_step_supports_amp_scaling"),
     *("_fingerprint", "_get_cache_file_path", "_precompute_ref_logps"),

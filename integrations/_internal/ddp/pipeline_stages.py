@@ -6,6 +6,7 @@ stage's is not. The ranks compare their first inputs in a poll, because a stage 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -26,11 +27,12 @@ _watched: WeakKeyDictionary[nn.Module, tuple[Polls, RemovableHandle]] = WeakKeyD
 
 def reject_pipeline_stages(model: nn.Module) -> None:
     """Make the first training pass raise `ConfigError` in a later stage. All ranks of the world must call this."""
-    if not dist.is_initialized() or dist.get_world_size() == 1:
+    if not dist.is_initialized() or dist.get_world_size() == 1 or dist.get_backend() in ("fake", "mpi"):
         return
-    polls = Polls("stages")
-    if model not in _watched and not isinstance(model, torch.jit.ScriptModule):
-        _watched[model] = polls, model.register_forward_pre_hook(_check_input, with_kwargs=True)
+    with suppress(dist.DistError):  # A short program on rank 0 may have closed the store.
+        polls = Polls("stages")
+        if model not in _watched and not isinstance(model, torch.jit.ScriptModule):
+            _watched[model] = polls, model.register_forward_pre_hook(_check_input, with_kwargs=True)
 
 
 def _check_input(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
