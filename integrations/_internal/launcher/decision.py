@@ -37,6 +37,7 @@ from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back, is_default_method, is_left_plain, leave_plain
 from decent_opt.integrations._internal.launcher import fast_network
 from decent_opt.integrations._internal.launcher.comparison import Comparison
+from decent_opt.integrations._internal.launcher.copies import CopyCheck
 from decent_opt.integrations._internal.launcher.messages import print_rank0
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring import announcements
@@ -172,6 +173,7 @@ class Job:
 @dataclass
 class _Member:
     may_stay_plain: bool
+    copies: CopyCheck | None
     latest_exchange: int = 0  # among those of the team
 
 
@@ -226,7 +228,9 @@ class Team:
                 self.comparison.give_up("its backend has no store through which all ranks could agree")
             elif (obstacle := attachment.adapter.why_cannot_pause(len(self._members))) is not None:
                 self.comparison.give_up(obstacle)
-        self._members[attachment] = _Member(_may_stay_plain(attachment))
+        topic = f"{self._topic}/model {len(self._members)}"
+        copies = None if self._polls is None else CopyCheck(self._polls, topic, self._ranks)
+        self._members[attachment] = _Member(_may_stay_plain(attachment), copies)
         attachment.observer = self
         attachment.state.on_method_change = partial(self._keep_method, ref(attachment))
         self._apply(attachment)
@@ -245,7 +249,9 @@ class Team:
                 self._apply_to_all(attachment)
 
     def end_exchange(self, attachment: Attachment) -> None:
-        """Advance the comparison, and apply its decisions."""
+        """Check the copies of weights, advance the comparison, and apply its decisions."""
+        if (copies := self._members[attachment].copies) is not None:
+            copies.end_exchange(attachment)
         if self.comparison is not None and self._is_compared(attachment):
             self.comparison.end_exchange(attachment)
             self.is_plain |= self.comparison.is_automatic and self.comparison.is_done and self.comparison.is_plain
