@@ -137,7 +137,8 @@ def decentralize(
         together(optimizer, **options) if isinstance(optimizer, Sequence) else [Decentralized(optimizer, **options)]
     )
     wrappers[-1].monitor.report.info = engine_info.DDP
-    if group is None and integration.transport is None and not isinstance(inner, DistributedDataParallel):
+    is_eager_module = model is inner and not isinstance(inner, DistributedDataParallel)
+    if is_eager_module and group is None and integration.transport is None:
         reject_pipeline_stages(inner)
     return wrappers if isinstance(optimizer, Sequence) else wrappers[0]
 
