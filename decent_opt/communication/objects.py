@@ -14,7 +14,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from enum import Enum
+from enum import Enum, Flag
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -52,7 +52,7 @@ def sendable(entries: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entries that can be sent, for example the hyperparameters that are not functions."""
     kept = {}
     for key, value in entries.items():
-        with suppress(ConfigError):
+        with suppress(ConfigError, pickle.UnpicklingError):  # torch raises the latter for a subclass of Tensor.
             decode(encode(value))
             kept[key] = value
     return kept
@@ -74,6 +74,8 @@ class _Unpickler(pickle.Unpickler):
 def _take_apart(item: Any) -> tuple[Any, ...]:
     """Return an object's key in `_BUILDERS`, followed by the builder's arguments."""
     cls = type(item)
+    if isinstance(item, Flag) and item.name not in cls.__members__:  # a combination, which has no name to look up
+        return ("plain", item.value) if issubclass(cls, int) else ("unsupported", f"combination of {cls.__qualname__}")
     if isinstance(item, torch.dtype | torch.device | Path):
         return "path" if isinstance(item, Path) else cls.__name__, str(item)
     if isinstance(item, torch.Size):

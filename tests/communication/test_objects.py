@@ -8,6 +8,7 @@ import re
 from collections import Counter, OrderedDict, defaultdict
 from contextlib import closing
 from dataclasses import dataclass
+from enum import Flag
 from http import HTTPStatus
 from pathlib import Path
 from unittest import mock
@@ -42,6 +43,15 @@ class Foreign:
     value: int = 0
 
 
+class Mode(Flag):
+    A = 1
+    B = 2
+
+
+class Scalar(torch.Tensor):
+    pass
+
+
 VALUES = [
     (None, True, 2**70, 0.1, 1j, "a", b"b", bytearray(2), {1}, frozenset({2}), {(1, 2): [3]}),
     (torch.bfloat16, torch.Size([2, 3]), torch.device("cuda", 1), Path("a/b"), HTTPStatus.OK),
@@ -64,6 +74,11 @@ def test_values_arrive_as_with_pickle(value):
 def test_subclasses_of_plain_types_arrive_as_those():
     version, counts = decode(encode([torch.__version__, defaultdict(int, a=1)]))
     assert (type(version), version, type(counts), counts) == (str, str(torch.__version__), dict, {"a": 1})
+
+
+def test_unusual_hyperparameters_are_sent_or_left_out():
+    entries = {"flags": re.I | re.M, "mode": Mode.A | Mode.B, "lr": torch.ones(1).as_subclass(Scalar)}
+    assert decode(encode(sendable(entries))) == {"flags": re.I | re.M}
 
 
 def saved(save, value):
