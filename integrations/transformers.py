@@ -212,8 +212,10 @@ class DecentTrainerMixin(_Base):
             if self.decent.recovery is None or not self.decent.recovery.save(folder, save):
                 (folder / MANIFEST).unlink(missing_ok=True)  # It would describe the checkpoint that is overwritten.
                 save()
-        except DiskFullError as error:  # Only here is it certain that no script deletes earlier checkpoints next.
+        except DiskFullError as error:
             self.state.best_model_checkpoint = best
+            if not self.control.should_save:  # The script has called this, and may delete earlier checkpoints next.
+                raise
             if self.args.process_index == 0:
                 say(
                     f"{folder} was not saved because a disk is full: {error.strerror}. Training continues, and "

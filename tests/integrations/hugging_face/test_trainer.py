@@ -330,6 +330,8 @@ def out_of_room(rank: int, folder: str) -> tuple[int, bool]:
         RankParts.save = full  # type: ignore[method-assign]
         try:
             trainer.train()
+            with pytest.raises(OSError, match="No space left"):  # The script's own save must not look successful.
+                trainer._save_checkpoint(trainer.model, None)
         finally:
             RankParts.save = save  # type: ignore[method-assign]
         return trainer.state.global_step, Path(folder, "checkpoint-3", "trainer_state.json").exists()
