@@ -67,11 +67,13 @@ def _content(dataset: Any, uses_tokens: bool) -> object:
     step = length // _MAX_ROWS + 1
     if isinstance(dataset, getattr(sys.modules.get("datasets"), "Dataset", ())):
         return _table_content(dataset, step, uses_tokens)
-    if isinstance(dataset, Subset):
-        return dataset.indices, _content(dataset.dataset, uses_tokens)
-    if isinstance(dataset, ConcatDataset):
+    # Subclasses of torch's datasets do not always call their constructors.
+    if isinstance(dataset, Subset) and hasattr(dataset, "indices") and hasattr(dataset, "dataset"):
+        indices = list(dataset.indices[::step]) if isinstance(dataset.indices, range) else dataset.indices
+        return length, indices, _content(dataset.dataset, uses_tokens)
+    if isinstance(dataset, ConcatDataset) and hasattr(dataset, "datasets"):
         return [_content(part, uses_tokens) for part in dataset.datasets]
-    if isinstance(dataset, TensorDataset):
+    if isinstance(dataset, TensorDataset) and hasattr(dataset, "tensors"):
         return [_content(tensor, uses_tokens) for tensor in dataset.tensors]
     if not uses_tokens:
         return length

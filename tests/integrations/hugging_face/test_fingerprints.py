@@ -75,6 +75,24 @@ def test_the_digest_reads_ordinary_datasets(name):
     assert first == same != other
 
 
+def test_the_digest_reads_a_range_of_indices():
+    rows = TensorDataset(torch.arange(9))
+    first, same, *others = (data_digest(Subset(rows, one), True) for one in (range(2), [0, 1], range(3), range(1, 3)))
+    assert first == same and first not in others
+
+
+@pytest.mark.parametrize("base", [TensorDataset, ConcatDataset, Subset])
+def test_a_subclass_with_its_own_storage_counts_by_its_length(base):
+    class Own(base):
+        def __init__(self, length):
+            self.length = length
+
+        def __len__(self):
+            return self.length
+
+    assert data_digest(Own(2), uses_tokens=True) != data_digest(Own(3), uses_tokens=True)
+
+
 def test_the_digest_does_not_copy_audio():
     samples = pa.ListArray.from_arrays(np.arange(65) * 2**16, np.zeros(2**22, np.float32))
     audio = pa.StructArray.from_arrays([samples, pa.array([16000] * 64)], ["array", "rate"])
