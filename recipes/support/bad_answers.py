@@ -38,7 +38,7 @@ class BadAnswers:
         for column, mark in marks.items():
             if column in VERDICT_COLUMNS or self._meaning == "verdict":
                 return column
-            if self._meaning == "auto" and mark in BAD and column != "label":  # "correct": false
+            if mark in BAD and column != "label":  # "correct": false
                 return column
         for column, mark in marks.items():
             if self._meaning == "auto" and (mark in BAD or (source_of(place), column) not in self._class_columns):

@@ -22,7 +22,8 @@ LARGEST = 2**31  # size limit in bytes for files that are loaded into memory at 
 # Metadata files of Windows and of network storage. Other systems start theirs with a dot.
 LEFT_BEHIND = {"desktop.ini", "thumbs.db", "@eadir"}
 _MARKED = ("utf-8-sig", "utf-16", "utf-32")  # what `json.detect_encoding` returns for a byte order mark
-_NOT_TEXT = re.compile("[\0\udc80-\udcff]")  # a zero byte, or one that could not be decoded
+# A zero byte, one that could not be decoded, or the switch to another character set in ISO 2022, which is valid UTF-8.
+_NOT_TEXT = re.compile(r"[\0\udc80-\udcff]|\x1b(?=\$[@B]|\$\)C)")
 
 
 def find(name: str) -> tuple[list[Path], str]:
@@ -123,7 +124,7 @@ def _not_text(file: Path, codec: str, found: str) -> ConfigError:
 def _decompressed(file: Path) -> Iterator[Any]:
     if file.suffix.lower() != ".zip":
         # `fsspec.open` would take a name with * or :: for a pattern or a chain of URLs.
-        with fsspec.core.OpenFile(fsspec.filesystem("file"), str(file), compression="infer") as stream:
+        with fsspec.core.OpenFile(fsspec.filesystem("file"), str(file.absolute()), compression="infer") as stream:
             yield io.BufferedReader(stream)
         return
     with zipfile.ZipFile(file) as parts:  # fsspec would silently read only the first member.

@@ -37,7 +37,7 @@ ALTERNATIVES = (
 _LOWERCASE = ("report_to", "loss_type", "attn_implementation")
 # Options whose mappings have only numbers and switches, which reach their libraries unchecked.
 _NUMERIC_MAPPINGS = ("lr_scheduler_kwargs", "gradient_checkpointing_kwargs", "activation_checkpointing_kwargs")
-_EMPTY_IS_DEFAULT = ("model_revision", "report_to")
+_EMPTY_IS_DEFAULT = ("model_revision", "report_to", "dataset_text_field", "project")
 _TYPO_SIMILARITY = 0.85  # difflib's default suggests any option with the same first word.
 
 
@@ -103,6 +103,8 @@ class JobParser(TrlParser):
             return {name: _unquoted(inner) for name, inner in value.items()}
         if key not in self._options:  # The keys of other dialects include names that look like numbers.
             return _unquoted(value) if isinstance(_unquoted(value), bool) else value
+        if isinstance(value, dict) and key != "decent_opt":
+            return _with_switches(value)
         types = self._types_of(key)
         if str in types or not types & {bool, int, float}:
             return value
@@ -186,6 +188,13 @@ def _unquoted(value: Any) -> Any:
         with suppress(ValueError):
             return number(value)
     return {"true": True, "yes": True, "false": False, "no": False}.get(value.strip().lower(), value)
+
+
+def _with_switches(value: Any) -> Any:
+    """Remove the quotes around true and false in nested mappings. Their libraries would take any text for true."""
+    if isinstance(value, dict):
+        return {name: _with_switches(inner) for name, inner in value.items()}
+    return {"true": True, "false": False}.get(value.lower(), value) if isinstance(value, str) else value
 
 
 def _as_flag(action: Action, types: set[Any], value: Any) -> list[str]:

@@ -1,6 +1,7 @@
 """Convert rows of preference data, each with a chosen and a rejected answer, for TRL's DPOTrainer."""
 
 import re
+import unicodedata
 from dataclasses import replace
 from itertools import takewhile
 from typing import Any
@@ -93,7 +94,8 @@ def _pair_of_texts(fields: Fields, texts: RawText) -> Chat:
     check_no_media(fields)
     chosen, rejected = texts.columns.values()
     shared = takewhile(lambda letters: letters[0] == letters[1], zip(chosen, rejected, strict=False))
-    if len(_WORD.findall("".join(letter for letter, _ in shared))) < 2:  # Unrelated answers often share one word.
+    letters = "".join(letter for letter, _ in shared if not _continues_word(letter))
+    if len(_WORD.findall(letters)) < 2:  # Unrelated answers often share one word.
         raise ValueError(f"an answer must come with a 'prompt' or begin with it, got the keys {list(fields)}")
     split: Any = extract_prompt({"chosen": chosen, "rejected": rejected})
     raw = replace(texts, columns=split, has_implicit_prompt=True)
@@ -104,3 +106,8 @@ def _pair_of_texts(fields: Fields, texts: RawText) -> Chat:
         chat = assemble(fields, better[:-1], better[-1:], raw)
         return replace(chat, rejected=worse[-1:], ignored=chat.ignored & raw.ignored)
     return Chat([], None, None, rejected=[], raw=raw)
+
+
+def _continues_word(letter: str) -> bool:
+    """Return whether a character is an apostrophe or a combining mark, such as a vowel sign in Hindi."""
+    return letter in "'\u2019" or unicodedata.category(letter).startswith("M")

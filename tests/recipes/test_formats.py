@@ -84,6 +84,7 @@ def test_a_corpus_is_the_text_of_a_file(name: str, content: str, tmp_path: Path)
         ("a.xls", b"\xd0\xcf\x11\xe0\xa1\xb1", r"byte 0xD0 in line 1\. .* Convert other formats, such as \.xls"),
         ("a.txt", b"%PDF-1.7\n%\xe2\xe3\xcf\xd3", r"byte 0xE2 in line 2\. .* or PDF"),
         ("a.txt", "Привет".encode("cp1251"), r"a.txt:cp1252 .*cp1251 for Cyrillic"),
+        ("a.txt", "こんにちは".encode("iso2022_jp"), "must be UTF-8 text, got the byte 0x1B in line 1"),
         ("a.csv", CSV.encode("utf-16-le"), "Without a byte order mark, text is read as UTF-8 unless you name"),
         ("a.csv", CSV.encode("utf-16")[:-1], "must be UTF-16 text"),
         ("a.csv", gzip.compress(CSV.encode(), mtime=0), "give compressed files their extension"),

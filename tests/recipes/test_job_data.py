@@ -293,6 +293,11 @@ def test_an_unrated_answer_does_not_turn_verdicts_into_classes(key: str, meaning
     assert list(loaded(rows, chat_tokenizer(), meaning=meaning)) == [CHAT | {"tools": None}] * 2
 
 
+def test_a_label_of_classes_leaves_other_verdicts_in_force() -> None:
+    rows = [{"messages": [ASK, BAD], "label": 1, "correct": False}, CHAT | {"label": 0, "correct": True}]
+    assert list(loaded(rows, chat_tokenizer(), meaning="class")["messages"]) == [CHAT["messages"]]
+
+
 def test_class_zero_is_not_a_bad_answer() -> None:
     assert len(loaded([CHAT | {"label": label} for label in range(3)], chat_tokenizer())) == 3
 

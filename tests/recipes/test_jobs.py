@@ -191,6 +191,20 @@ def test_a_refusal_names_the_job_file_and_the_key(text: str) -> None:
         sft.load_inputs(*parsed(text), sft.load_data)
 
 
+def test_a_quoted_false_in_a_mapping_is_false() -> None:
+    _, arguments = parsed(
+        'data: a.jsonl\naccelerator_config: {split_batches: "false"}\ndataset_kwargs: {skip_prepare_dataset: "False"}\n'
+        'model_init_kwargs: {revision: "1", quantization_config: {load_in_4bit: "FALSE"}}'
+    )
+    assert arguments.accelerator_config.split_batches is False
+    assert arguments.dataset_kwargs == {"skip_prepare_dataset": False}
+    assert arguments.model_init_kwargs == {"revision": "1", "quantization_config": {"load_in_4bit": False}}
+
+
+def test_an_empty_text_field_is_the_default() -> None:
+    assert parsed("data: a.jsonl\ndataset_text_field: null")[1].dataset_text_field == "text"
+
+
 def test_a_wrong_flag_is_not_blamed_on_the_job_file() -> None:
     with pytest.raises(ConfigError, match=r"^--streaming must"):
         parsed("streaming: false", "--streaming")

@@ -37,6 +37,8 @@ def test_earlier_turns_and_the_system_message_belong_to_the_prompt() -> None:
     [
         ({"chosen": "Hello", "rejected": "Go away"}, "must come with a 'prompt'"),
         ({"chosen": "Hello", "rejected": "Hush"}, "must come with a 'prompt'"),
+        ({"chosen": "I'm fine", "rejected": "I'm ill"}, "must come with a 'prompt'"),
+        ({"chosen": "नमस्ते दोस्त", "rejected": "नमस्ते यार"}, "must come with a 'prompt'"),
         ({"promt": "Hi", "chosen": "A cat.", "rejected": "A cow."}, "must come with a 'prompt'"),
         ({"prompt": None, "chosen": "Hello", "rejected": "Hush"}, "'prompt' must be a non-empty text"),
         ({"Question": None, "chosen": "It is so.", "rejected": "It is not."}, "'question' must be a non-empty text"),
