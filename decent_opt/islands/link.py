@@ -29,6 +29,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from decent_opt.islands.secret import secret_file
+
 _MAGIC = b"decent-opt islands\x00\x01"  # the last byte is the protocol version
 _NONCE = 32
 _MAC = 32
@@ -82,7 +84,7 @@ def handshake(connection: socket.socket, secret: bytes, calls: bool) -> tuple[by
     if not right:
         raise Refused(
             "the peer has a different secret. DECENT_OPT_SECRET must be the same on all machines. An island without "
-            "it uses the text in ~/.config/decent_opt/secret on its machine."
+            f"it uses the text in a file on its machine, which is {secret_file()} on this one."
         )
     to_listener, to_caller = proof(b"to listener"), proof(b"to caller")
     return (to_listener, to_caller) if calls else (to_caller, to_listener)

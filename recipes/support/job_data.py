@@ -204,4 +204,6 @@ def _load_datasets(entries: list[Any]) -> tuple[str, Any]:
         return names, rows
     except Exception as error:  # many types: no network, an unknown name, subset or split, a malformed file
         reason = shorten(str(error.__cause__ or error), 250)
-        raise ConfigError(f"datasets must be readable, got {names} ({reason})") from None
+        is_encoding = isinstance(error.__cause__ or error, UnicodeError)
+        advice = ". List a file that is not UTF-8 under data, as in chats.csv:cp1252." if is_encoding else ""
+        raise ConfigError(f"datasets must be readable, got {names} ({reason}){advice}") from None

@@ -43,6 +43,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     messages = [{"role": "user", "content": "one"}, {"role": "assistant", "content": "two"}]
     write_lines(tmp_path / "whole.jsonl", [{"messages": messages, "id": 1}])
     write_lines(tmp_path / "other.jsonl", [{"messages": messages, "id": "a"}])
+    (tmp_path / "windows.csv").write_text("prompt,completion\ncafé,two\n", "cp1252")
     with mock.patch.dict("os.environ"):
         yield
     AcceleratorState._reset_state(reset_partial_state=True)
@@ -254,6 +255,7 @@ def test_a_mixture_takes_subsets_and_slices_and_always_holds_out_the_same_rows()
         ("sft", "data: [bad.jsonl]", "line 65 of bad.jsonl: 'output' must be a non-empty text"),
         ("sft", "datasets: [{path: json, data_files: missing.jsonl}]", "datasets must be readable, got missing.jsonl"),
         ("sft", "datasets: [{path: json, data_files: bad.jsonl}]", "row 65 of bad.jsonl"),
+        ("sft", "datasets: [{path: csv, data_files: windows.csv}]", "got windows.csv .* not UTF-8 under data"),
         ("sft", "datasets: [{path: json, subset: a}]", "one of path, name, .* got 'subset'"),
         ("sft", "lora_r: 16", "--lora must be a positive rank with --lora_r"),
         ("sft", "fsdp_config: {version: 2}", "--fsdp must be true"),
