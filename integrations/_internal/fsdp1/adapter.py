@@ -269,7 +269,7 @@ class FSDP1Adapter(EngineAdapter):
         reducing = {handle.flat_param for handle in handles if handle._training_state.name == "BACKWARD_POST"}
         parameters = (p for handle in handles for p in watched_parameters(handle) if p not in reducing)
         saved = (getattr(handle.flat_param, "_saved_grad_shard", None) for handle in handles)
-        return is_any_gradient_kept(parameters, saved)
+        return is_any_gradient_kept(parameters, chain(saved, self._incomplete.shards()))
 
     def _end_deferring(self) -> None:
         for deferred in self._deferred.values():

@@ -47,6 +47,10 @@ class IncompleteGradients:
     def __contains__(self, handle: Any) -> bool:
         return handle in self._sums
 
+    def shards(self) -> Iterator[Tensor]:
+        """Yield the sums, to each of which this object has one reference."""
+        return (one.shard for one in self._sums.values())
+
     def add(self, unit: Any, layout: BufferLayout) -> None:
         """Note that a unit's reduction, which has just run on the current stream, has left out the other hosts."""
         handle = unit._handle
