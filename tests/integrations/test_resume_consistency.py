@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -131,7 +132,8 @@ def with_deepspeed(rank: int, base: str) -> tuple[list[Any], list[str]]:
     def checkpoints() -> Checkpoints:
         engine = SimpleNamespace(
             save_checkpoint=save, load_checkpoint=load, save_16bit_model=None, global_steps=3, global_rank=rank,
-            world_size=2, zero_optimization_stage=lambda: 0, checkpoint_engine=SimpleNamespace(save=torch.save),
+            world_size=2, zero_optimization_stage=lambda: 0,
+            checkpoint_engine=SimpleNamespace(save=torch.save, makedirs=os.makedirs),
             _copy_recovery_script=lambda folder: None, _get_shared_params=dict,
         )  # fmt: skip
         rounds = SimpleNamespace(

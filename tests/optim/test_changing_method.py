@@ -9,7 +9,7 @@ from torch import nn
 
 from decent_opt import DecentConfig, checkpoint, decentralize
 from decent_opt.testing import run_ranks
-from tests.state.test_weight_like import ScheduleFree
+from tests.helpers.optimizers import ScheduleFree
 
 
 def start(kind=torch.optim.Adam, **options):

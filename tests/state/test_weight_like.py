@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from decent_opt import Decentralized, LocalAdamW
 from decent_opt.state.weight_like import WeightLikeState, find_weight_like
 from decent_opt.testing import run_ranks
+from tests.helpers.optimizers import Base, ScheduleFree
 
 
 def parameters() -> list[nn.Parameter]:
@@ -26,33 +27,6 @@ def try_every_optimizer(monkeypatch: pytest.MonkeyPatch) -> None:
     with mock.patch("decent_opt.state.weight_like._find") as trial:
         find_weight_like(torch.optim.AdamW(parameters()))
     trial.assert_called()
-
-
-class Base(torch.optim.Optimizer):
-    """Gradient descent; a subclass keeps something besides."""
-
-    def __init__(self, params: Any, lr: float = 0.1) -> None:
-        super().__init__(params, {"lr": lr})
-
-    @torch.no_grad()
-    def step(self, closure: Any = None) -> None:  # type: ignore[override]
-        for group in self.param_groups:
-            for p in group["params"]:
-                if p.grad is not None:
-                    self.move(p, self.state[p], group["lr"])
-
-    def move(self, p: Tensor, state: dict[str, Any], lr: float) -> None:
-        p.sub_(lr * p.grad)
-
-
-class ScheduleFree(Base):
-    """arXiv 2405.15682: y holds the gradient's place, the answer is the mean of all z."""
-
-    def move(self, p: Tensor, state: dict[str, Any], lr: float) -> None:
-        state["count"], z = state.get("count", 0) + 1, state.setdefault("fast", p.clone())
-        x = (p - 0.1 * z) / 0.9
-        z.sub_(lr * p.grad)
-        p.copy_(0.1 * z + 0.9 * x.lerp(z, 1 / state["count"]))
 
 
 class Masters(Base):
