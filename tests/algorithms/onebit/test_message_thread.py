@@ -57,7 +57,7 @@ def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
 
 
 @pytest.mark.skipif(not available(), reason="no compiled code on this machine")
-@pytest.mark.parametrize("rule", [{"algorithm": "onebit"}, dict(ONEBIT_GOSSIP)], ids=["a common model", "neighbours"])
+@pytest.mark.parametrize("rule", [{"algorithm": "onebit"}, dict(ONEBIT_GOSSIP)], ids=["global model", "gossip"])
 def test_slow_encoder_is_bit_exact(ranks: RankPool, rule: dict[str, Any]) -> None:
     for slow, fast in zip(ranks.run(train, N, (True, rule)), ranks.run(train, N, (False, rule)), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))
