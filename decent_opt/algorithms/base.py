@@ -247,24 +247,10 @@ class Algorithm(ABC):
         """Return the momentum from which clipping can estimate the mean gradient; None to clip by the local norm."""
         return None
 
-    # `period="auto"` uses the next five.
-
     @property
     def estimates_second_moment(self) -> bool:
-        """Whether Adam's second moment is an estimate for the mean gradient, which `release_second_moment` undoes."""
+        """Whether Adam's second moment is an estimate for the mean gradient."""
         return False
-
-    def release_second_moment(self) -> None:  # noqa: B027
-        """Rescale Adam's second moment for a preset under which each worker keeps its own."""
-
-    @property
-    def gains_from_blocking(self) -> bool:
-        """Whether blocking rounds reach a lower loss than overlapped ones."""
-        return False
-
-    def relative_message_size(self) -> float:
-        """Return the size of the last round's messages, relative to their size in steady state."""
-        return 1.0
 
     def before_repartition(self) -> None:  # noqa: B027
         """Move all per-bucket state into the parameters, because the bucket layout is about to change."""

@@ -83,7 +83,7 @@ class Worker:
     Attributes:
         requested: the user's options, without those of a loaded state.
         method: the method of the run. `config` differs from it only if its topology does not suit the survivors.
-        algorithm: runs the rounds. Loading a state, `period="auto"` and islands may replace it.
+        algorithm: runs the rounds. Loading a state and islands may replace it.
         non_optimized: the model's tensors that no optimizer updates.
         hosts: groups the ranks into hosts where that is the default.
         sharded_state: None without the option `shard_state`.
@@ -172,7 +172,7 @@ class Worker:
             self.elastic = PeerLossRecovery(self.config, transports, self._regroup_survivors)
         self.data = UnevenData(self.algorithm)
         self.local_step = LocalStep(self.algorithm, learner, self.data, self._surviving)
-        self._auto_period = AutoPeriod.of(config, chooses_preset=True)
+        self._auto_period = AutoPeriod.of(config)
         self._consensus = Consensus(self.algorithm, self._surviving, self.sharded_state)
 
     def _resolve(self) -> ResolvedMethod:
@@ -343,8 +343,9 @@ class Worker:
         self.local_step.end_learning()
 
     def _adapt_period(self, step_ended: float) -> None:
-        if self._auto_period is not None and (config := self._auto_period.after_round(self.algorithm, step_ended)):
-            self._continue_as(ResolvedMethod(config, self.method.reason))
+        if self._auto_period is not None and (period := self._auto_period.after_round(self.algorithm, step_ended)):
+            self.algorithm.before_repartition()
+            param_groups.write(self.optimizer.param_groups, {"period": period})
 
     def wait_until_read(self) -> None:
         """Wait until the message thread has finished reading the parameters. Call this before changing them."""
@@ -455,7 +456,7 @@ class Worker:
         if (saved := saved_method(self.optimizer.param_groups[0])) is not None and self.transport.rank == 0:
             saved.warn_of_changes(method.config)
         if method.config != self.method.config:
-            self._auto_period = AutoPeriod.of(method.config, chooses_preset=True)
+            self._auto_period = AutoPeriod.of(method.config)
         self._continue_as(method)
 
     def _continue_as(self, method: ResolvedMethod) -> None:
@@ -522,7 +523,7 @@ class Worker:
         # A new algorithm object puts all workers in the same position as those that have just joined.
         self._replace_algorithm(setup)
         self.enter_hyperparameters()
-        self._auto_period = AutoPeriod.of(self.config)  # the preset is fixed: an island's other ranks would not see it
+        self._auto_period = AutoPeriod.of(self.config)
         self.algorithm.last_round.forget()
         self.algorithm.on_load()
         self.algorithm.regroup(setup)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -53,7 +52,7 @@ STEP, WAY = 0.02, 0.07
 def train(rank: int, steps: int) -> tuple[list[int], int]:
     """Train with 20 ms steps and 70 ms to send the whole model, then resume from the state without "auto"."""
     x = nn.Parameter(torch.zeros(100_000))
-    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="onebit", period="auto")
+    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="cpd", period="auto")
     transport = optimizer.rounds.transport
     post, whole = transport.post, list[int]()
 
@@ -80,7 +79,7 @@ def train(rank: int, steps: int) -> tuple[list[int], int]:
         x.grad = x.detach() - rank
         optimizer.step()
         periods.append(optimizer.param_groups[0]["period"])
-    resumed = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="onebit")
+    resumed = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="cpd")
     resumed.load_state_dict(optimizer.state_dict())
     return periods, resumed.param_groups[0]["period"]
 
@@ -97,37 +96,13 @@ def test_invalid_period_string_raises(period: str) -> None:
         DecentConfig(algorithm="pd", period=period)
 
 
-def advice(step: float, way: float) -> list[str]:
-    """What a worker of 4 logs that sends signs of 10 million parameters to 3 neighbours."""
-    replica = SimpleNamespace(
-        trainable=lambda: {"x": torch.empty(10**7, device="meta")}, stepping=[torch.optim.SGD([nn.Parameter()], lr=1)],
-        device=torch.device("cpu"),
-    )  # fmt: skip
-    record = SimpleNamespace(bytes_sent=dict.fromkeys(range(3), 10**7 // 8))
-    runner: Any = SimpleNamespace(
-        replica=replica, uses_reducers=False, parts=1, monitor=SimpleNamespace(records=[record]),
-        transport=SimpleNamespace(rank=0, size=4), transports=SimpleNamespace(each_holds_all=False),
-    )  # fmt: skip
-    pace = AutoPeriod(0.05, overlaps=True)
-    with mock.patch("decent_opt.worker.auto_period.logger.info") as info:
-        for _ in range(2):
-            pace._advise(runner, step, 0.02, way)
-    return [call.args[1] for call in info.call_args_list]
-
-
-def test_the_log_says_when_another_method_would_be_better() -> None:
-    assert advice(step=10.0, way=1e-4) == []  # both hide; there is nothing to gain
-    assert advice(step=0.1, way=1e-4) == ["DDP"]  # its all-reduce hides, too, and nobody encodes anything
-    assert advice(step=0.5, way=0.3) == []  # 100 Mbit/s
-
-
 def on_two_hosts(rank: int, inside: list[LoopbackWorld], across: list[LoopbackWorld]) -> list[int]:
     """Each rank measures other times, and the period follows from their last digits."""
     host, place = divmod(rank, 2)
     x = nn.Parameter(torch.zeros(1000))
     rounds = Worker(
         torch.optim.SGD([x], lr=0.1),
-        DecentConfig(algorithm="onebit", period="auto"),
+        DecentConfig(algorithm="cpd", period="auto"),
         LoopbackTransport(across[place], host),
         Monitor(),
         intra_node=LoopbackTransport(inside[host], place),

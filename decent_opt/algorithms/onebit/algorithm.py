@@ -534,17 +534,6 @@ class OneBitSync(Algorithm):
     def estimates_second_moment(self) -> bool:
         return self.second_moment is not None
 
-    def release_second_moment(self) -> None:
-        if self.second_moment is not None:
-            self.second_moment.restore_local_scale()
-
-    @property
-    def gains_from_blocking(self) -> bool:
-        return self.sgd_momentum is None  # with SGD's momentum correction, blocking rounds did not lower the loss
-
-    def relative_message_size(self) -> float:
-        return self.messages.relative_message_size(self._buckets_of(self.group[ROUND] - 1))
-
 
 def check_gamma(config: DecentConfig, topology: str) -> None:
     """Raise `ConfigError` if the named topology selects 1-bit sync, which has no step size, and gamma is set."""

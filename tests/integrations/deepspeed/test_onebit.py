@@ -164,20 +164,6 @@ def test_resume_keeps_sign_gossip(deepspeed_ranks: RankPool, tmp_path: Path) -> 
     deepspeed_ranks.run(saved_with_neighbours, 4, (str(tmp_path),))
 
 
-def on_a_slow_link(rank: int) -> None:
-    cell = Cell(2)
-    engine = engine_of(cell, ONEBIT | {"period": "auto"})
-    with mock.patch("decent_opt.worker.auto_period.TO_SLOW", -1 if rank % 2 else torch.inf):
-        assert trained(engine, cell, rank, range(120)).isfinite().all()
-    rounds = [record for record in engine.decent.monitor.records if record.kind == "gossip"]
-    assert any(record.compressor.endswith("gain=1.2") for record in rounds) == bool(rank % 2)
-
-
-@pytest.mark.long
-def test_shards_switch_to_slow_link_scheme_independently(deepspeed_ranks: RankPool) -> None:
-    deepspeed_ranks.run(on_a_slow_link, 4)
-
-
 def beside_torch(rank: int, name: str, cell: Cell) -> list[Tensor]:
     from deepspeed.ops import adam
 
