@@ -30,7 +30,6 @@ FRAGMENTS = {"algorithm": "cpd-paper", "period": 8, "parts": 8, "topology": "aut
 METHODS: dict[str, dict[str, Any]] = {
     "paper": {"algorithm": "cpd-paper", "order": "paper"},
     **{f"gamma {gamma}": FRAGMENTS | {"gamma": gamma} for gamma in (0.6, 0.8, 1.0)},
-    "onebit": {"algorithm": "onebit"},
 }
 
 
@@ -87,8 +86,7 @@ def train(rank: int, cell: Row) -> Row:
 def cells() -> Iterator[Row]:
     """Yield the runs."""
     candidates = ["gamma 0.8", "paper", "gamma 1.0", "gamma 0.6"]
-    for method in ("gamma 0.8", "onebit"):
-        yield {"workers": 2, "optimizer": "AdamW", "method": method, "steps": 2000, "seed": 0}
+    yield {"workers": 2, "optimizer": "AdamW", "method": "gamma 0.8", "steps": 2000, "seed": 0}
     for workers, methods in ((2, candidates), (4, candidates), (16, candidates[:2])):
         for optimizer in ("AdamW", "SGD"):
             for method in methods:

@@ -40,27 +40,18 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks import jsonl
 from benchmarks.cluster import Cluster, wait_for, why_not
+from benchmarks.methods import find
 from benchmarks.speed import LINKS, ROOT, cluster_of
 from benchmarks.step_time import Sleeper, bytes_sent, largest
-from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.integrations.ddp import Hosts, decentralize, host_groups
 from decent_opt.theory.evidence import estimate
-from decent_opt.theory.methods import DDP, Method, methods
+from decent_opt.theory.methods import DDP, Method, cpd, methods
 from decent_opt.theory.time import CPU_COPIES, Job, Link, Processor, seconds_per_step
 
 RESULTS = jsonl.RESULTS / "hosts.jsonl"
 PERIOD = 8
 QUIET = 0.2  # the largest fraction of CPU time that other processes may use
-COMMON = {**ONEBIT_ADAM, "averaged_moment": False, "momentum_pull": 0.0}
-
-# Each measured method, with its name in the planner and whether its workers are ranks or hosts.
-PLANNED = {
-    "ddp": (DDP, "ranks"),
-    "parameters": (f"pd, period {PERIOD}", "hosts"),
-    "signs": ("cpd, period 1", "ranks"),
-    "common": ("onebit", "ranks"),
-    "common, hosts": ("onebit", "hosts"),
-}
+METHODS = ("ddp", "parameters", "signs")  # Only with "parameters" is each host one worker.
 
 
 @dataclass(frozen=True)
@@ -104,10 +95,7 @@ def trained(method: str, model: nn.Module, hosts: Hosts) -> tuple[nn.Module, Any
             decentralize(inside, optimizer, hosts=hosts, algorithm="pd", period=PERIOD, topology="ring"),
             PERIOD,
         )
-    if method == "common, hosts":
-        inside = DistributedDataParallel(model, process_group=hosts.intra_node)
-        return inside, decentralize(inside, optimizer, hosts=hosts, **COMMON), 1
-    return model, decentralize(model, optimizer, **(COMMON if method == "common" else {"algorithm": "onebit"})), 1
+    return model, find("cpd").make(model, optimizer).optimizer, 1
 
 
 def measure(cell: Cell, wanted: list[str], seconds: float) -> Iterator[jsonl.Row]:
@@ -207,10 +195,12 @@ def quiet() -> list[jsonl.Row]:
 
 def as_planned(row: jsonl.Row) -> tuple[Job, Method]:
     """Return the planner's job and method for a measured row."""
-    name, mixes = PLANNED[row["method"]]
-    step = row["host"] if mixes == "hosts" else row["alone"]
+    step = row["host"] if row["method"] == "parameters" else row["alone"]
     job = Job(row["hosts"] * row["ranks"], 1e6 * row["millions"], step, row["ranks"], optimizer="sgd")
-    return job, next(method for method in methods(job) if (method.name, method.mixes) == (name, mixes))
+    if row["method"] == "signs":
+        return job, cpd(job, "ranks")
+    wanted = (DDP, "ranks") if row["method"] == "ddp" else (f"pd, period {PERIOD}", "hosts")
+    return job, next(method for method in methods(job) if (method.name, method.mixes) == wanted)
 
 
 def planned(row: jsonl.Row) -> float:
@@ -268,7 +258,7 @@ def main() -> None:
         signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the cluster is removed
         for cell in CELLS:
             done = [row["method"] for row in quiet() if asdict(cell).items() <= row.items()]
-            wanted = [method for method in PLANNED if method not in done]
+            wanted = [method for method in METHODS if method not in done]
             if not wanted or cell.millions not in asked.millions or cell.mbit not in asked.mbit:
                 continue
             if cell.hosts not in asked.hosts:

@@ -34,7 +34,7 @@ class Trained:
 
 
 def local_steps(model: nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> Trained:
-    """Set up the 1-bit sync, PD-SGDM or CPD-SGDM, with the options of `decentralize`."""
+    """Set up PD-SGDM or CPD-SGDM, with the options of `decentralize`."""
     from decent_opt.config.values import periods_of
     from decent_opt.integrations.ddp import decentralize
 
@@ -101,7 +101,6 @@ METHODS: dict[str, tuple[Make, dict[str, Any]]] = {
     "powersgd": (power_sgd, {"rank": 4}),
     "averager": (averager, {"period": 8}),
     "allreduce": (quantized, {"bits": 4}),
-    "onebit": (local_steps, {"algorithm": "onebit"}),
     "pd": (local_steps, {"algorithm": "pd", "period": 8, "topology": "ring"}),
     "cpd": (local_steps, {"algorithm": "cpd-paper", "gamma": 0.8, "period": 1, "topology": "auto"}),
 }

@@ -1,8 +1,7 @@
-"""Measure the recipes with PD-SGDM and CPD-SGDM, changing one option at a time, and with the 1-bit sync.
+"""Measure the recipes with PD-SGDM and CPD-SGDM, changing one option at a time.
 
     python benchmarks/recipe_defaults.py seq2seq lora                          # skips the runs that are already stored
     python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --defaults     # DDP, pd and cpd, three seeds
-    python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --unasked      # the 1-bit sync and DDP
     python benchmarks/recipe_defaults.py lora --seeds 3 --show                 # only print the means of stored runs
     python benchmarks/recipe_defaults.py                                       # print the table of all stored runs
 
@@ -27,9 +26,8 @@ import torch
 from torch import nn
 
 from decent_opt.config import DecentConfig
-from decent_opt.config.presets import ONEBIT_ADAM, ONEBIT_GOSSIP, ONEBIT_SGD
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.optim import Decentralized, LocalAdamW
+from decent_opt.optim import LocalAdamW
 from decent_opt.recipes.support.labelled import FASHION
 from decent_opt.recipes.support.report import Run
 from decent_opt.testing import RankPool
@@ -57,15 +55,11 @@ class Task(NamedTuple):
 
 PD: list[Change] = [{"period": 4}, {"period": 16}, {"topology": "one-peer-exponential"}, {"topology": "complete"}]
 CPD: list[Change] = [{"compressor": "int8"}, {"compressor": "topk:share=0.05"}, {"gamma": 0.2}, {"gamma": 0.8}]
-# The presets of `onebit`: the general one, the one for Adam, and the one for SGD.
-UNASKED: Change = {"order": "paper", **{name: ONEBIT_GOSSIP[name] for name in ("gamma", "period", "topology")}}
-UNASKED_ADAM: Change = {"order": "paper", **{k: v for k, v in ONEBIT_ADAM.items() if k != "algorithm"}}
-UNASKED_SGD: Change = {"order": "paper", **{k: v for k, v in ONEBIT_SGD.items() if k != "algorithm"}}
-NO_WARMUP: Change = {**UNASKED_ADAM, "warmup_steps": 0}  # for recipes that have a warm-up by default
+OVERLAPPED: Change = {"order": "paper", "gamma": 0.8, "period": 1, "topology": "auto"}
 EVERY_STEP: list[Change] = [
-    UNASKED,
-    {**UNASKED, "gamma": 0.4},
-    {**UNASKED, "gamma": 1.0},
+    OVERLAPPED,
+    {**OVERLAPPED, "gamma": 0.4},
+    {**OVERLAPPED, "gamma": 1.0},
     {"period": 1, "order": "paper"},
     {"period": 1},
     {"period": 1, "gamma": 0.8},
@@ -73,8 +67,8 @@ EVERY_STEP: list[Change] = [
 MOMENTUM, PAPER = {"outer_momentum": 0.5}, {"order": "paper"}
 LOCAL_ADAMW: list[Change] = [{"optimizer": "LocalAdamW", "outer_momentum": momentum} for momentum in (0.0, 0.5)]
 TASKS = {
-    "plain_loop": Task([MOMENTUM, *({"warmup_steps": steps} for steps in (40, 80, 160))], [PAPER, UNASKED_ADAM]),
-    "causal_lm": Task([MOMENTUM, {"warmup_steps": 24}, {"warmup_steps": 48}], [PAPER, UNASKED_SGD]),
+    "plain_loop": Task([MOMENTUM, *({"warmup_steps": steps} for steps in (40, 80, 160))], [PAPER]),
+    "causal_lm": Task([MOMENTUM, {"warmup_steps": 24}, {"warmup_steps": 48}], [PAPER]),
     "text_classification": Task([MOMENTUM, {"warmup": 0.0}, {"warmup": 0.4}, *LOCAL_ADAMW], [PAPER, *LOCAL_ADAMW]),
     "image_classification": Task([{"outer_momentum": 0.0}, {"warmup": 0.1}, {"warmup": 0.2}], [PAPER], steps=400),
     "lora": Task([MOMENTUM, {"warmup_steps": 0}, {"warmup_steps": 45}], [PAPER]),
@@ -141,9 +135,6 @@ def with_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
         rest = {name: value for name, value in change.items() if name != "optimizer"}
         with mock.patch.object(recipe, "decentralize", local_adamw):
             return with_loop(recipe, method, rest, seed)
-    if change.get("averaged_moment") and getattr(recipe, "LocalAdamW", None) is LocalAdamW:
-        with mock.patch.object(recipe, "LocalAdamW", around_adamw):
-            return with_loop(recipe, method, change, seed)
     if method == "cpd":
         method = SIGNS["algorithm"]
         change = {"order": SIGNS["order"], **change}
@@ -167,11 +158,6 @@ def local_adamw(replica: nn.Module, adamw: torch.optim.AdamW, **gossip: Any) -> 
     """Replace a recipe's call of `decentralize`, so that it trains with `LocalAdamW` instead of AdamW."""
     own = {name: adamw.defaults[name] for name in ("lr", "weight_decay")}
     return decentralize(replica, LocalAdamW(replica.parameters(), **own, **gossip))
-
-
-def around_adamw(parameters: Any, lr: float, weight_decay: float, second_moment: str, **gossip: Any) -> Decentralized:
-    """Replace a recipe's `LocalAdamW`, whose moments the 1-bit sync does not correct, with torch's AdamW."""
-    return Decentralized(torch.optim.AdamW(parameters, lr=lr, weight_decay=weight_decay), **gossip)
 
 
 def measured(task: str) -> list[dict[str, Any]]:
@@ -254,17 +240,12 @@ def main() -> None:
     )
     parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--show", action="store_true", help="only print the means of the stored runs")
-    some = parser.add_mutually_exclusive_group()
-    some.add_argument("--defaults", action="store_true", help="only DDP, and pd and cpd with the recipes' options")
-    some.add_argument("--unasked", action="store_true", help="only DDP and the 1-bit sync")
+    parser.add_argument("--defaults", action="store_true", help="only DDP, and pd and cpd with the recipes' options")
     options = parser.parse_args()
     for task in options.tasks:
         only: list[tuple[str, Change]] | None = None
         if options.defaults:
             only = [("ddp", {}), ("pd", {}), ("cpd", {})]
-        elif options.unasked:
-            only = [("ddp", {}), ("cpd", UNASKED_SGD if task == "causal_lm" else UNASKED_ADAM)]
-            only += [("cpd", NO_WARMUP)] if task == "lora" else []
         if not options.show:
             measure(task, options.seeds, only)
         print("\n".join(means(task, options.seeds, only)))

@@ -2,7 +2,7 @@
 
     python -m benchmarks.speed                                     every method at 100 Mbit/s, 5M parameters
     python -m benchmarks.speed --links 20 1000 --methods ddp pd:period=4 --millions 20 --hosts 8
-    python -m benchmarks.speed --methods onebit --optimizer adamw --window 65 160      after the blocking rounds
+    python -m benchmarks.speed --methods cpd --optimizer adamw --window 65 160         only these steps
 
 Each cell appends a row to `benchmarks/results/speed.jsonl`, and cells that are there are not measured again. `seconds`
 is the step time, `alone` the step time without communication, `processor` a worker's CPU time per step, and `bytes`

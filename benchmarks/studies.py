@@ -7,9 +7,7 @@ calibrated with a single worker, which sees 1/n of the data and is assumed to ne
 `second_host` needs no such assumption, because it has complete schedules of several lengths.
 
 New data changes the output of `decent-opt plan`, which `tests/cli/test_plan.py` compares with the example in
-docs/plan.md. A study stays in the file until newer runs replace it. The studies of the 1-bit sync with 16 and 32
-workers, 2000 steps or a period above 1 are from commit 28e33ba. The planner needs them to know that these settings
-raise the loss.
+docs/plan.md. A study stays in the file until newer runs replace it.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ from benchmarks.second_host.protocol import seconds_alone, valid_rows
 from benchmarks.time_to_quality.protocol import EVALUATIONS, JOBS, PLAIN, RESULTS
 from benchmarks.tiny_gpt import SIZES as TINY_SIZES
 from benchmarks.workers import ALLREDUCE, RATES, Case
-from decent_opt.config.presets import ONEBIT_GOSSIP
+from decent_opt.config.presets import SIGN_GAMMA
 from decent_opt.theory.evidence import Study, studies
 from decent_opt.theory.methods import CPD, CYCLIC, quantized_key
 from decent_opt.theory.time import steps_to_equal_loss
@@ -72,23 +70,18 @@ PRESETS = {
     "allreduce": (quantized_key(4), 1),
     "bits2": (quantized_key(2), 1),
     "sparse": (CYCLIC, 1),
-    "onebit": ("common", 1),
     "cpd": (CPD, 8),
     "pd": ("parameters", 8),
 }
 SIZES = {"causal_lm": 426_624, "workers": 416_000, "adam_gap": 240_000}
 
 
-def method_of(options: dict[str, Any]) -> tuple[str, int] | None:
+def method_of(options: dict[str, Any], optimizer: str) -> tuple[str, int] | None:
     """Return the planner's method and period for options of `decentralize`, or None if it has no such method."""
     period, parts = options.get("period", 8), options.get("parts", 1)
-    if options.get("algorithm") in ("cpd-paper", "onebit"):
-        usual = options.get("gamma", ONEBIT_GOSSIP["gamma"]) == ONEBIT_GOSSIP["gamma"] and parts == period
-        if options.get("topology") == "common":
-            kind = "sparse" if options.get("compressor") == "argmax" else "common"
-            kind = "momentum" if options.get("owner_momentum") else kind
-            return (kind, period) if parts == period else None
-        return ("signs", period) if usual and options.get("topology") == "auto" else None
+    if options.get("algorithm") == "cpd-paper":  # It differs from the preset in Adam's steps, which that scales.
+        is_preset = (options.get("gamma"), options.get("topology"), parts) == (SIGN_GAMMA, "auto", period)
+        return (CPD, period) if is_preset and optimizer == "sgd" else None
     if options.get("overlap_steps"):
         return ("hidden", period) if options["overlap_steps"] == 1 and parts == period else None
     graphs = {"ring": "parameters", "one-peer-exponential": "one peer"}
@@ -98,14 +91,14 @@ def method_of(options: dict[str, Any]) -> tuple[str, int] | None:
 
 def recipes() -> Iterator[Run]:
     """Yield the runs of `loss.py`: the recipe causal_lm with SGD."""
-    names = {"ddp": (DDP, 1), "ddp-bf16": ("bf16", 1), "powersgd": ("powersgd", 1), "onebit": ("common", 1)}
+    names = {"ddp": (DDP, 1), "ddp-bf16": ("bf16", 1), "powersgd": ("powersgd", 1)}
     for row in jsonl.read(jsonl.RESULTS / "loss.jsonl"):
         method = find(row["method"])
         known = names.get(row["method"])
         if method.function is averager:
             known = "average", method.options["period"]
         elif method.options.get("algorithm") in ("pd", "cpd-paper"):
-            known = method_of(method.options)
+            known = method_of(method.options, "sgd")
         if known:
             steps, loss = row["curve"][-1]
             task = Task(TEXT, "sgd", False, SIZES["causal_lm"], steps, row["workers"])
@@ -124,9 +117,10 @@ def defaults() -> Iterator[Run]:
             options = {"algorithm": "cpd-paper", "parts": options.get("period", 8), "order": "fresh", **options}
             if options["order"] != "paper":
                 continue
-        known = (DDP, 1) if row["method"] == "ddp" else method_of(options)
-        if row["task"] in tasks and known:
-            yield Run(tasks[row["task"]], *known, row["seed"], row["loss"], "recipe_defaults.jsonl")
+        if (task := tasks.get(row["task"])) is None:
+            continue
+        if known := (DDP, 1) if row["method"] == "ddp" else method_of(options, task.optimizer):
+            yield Run(task, *known, row["seed"], row["loss"], "recipe_defaults.jsonl")
 
 
 def fine_tuning() -> Iterator[Run]:
@@ -151,9 +145,7 @@ def virtual_workers() -> Iterator[Run]:
         options = row["options"]
         if options.startswith(ALLREDUCE) or row["optimizer"] == "muon":
             continue
-        asked = {} if options == DDP else json.loads(options) or dict(ONEBIT_GOSSIP)
-        asked.pop("averaged_moment", None)
-        known = (DDP, 1) if options == DDP else method_of(asked)
+        known = (DDP, 1) if options == DDP else method_of(json.loads(options), row["optimizer"])
         if known:
             task = Task(TEXT, row["optimizer"], False, SIZES["workers"], row["steps"], row["workers"])
             yield Run(task, *known, row["seed"], row["loss"], "workers.jsonl")
@@ -206,20 +198,6 @@ def time_to_quality() -> Iterator[Run]:
             yield Run(task, ALONE, 1, row["seed"], row["test"]["loss"] + gap, RESULTS.name)
 
 
-def onebit_from_scratch() -> Iterator[Run]:
-    """Yield the runs of `onebit_scratch.py` on more workers than its job has, with the plain run of the same batch."""
-    job = JOBS["scratch"]
-    file = "onebit_scratch.jsonl"
-    for row in jsonl.select(jsonl.read(jsonl.RESULTS / file), corrections=True):
-        if row["workers"] > job.hosts:
-            plain = jsonl.find(
-                jsonl.read(RESULTS), {"kind": "quality", "job": "scratch", "method": PLAIN, "seed": row["seed"]}
-            )
-            task = Task(TEXT, "adamw", False, plain["parameters"], job.steps, row["workers"])
-            yield Run(task, "common", 1, row["seed"], row["test_loss"], file)
-            yield Run(task, DDP, 1, row["seed"], plain["test"]["loss"], file)
-
-
 def second_host(rows: Sequence[jsonl.Row]) -> Iterator[Study]:
     """Yield the studies of `second_host`. One host's schedules of several lengths convert a loss into steps."""
 
@@ -266,7 +244,7 @@ def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
 
 
 def main() -> None:
-    readers = (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks, time_to_quality, onebit_from_scratch)
+    readers = (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks, time_to_quality)
     runs = [run for read in readers for run in read()]
     found = merged(studies(), [*fitted(runs), *second_host(valid_rows(SECOND_HOST))])
     OUTPUT.write_text("[\n" + ",\n".join(json.dumps(vars(study)) for study in found) + "\n]\n", "utf-8")

@@ -60,6 +60,7 @@ class Job:
 
     title: str
     method: str = "allreduce"
+    period: int | None = None
     has_lora: bool = False
     zero_stage: int = 0
     state_dict_type: str | None = None
@@ -67,7 +68,7 @@ class Job:
 
 JOBS = {
     "lora": Job("DDP with LoRA", has_lora=True),
-    "cpd": Job("DDP, `cpd`", method="cpd"),
+    "cpd": Job("DDP, `cpd`", method="cpd", period=8),
     "zero2": Job("ZeRO-2", zero_stage=2),
     "zero3": Job("ZeRO-3", zero_stage=3),
     "fsdp2-sharded": Job("FSDP2, sharded state dict", state_dict_type="SHARDED_STATE_DICT"),
@@ -213,9 +214,15 @@ def run_job(name: str, config: str, cluster: Cluster, ranks: int) -> tuple[list[
         return [row for disk in disks for row in jsonl.read(disk / COUNTS)], parameters
 
 
+def _config(name: str, method: str, **options: object) -> str:
+    """Return the launcher's `--config` for a job, or "plain"."""
+    period = {} if JOBS[name].period is None else {"period": JOBS[name].period}
+    return method if method == "plain" else json.dumps({"algorithm": method, **period, **options})
+
+
 def measure(name: str, method: str) -> dict[str, float]:
     """Return the bits per parameter of each phase."""
-    counts, parameters = run_job(name, method, Cluster(HOSTS, name=f"do{os.getpid()}w"), ranks=1)
+    counts, parameters = run_job(name, _config(name, method), Cluster(HOSTS, name=f"do{os.getpid()}w"), ranks=1)
     sent = {phase: max(row["bytes"] for row in counts if row["phase"] == phase) for phase in PHASES}
     sent["step"] /= SAVED_STEP - 1
     return {phase: round(8 * nbytes / parameters, 3) for phase, nbytes in sent.items()}
@@ -224,7 +231,7 @@ def measure(name: str, method: str) -> dict[str, float]:
 def measure_waiting(name: str, method: str, ranks: int = LONG_LINK_RANKS) -> dict[str, dict[str, float]]:
     """Return the seconds of waiting in each phase on the long link, and the numbers of new groups and of gathers."""
     cluster = Cluster(HOSTS, rate=10**9, delay=1e6 * LONG_LINK_ROUND_TRIP / 2, name=f"do{os.getpid()}w")
-    counts, _ = run_job(name, json.dumps({"algorithm": method, "recovery": True}), cluster, ranks)
+    counts, _ = run_job(name, _config(name, method, recovery=True), cluster, ranks)
     least: dict[str, float] = {}
     for _, call, seconds in (call for row in counts for call in row["calls"]):
         least[call] = min(seconds, least.get(call, seconds))

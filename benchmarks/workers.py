@@ -1,8 +1,8 @@
 """Measure loss and traffic against the number of workers, by running the package on virtual workers on this machine.
 
-    python -m benchmarks.workers --workers 4 8 --steps 400 --seeds 0 1 2    the 1-bit sync and DDP
-    python -m benchmarks.workers --options '{"algorithm": "pd"}'            other options of `Decentralized`
-    python -m benchmarks.workers --options allreduce:bits=4                 the quantized all-reduce
+    python -m benchmarks.workers --workers 4 8 --steps 400 --seeds 0 1 2    the quantized all-reduce and DDP
+    python -m benchmarks.workers --options '{"algorithm": "pd"}'            options of `Decentralized`
+    python -m benchmarks.workers --options allreduce:bits=2                 fewer bits
     python -m benchmarks.workers --model tiny --workers 4 16                the cheaper task of tiny_gpt.py
     python -m benchmarks.workers table
 
@@ -37,7 +37,6 @@ from benchmarks.tiny_gpt import TinyTask
 from decent_opt import Decentralized
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
-from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.monitoring import Monitor
 from decent_opt.recipes.support.text import batch, load_corpus
 from decent_opt.testing import run_ranks, seeded
@@ -46,7 +45,6 @@ WIDTH, LAYERS, HEADS, CONTEXT, WINDOWS, TOKENS = 64, 3, 4, 64, 6, 32768
 RATES = {"adamw": 0.003, "muon": 0.003, "sgd": 0.5}
 DDP = "ddp"
 ALLREDUCE = "allreduce:bits="
-COMMON = json.dumps(dict(ONEBIT_ADAM))
 
 
 class Case(NamedTuple):
@@ -295,7 +293,7 @@ def main() -> None:
     parser.add_argument(
         "--options",
         nargs="+",
-        default=[COMMON],
+        default=[f"{ALLREDUCE}4"],
         help=f"methods to compare: Decentralized's options as JSON, or {ALLREDUCE}4",
     )
     asked = parser.parse_args()

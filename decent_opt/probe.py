@@ -28,7 +28,6 @@ from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.compression import make_compressor
-from decent_opt.config.presets import ONEBIT_GOSSIP
 from decent_opt.errors import ConfigError
 from decent_opt.theory.plan import plan
 from decent_opt.theory.soonest import soonest
@@ -78,7 +77,7 @@ def _measure_codec(transport: Transport, device: torch.device) -> tuple[float, f
 
     x = torch.randn(MATRIX, device=device)
     copy, pull, spare = torch.zeros_like(x), torch.zeros_like(x), torch.zeros_like(x)
-    gossip = CompressedGossip(transport, make_topology(ONEBIT_GOSSIP["topology"], transport.size), x.nbytes)
+    gossip = CompressedGossip(transport, make_topology("auto", transport.size), x.nbytes)
     parts = gossip.cut([Mixable(x, copy, pull, make_compressor("sign"))])
     rounds, copies = [], []
     for round in range(4):  # the first is a warmup and never the fastest

@@ -5,7 +5,7 @@
 
 The first part is in `demo_sharded`. The second asks whether two hosts train faster than one. Every row runs the
 training loop of `recipes.causal_lm` with the same AdamW and the same tokens per step, and each method uses its default
-options.
+options, except for the period of `cpd`.
 """
 
 import argparse
@@ -37,7 +37,7 @@ _PLAIN = Settings(method="ddp", batch=6, device="cpu", seed=1, eval_sample=2048,
 # benchmarks/demo_baseline.py has tuned these values for plain DDP and the default number of steps.
 ADAMW = replace(_PLAIN, optimizer="adamw", lr=6e-3, momentum=0.6)
 HOSTS = 2
-STEPS = 96  # The 1-bit sync blocks for the first 64, and CPD-SGDM sends the whole model in 8.
+STEPS = 96
 MBIT = 100.0
 
 
@@ -65,8 +65,8 @@ ROWS = (
     Row("AdamW", "one host alone", replace(ADAMW, batch=HOSTS * ADAMW.batch, shards=1), alone=True),
     Row("AdamW", "allreduce (4-bit)", replace(ADAMW, method="allreduce")),
     Row("AdamW", "sparse", replace(ADAMW, method="sparse")),
-    Row("AdamW", "onebit (1-bit sync)", replace(ADAMW, method="onebit")),
-    Row("AdamW", "cpd (CPD-SGDM)", replace(ADAMW, method="cpd")),
+    # The slow link is only computed, so the period cannot be fitted to it.
+    Row("AdamW", "cpd (CPD-SGDM)", replace(ADAMW, method="cpd", period=8)),
 )
 
 
@@ -175,7 +175,6 @@ def caption(outcomes: Sequence[Outcome]) -> str:
     return (
         "allreduce  sends quantized gradients. Replicas stay identical, and any optimizer works.\n"
         "sparse     sends half of each gradient at 2 bits, and the other half with the next step.\n"
-        "onebit     takes local steps, and sends 1-bit updates with corrections of Adam's state.\n"
         "cpd        takes local steps, and sends an eighth of its 1-bit updates per step.\n"
         "speed      compares steps of equal tokens. Below 1, the second host slows the job down.\n"
         "loss       One host draws other batches than DDP, so its difference shows the noise. A higher loss\n"

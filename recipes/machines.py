@@ -1,6 +1,6 @@
 """Elastic training: the plain loop on machines that join and leave while the others keep training.
 
-    python machines.py --meet 127.0.0.1:29700 --algorithm onebit  # twice; across machines, set DECENT_OPT_SECRET
+    python machines.py --meet 127.0.0.1:29700 --algorithm cpd  # twice; across machines, set DECENT_OPT_SECRET
 
 All machines share one step counter, so a new one continues from the current step. See docs/elastic.md.
 """

@@ -1,13 +1,13 @@
-"""Count what a training step of the 1-bit sync and of the quantized all-reduce costs on a GPU. No GPU is needed.
+"""Count what a training step of the quantized all-reduce or of `cpd` costs on a GPU. No GPU is needed.
 
     python -m benchmarks.gpu_cost                                                    # the whole table
-    python -m benchmarks.gpu_cost --model 1B --layout ddp --dtype float32 --method onebit --lines
+    python -m benchmarks.gpu_cost --model 1B --layout ddp --dtype float32 --method cpd --lines
     python -m benchmarks.gpu_cost --write                                            # refresh the planner's figures
     python -m benchmarks.gpu_cost sharded                                            # FSDP2 and ZeRO-3 across hosts
 
 Rank 0 of four workers runs the package's GPU code, with fused AdamW and clipping, on a simulated device
-(`counting.py`). Under FSDP2 it holds one of eight shards. Every figure is per step and rank, after the
-blocking rounds, and is what the method adds to AdamW and torch's clipping, which the rows "none" show.
+(`counting.py`). Under FSDP2 it holds one of eight shards. Every figure is per step and rank, and is what the
+method adds to AdamW and torch's clipping, which the rows "none" show.
 
     launches   Kernels and copies. A foreach operation counts once, and so does a batch of NCCL's sends and receives.
     syncs      Calls in which the host waits for work that the GPU was given in the same step.
@@ -19,9 +19,7 @@ blocking rounds, and is what the method adds to AdamW and torch's clipping, whic
     traffic    Bytes of GPU memory that are read or written, per parameter of the rank, without NCCL's. An operation of
                torch reads its inputs and writes its outputs once. Triton's loads and stores are recorded in its
                interpreter, on a small model (`triton_traffic.py`).
-    memory     Peak allocated GPU memory, in the steady state and in the first 64 rounds, without fragmentation.
-
-The gradients are zero, so no embedding table is found to have rare rows (`algorithms/onebit/rare_rows.py`).
+    memory     Peak allocated GPU memory, without fragmentation.
 """
 
 from __future__ import annotations
@@ -43,19 +41,18 @@ from benchmarks.gpu_cost.step import Rank, Setup, Shapes, Step, held_shapes, lla
 from benchmarks.gpu_cost.timing import TimingDevice
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.theory.overhead import COUNTED_WORKERS
 
 DATA = Path(__file__).resolve().parents[2] / "decent_opt" / "theory" / "gpu_costs.json"
 
-EARLY_ROUNDS = (1, 2, 4, 5, 8, 16, 17, 32, 64)  # the other ones repeat round 2 or round 5
-FIRST_STEADY = 1027  # a step after the blocking rounds, and after the ramps of the moment corrections
+WORKERS = 4  # of the planner's figures
+FIRST_STEADY = 1027  # a step long after the start
 COUNTED_STEPS = 2
 TIMED_STEPS = 8
 
 MODELS = {"1B": llama(16, 2048, 8192, is_tied=True), "8B": llama(32, 4096, 14336, is_tied=False)}
 LAYOUTS = ("ddp", "fsdp2")
 DTYPES = ("float32", "bfloat16")
-METHODS = ("onebit", "allreduce")
+METHODS = ("allreduce", "cpd")
 
 
 @dataclass(frozen=True)
@@ -66,8 +63,7 @@ class Counts:
     launches: tuple[int, int]
     syncs: tuple[int, int]
     bytes_per_parameter: float
-    steady_bytes: int
-    early_bytes: int
+    peak_bytes: int
     last_step: Step
 
     def added_to(self, baseline: Counts) -> Counts:
@@ -77,16 +73,15 @@ class Counts:
             launches=(self.launches[0] - baseline.launches[0], self.launches[1]),
             syncs=(self.syncs[0] - baseline.syncs[0], self.syncs[1]),
             bytes_per_parameter=self.bytes_per_parameter - baseline.bytes_per_parameter,
-            steady_bytes=self.steady_bytes - baseline.steady_bytes,
-            early_bytes=self.early_bytes - baseline.steady_bytes,
+            peak_bytes=self.peak_bytes - baseline.peak_bytes,
         )
 
 
-def count(shapes: Shapes, setup: Setup, early_rounds: Iterable[int] = EARLY_ROUNDS, traces: bool = False) -> Counts:
+def count(shapes: Shapes, setup: Setup, traces: bool = False) -> Counts:
     """Count a step, including the base optimizer. With `traces`, `last_step` has the source lines."""
     device = CountingDevice()
     with simulated_rank(shapes, setup, device) as rank:
-        early = _run_until_steady(rank, setup, early_rounds)
+        _run_until_steady(rank, setup)
         steady = [rank.step(FIRST_STEADY + i) for i in range(1 if setup.method == "none" else COUNTED_STEPS)]
         device.traces = traces
         last_step = rank.step(FIRST_STEADY + len(steady)) if traces else steady[-1]
@@ -102,7 +97,6 @@ def count(shapes: Shapes, setup: Setup, early_rounds: Iterable[int] = EARLY_ROUN
         (max(s.training.syncs.total() for s in steady), max(s.messages.syncs.total() for s in steady)),
         torch_bytes / rank.numel + sum(kernels[name] for name in launched),
         max(step.peak_bytes for step in steady),
-        max(step.peak_bytes for step in early),
         last_step,
     )
 
@@ -111,14 +105,14 @@ def count(shapes: Shapes, setup: Setup, early_rounds: Iterable[int] = EARLY_ROUN
 def triton_traffic(setup: Setup) -> dict[str, float]:
     """Return the bytes per parameter and step that each Triton kernel moves, measured on a small model.
 
-    That model has one bucket of the 1-bit sync, or one full tile of the quantized all-reduce, for each rank.
+    That model has one bucket of `cpd`, or one full tile of the quantized all-reduce, for each rank.
     """
-    rows = 8 if setup.method == "onebit" else 256
+    rows = 256
     shapes = [[(rows, 256)] * setup.workers * setup.host_size]
     device = CountingDevice(small=2**26)
     with simulated_rank(shapes, _with_buckets_of(rows * 256, setup), device) as rank:
         rank.randomize()
-        _run_until_steady(rank, setup, (1, 2))
+        _run_until_steady(rank, setup)
         device.interprets = True
         step = rank.step(FIRST_STEADY)
     nbytes = step.training.triton_bytes + step.messages.triton_bytes
@@ -132,15 +126,11 @@ def cpu_seconds(shapes: Shapes, setup: Setup, counts: Counts) -> tuple[float, fl
     """
     setup = replace(setup, shrunk=True)
     numel = sum(math.prod(shape) for shape in held_shapes(shapes, setup))
-    if setup.method == "onebit":
-        # A rank receives 2 (n - 1) messages for every n buckets. The package rounds up to multiples of n.
-        buckets = setup.workers * max(1, counts.last_step.received_messages // (2 * (setup.workers - 1)))
-        setup = _with_buckets_of(numel / (buckets - 0.5), setup)
-    elif setup.method == "cpd":
+    if setup.method == "cpd":
         bucket_numel = bytes_of_buckets(DecentConfig(algorithm="cpd", **dict(setup.options))) / setup.dtype.itemsize
         setup = _with_buckets_of(bucket_numel * numel / counts.parameters, setup)
     with simulated_rank(shapes, setup, TimingDevice()) as rank:
-        _run_until_steady(rank, setup, EARLY_ROUNDS)
+        _run_until_steady(rank, setup)
         steps = [rank.step(FIRST_STEADY + i) for i in range(TIMED_STEPS)]
     timed = _triton_launches(steps[-1]).total()
     counted = _triton_launches(counts.last_step).total()
@@ -149,19 +139,19 @@ def cpu_seconds(shapes: Shapes, setup: Setup, counts: Counts) -> tuple[float, fl
     return min(step.training_seconds for step in steps), min(step.message_seconds for step in steps)
 
 
-def _run_until_steady(rank: Rank, setup: Setup, early_rounds: Iterable[int]) -> list[Step]:
-    """Run the steps before `FIRST_STEADY`, and return the early ones."""
-    # The reducers of the quantized all-reduce take turns, and each turn has tables of its own.
-    numbers = {"onebit": early_rounds, "allreduce": range(1, setup.workers + 1), "cpd": range(1, 10), "none": [1]}
-    early = [rank.step(number) for number in numbers[setup.method]]
-    if setup.method in ("onebit", "cpd"):
-        for number in (FIRST_STEADY - 2, FIRST_STEADY - 1):  # an overlapped round completes the one before it
-            rank.step(number)
-    return early
+def _run_until_steady(rank: Rank, setup: Setup) -> None:
+    """Run the first steps, and the last ones before `FIRST_STEADY`."""
+    numbers = {
+        "allreduce": range(1, setup.workers + 1),  # The reducers take turns, and each turn has tables of its own.
+        "cpd": [*range(1, 10), FIRST_STEADY - 2, FIRST_STEADY - 1],  # An overlapped round completes the one before it.
+        "none": [1],
+    }
+    for number in numbers[setup.method]:
+        rank.step(number)
 
 
 def _with_buckets_of(numel: float, setup: Setup) -> Setup:
-    if setup.method not in ("onebit", "cpd"):
+    if setup.method != "cpd":
         return setup
     return replace(setup, options=(*setup.options, ("bucket_mb", numel * setup.dtype.itemsize / 1e6)))
 
@@ -172,11 +162,8 @@ def _triton_launches(step: Step) -> Counter[str]:
 
 # -- output --------------------------------------------------------------------------------------------------------
 
-KEYS = ("model", "layout", "dtype", "method")
-COLUMNS = (
-    "model", "layout", "dtype", "method", "launches", "syncs", "CPU ms", "traffic, B/param", "memory, MB",
-    "in rounds 1-64",
-)  # fmt: skip
+KEYS = ("model", "layout", "dtype")
+COLUMNS = (*KEYS, "method", "launches", "syncs", "CPU ms", "traffic, B/param", "memory, MB")
 
 
 def cells(counts: Counts, seconds: Sequence[float]) -> list[str]:
@@ -186,8 +173,7 @@ def cells(counts: Counts, seconds: Sequence[float]) -> list[str]:
         "{} + {}".format(*counts.syncs),
         "{:.0f} + {:.0f}".format(*(1e3 * part for part in seconds)),
         f"{counts.bytes_per_parameter:.1f}",
-        f"{counts.steady_bytes / 1e6:.0f}",
-        f"{counts.early_bytes / 1e6:.0f}",
+        f"{counts.peak_bytes / 1e6:.0f}",
     ]
 
 
@@ -209,7 +195,7 @@ def print_row(row: Sequence[str], markdown: bool) -> None:
     if markdown:
         print(f"| {' | '.join(row)} |", flush=True)
     else:
-        widths = (5, 6, 8, 9, 13, 9, 11, 16, 10, 14)
+        widths = (5, 6, 8, 9, 13, 9, 11, 16, 10)
         print("  ".join(cell.rjust(width) for cell, width in zip(row, widths, strict=True)), flush=True)
 
 
@@ -230,17 +216,15 @@ def print_lines(counts: Counts, setup: Setup) -> None:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, choices in (("model", list(MODELS)), ("layout", LAYOUTS), ("dtype", DTYPES)):
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
-    parser.add_argument("--method", nargs="+", choices=(*METHODS, "cpd"), default=METHODS)
-    parser.add_argument("--workers", type=int, default=COUNTED_WORKERS)
+    parser.add_argument("--method", nargs="+", choices=METHODS, default=METHODS[:1])
+    parser.add_argument("--workers", type=int, default=WORKERS)
     parser.add_argument("--options", type=json.loads, default={}, help="""of the method, as '{"bucket_mb": 400}'""")
-    parser.add_argument("--every-round", action="store_true", help="run all of the first 64 rounds, not a selection")
     parser.add_argument("--lines", action="store_true", help="list launches, syncs and traffic by source line")
     parser.add_argument("--markdown", action="store_true")
     parser.add_argument("--write", action="store_true", help="store the figures for `decent-opt plan` and the tests")
 
 
 def print_table(arguments: argparse.Namespace) -> None:
-    early_rounds = range(1, 65) if arguments.every_round else EARLY_ROUNDS
     print_row(COLUMNS, arguments.markdown)
     if arguments.markdown:
         print("|---" * len(COLUMNS) + "|")
@@ -250,14 +234,14 @@ def print_table(arguments: argparse.Namespace) -> None:
         baseline = count(shapes, plain)
         baseline_seconds, _ = cpu_seconds(shapes, plain, baseline)
         figures = cells(baseline, (baseline_seconds, 0.0))
-        print_row([model, layout, dtype, "none", *figures[:-2], "", ""], arguments.markdown)
+        print_row([model, layout, dtype, "none", *figures[:-1], ""], arguments.markdown)
         for method in arguments.method:
             setup = replace(plain, method=method, options=tuple(arguments.options.items()))
-            counts = count(shapes, setup, early_rounds, arguments.lines).added_to(baseline)
+            counts = count(shapes, setup, arguments.lines).added_to(baseline)
             training_seconds, message_seconds = cpu_seconds(shapes, setup, counts)
             seconds = max(0.0, training_seconds - baseline_seconds), message_seconds
             print_row([model, layout, dtype, method, *cells(counts, seconds)], arguments.markdown)
             if arguments.lines:
                 print_lines(counts, setup)
-            if arguments.write:
-                write([{"model": model, "layout": layout, "dtype": dtype, "method": method, **stored(counts, seconds)}])
+            if arguments.write and method == "allreduce":
+                write([{"model": model, "layout": layout, "dtype": dtype, **stored(counts, seconds)}])

@@ -52,7 +52,7 @@ class Setup:
     """What is run.
 
     Attributes:
-        method: "onebit", "cpd", "allreduce", or "none" for AdamW and clipping alone.
+        method: "cpd" with a period of 8, "allreduce", or "none" for AdamW and clipping alone.
         layout: "ddp" or "fsdp2".
         host_size: The ranks per worker, for "allreduce" under DDP.
         options: Further options of `Decentralized`, as pairs.
@@ -76,7 +76,6 @@ class Step(NamedTuple):
     training_seconds: float
     message_seconds: float
     peak_bytes: int
-    received_messages: int
 
 
 class StubTransport(DistributedTransport):
@@ -90,7 +89,6 @@ class StubTransport(DistributedTransport):
         self.session = "stub"
         self.timeout = 300.0
         self.message_thread = MessageThread()
-        self.received_messages = 0  # in host memory
         self._device = device
 
     is_on_gloo = True
@@ -102,7 +100,6 @@ class StubTransport(DistributedTransport):
         if any(buffer.is_cuda for buffer in (*sends.values(), *receives.values())):
             self._device.launch("nccl")  # a batch is one kernel
         else:
-            self.received_messages += len(receives)
             for peer, buffer in receives.items():
                 message.stamp(buffer, round, peer)
         return self
@@ -158,7 +155,7 @@ class Rank:
     def step(self, number: int) -> Step:
         """Run the step and round `number`, counted from 1, and wait for the message thread.
 
-        Earlier steps may be left out, as long as the last round that ran was a blocking one.
+        Earlier steps may be left out.
         """
         for group in self.optimizer.param_groups:
             if STEP in group:
@@ -167,7 +164,6 @@ class Rank:
                     group[ROUND] = number - 1
         self.device.step = number
         self._new_gradients()
-        self._transport.received_messages = 0
         self.device.memory.take_peak()
         _, messages_began = self._in_message_thread()
         _, began = self._take_work()
@@ -185,7 +181,6 @@ class Rank:
             ended - began - training.simulation_seconds,
             messages_ended - messages_began - messages.simulation_seconds,
             self.device.memory.take_peak(),
-            self._transport.received_messages,
         )
 
     @torch.no_grad()
@@ -218,6 +213,7 @@ class Rank:
             )
             self._allreduce.monitor.report.enabled = False
             return self.optimizer  # The all-reduce adds nothing to its step.
+        options.setdefault("period", 8)
         if setup.layout == "ddp":
             return Decentralized(self.optimizer, model=model, transport=self._transport, **options)
         model = ShardedModel(model)

@@ -70,11 +70,10 @@ METHODS = {
         "`allreduce`, 2 bits, accumulating 4", {"algorithm": "allreduce", "bits": 2}, accumulate=4
     ),
     "sparse": Method("`sparse`", {"algorithm": "sparse"}),
-    "onebit": Method("`onebit`", {"algorithm": "onebit"}),
     "pd": Method("`pd`", {"algorithm": "pd"}),
-    "cpd": Method("`cpd`", {"algorithm": "cpd"}),
+    "cpd": Method("`cpd`, period 8, unscaled", {"algorithm": "cpd", "period": 8}),
 }
-ON_FOUR_HOSTS = ("powersgd", "averaging", "allreduce", "onebit", "cpd")
+ON_FOUR_HOSTS = ("powersgd", "averaging", "allreduce", "cpd")
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ _MAIN_OPTIONS = {
     "pd": {"period", "topology"},
     "cpd": {"period", "topology", "compressor"},
     "cpd-paper": {"period", "topology", "compressor"},
-    "onebit": {"period"},
+    "onebit": {"period", "topology", "compressor"},
 }
 
 app = typer.Typer(help="Validate a configuration, or print its JSON schema.", no_args_is_help=True)
@@ -82,8 +82,6 @@ def check(
         typer.echo(f"Warning: {warning}", err=True)
     if config.algorithm == "cpd" and config.host_size is None and not job.is_sharded:
         typer.echo("The ranks of each host average their gradients, and act as one worker.", err=True)
-    if config.algorithm == "onebit":
-        typer.echo("The rest of its preset depends on the optimizer.", err=True)
     if job.is_sharded and not config.keeps_sharding and (size or job.workers) == 1:
         typer.echo("All ranks form one replica, so nothing is compressed. Add hosts or set shard_group_size.", err=True)
     if workers is None and config.has_rounds and "topology" in config.model_fields_set:
@@ -136,9 +134,8 @@ def _rows(topology: Any) -> int | None:
 
 
 def _check_exchange(config: DecentConfig, workers: int | None) -> None:
-    """Raise the `ConfigError` that training would raise for an invalid topology, compressor or gamma."""
+    """Raise the `ConfigError` that training would raise for an invalid topology or compressor."""
     from decent_opt.algorithms.cpd_sgdm.setup import check_topology
-    from decent_opt.algorithms.onebit.algorithm import check_gamma
     from decent_opt.compression import make_compressor, names
 
     if not config.has_rounds:
@@ -149,8 +146,6 @@ def _check_exchange(config: DecentConfig, workers: int | None) -> None:
         return
     if topology is not None:
         check_topology(topology)
-    if isinstance(config.topology, str):
-        check_gamma(config, config.topology.strip())
     try:
         make_compressor(config.compressor)
     except ConfigError as error:

@@ -56,9 +56,9 @@ def run(
     allreduce  the default: 4-bit gradients, and a cache of sharded weights
     lossless   the default without quantization
     sparse     half of each gradient at 2 bits, and fewer weight updates
-    onebit     1-bit parameter updates, sent while the next step computes
     pd         PD-SGDM: local steps, then averaging with neighbors (gossip)
-    cpd        CPD-SGDM: like pd, with compressed messages
+    cpd        CPD-SGDM: like pd, with 1-bit messages sent during the next steps
+    onebit     cpd with a period of 1, instead of one that fits the link
     cpd-paper  CPD-SGDM with the paper's settings instead of the preset
     blocks     m/n blocks: each worker sends only some blocks of its gradient
     off        no method: the job runs unchanged

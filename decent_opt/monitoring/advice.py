@@ -20,8 +20,6 @@ from decent_opt.monitoring.measurement import Measurement
 NEGLIGIBLE = 0.05  # a share of the time that is not worth any compression
 UNCERTAIN = 1.3  # an estimated speedup up to this may be none at all
 VERY_SLOW = 0.5  # from this share of the time lost to the bandwidth, fewer bits are not enough
-_ONEBIT_BITS = 1.25  # per parameter and step, with Adam
-_CPD_BITS = 0.25  # A method that sends no more than this gains little from the preset of `cpd`.
 _STEADY_STEPS = 40  # overlapped steps that advice on sending less needs
 _QUANTIZED = ("allreduce", "sparse")
 
@@ -170,18 +168,9 @@ def _remedy(method: Method, usage: Usage, lost: float) -> str | None:
         return remedies_for_waiting(method, usage)
     if not has_rounds or method.bits is None:
         return None
-    if method.algorithm in _QUANTIZED:
-        return f"use more gradient accumulation, or {_local_steps(usage, method.bits, lost)}"
-    if method.bits > _CPD_BITS:
-        return _local_steps(usage, method.bits, lost)
-    options = usage.spell(algorithm=method.algorithm, period="auto")
-    return f"try {options}, which sends only what the network can carry, at a higher loss per step"
-
-
-def _local_steps(usage: Usage, bits: float, lost: float) -> str:
-    """Name `onebit` if its messages would take no longer than the compute, and otherwise `cpd`, as the planner does."""
-    if bits > _ONEBIT_BITS and lost * _ONEBIT_BITS / bits <= 1 - lost:
-        change = f"with Adam or momentum SGD, try {usage.spell(algorithm='onebit')} instead, which sends 1 bit"
-    else:
-        change = f"try {usage.spell(algorithm='cpd')} instead, which sends an eighth of a bit"
-    return f"{change} per parameter while the next step computes, but may need more steps (docs/choose.md)"
+    fits = "which sends only what the network can carry"
+    caveat = "but may need more steps (docs/choose.md)"
+    if method.algorithm == "cpd":
+        return f"try {usage.spell(algorithm='cpd', period='auto')}, {fits}, {caveat}"
+    change = f"try {usage.spell(algorithm='cpd')} instead, {fits} while the next steps compute, {caveat}"
+    return f"use more gradient accumulation, or {change}" if method.algorithm in _QUANTIZED else change

@@ -66,7 +66,7 @@ class Method:
         algorithm: A key of `config.method.TITLES`.
         bits: The nominal size of a message per parameter and step. None if the period varies with the network.
         reason: Why the run uses this method, as the clause after "because".
-        is_tunable: Whether the optimizer supports the 1-bit sync and `period="auto"`, as far as that is known.
+        is_tunable: Whether the optimizer supports `cpd`, as far as that is known.
         is_lossless: Whether the user has ruled out quantization, so that `bits` does not apply.
         has_gradients: Whether the exchange had any dense gradient. If not, nothing was quantized.
         has_weights: Whether it had all-gathers of weights.

@@ -69,7 +69,7 @@ class RunReport:
         usage: How the user passes options.
         reason: Why the method was chosen, if the caller knows better than the class that communicates.
         info: The engine that would send the same tensors uncompressed.
-        is_tunable: False if the caller knows that the 1-bit sync does not suit the optimizer.
+        is_tunable: False if the caller knows that `cpd` does not suit the optimizer.
         plain_scale: The engine's bytes per byte of those tensors, if it reduces gradients in another dtype. The
             `Monitor` applies it to each record.
         plain_sends_more: Whether the script would send far more than those bytes, as with torch's Muon on DTensors.

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
 
+from decent_opt.theory.methods import CPD
 from decent_opt.theory.time import Job
 
 FAR = 1.0
@@ -101,32 +102,33 @@ def studies() -> tuple[Study, ...]:
     return tuple(Study(**row) for row in json.loads(text))
 
 
-def studies_at(method: str, period: int) -> list[Study]:
-    """Return a method's studies at this period, or else at the next longer one that was tested, or at the longest."""
+def studies_at(method: str, period: int, optimizer: str) -> list[Study]:
+    """Return a method's studies at this period, or else at the next longer one that was tested, or at the longest.
+
+    Studies with another optimizer count only if there are no others.
+    """
     found = [study for study in studies() if study.method == method]
+    found = [study for study in found if study.optimizer == optimizer] or found
+    return [study for study in found if study.period == _tested_period(found, period)]
+
+
+def _tested_period(found: Sequence[Study], period: int) -> int:
     periods = sorted(study.period for study in found)
-    tested = next((other for other in periods if other >= period), max(periods, default=period))
-    return [study for study in found if study.period == tested]
+    return next((other for other in periods if other >= period), max(periods, default=period))
 
 
 def worst_study(job: Job, method: str, period: int, workers: int) -> Study | None:
     """Return the comparable study in which a method needed the most steps, or None if there is none.
 
     A study is comparable if it has the job's optimizer, and fine-tunes if the job does. Studies count up to the job's
-    number of workers, rounded up to one that was tested. Beyond twice the largest such number, none does.
-
-    A task that was tested on both fewer and more workers rounds up by itself, because an easier task at exactly the
-    job's number says nothing about it.
+    period and number of workers, each rounded up to one that was tested. Beyond twice the most workers, none does.
     """
-    kind = (method, period, job.optimizer, job.pretrained)
-    found = [study for study in studies() if (study.method, study.period, study.optimizer, study.pretrained) == kind]
+    kind = (method, job.optimizer, job.pretrained)
+    alike = [study for study in studies() if (study.method, study.optimizer, study.pretrained) == kind]
+    found = [study for study in alike if study.period <= _tested_period(alike, period)]
     if not any(workers <= 2 * study.workers for study in found):
         return None
-    by_task = defaultdict[tuple[object, ...], set[int]](set)
-    for study in found:
-        by_task[study.task, study.parameters, study.steps].add(study.workers)
-    series = [{study.workers for study in found}, *(tested for tested in by_task.values() if min(tested) < workers)]
-    most_workers = max(min((count for count in tested if count >= workers), default=workers) for tested in series)
+    most_workers = min((study.workers for study in found if study.workers >= workers), default=workers)
     return max((study for study in found if study.workers <= most_workers), key=lambda study: study.factor)
 
 
@@ -147,7 +149,8 @@ def estimate(job: Job, method: str, period: int, workers: int) -> Estimate | Non
     """Estimate a method's steps to DDP's loss from the measured runs.
 
     Returns None if the method has no studies, if the period is more than twice the longest measured one, or if it was
-    not measured and there is no slope to extrapolate with.
+    not measured and there is no slope to extrapolate with. `cpd` is not extrapolated: what its period costs depends on
+    the learning rate, so the period only adds to the distance.
 
     Args:
         period: The number of steps in which the whole model is exchanged once.
@@ -155,7 +158,9 @@ def estimate(job: Job, method: str, period: int, workers: int) -> Estimate | Non
     """
     found = [study for study in studies() if study.method == method]
     tried, slope = {study.period for study in found}, growth(found)
-    if not found or period > 2 * max(tried) or (slope is None and period not in tried):
+    if method == CPD:
+        slope = 0.0
+    elif not found or period > 2 * max(tried) or (slope is None and period not in tried):
         return None
 
     def away(study: Study) -> float:

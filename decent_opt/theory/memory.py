@@ -11,7 +11,6 @@ from decent_opt.theory.time import BFLOAT16, BUCKET, Job
 MOMENTS = {"adamw": 2, "sgd": 1, "muon": 1}  # optimizer state tensors per parameter; SGD is assumed to use momentum
 LAYERS = 32  # assumed for every model; FSDP2 holds two unsharded layers at a time
 ROUND = 25e6  # bytes of a round's bucket, `bucket_mb`
-SPARSE_BITS = 0.202  # bits per element of `compression.ArgMax`
 ZERO3_SUB_GROUP = 1e9  # the parameters that ZeRO-3 steps at once, `sub_group_size`
 NCCL_BUFFER = 12 * 2**20  # bytes per peer and channel
 
@@ -87,44 +86,13 @@ def unsharded_layers(job: Job) -> float:
     return 2 * job.gathered_bytes / LAYERS
 
 
-def signs(held: float, neighbours: int, parts: int = 1) -> float:
+def signs(held: float, neighbours: int) -> float:
     """Return the bytes of `cpd`: the public copy, the correction, its own and each neighbor's message, and a bucket.
 
     Args:
         held: The bytes of the parameters that the GPU holds.
-        parts: The number of fragments, each of which has its own buckets.
     """
-    return 2 * held + (1 + neighbours) * held / 32 + min(held / parts, ROUND)
-
-
-def common(held: float, workers: int, adam: bool) -> float:
-    """Return the bytes of `onebit`: the global model, two messages, and scratch memory for one bucket.
-
-    Each worker also keeps the error-feedback residual of the 1/n of the parameters that it reduces. Two workers need
-    no residual.
-    """
-    owned = held / workers
-    return held + (workers > 2) * owned + 2 * held / 32 * sign_bits(adam) + min(owned, ROUND)
-
-
-def with_drift(held: float, workers: int) -> float:
-    """Return the bytes of `onebit` with SGD: `common` without second moments, plus the momentum correction."""
-    return common(held, workers, adam=False) + held
-
-
-def with_momentum(held: float, workers: int) -> float:
-    """Return the bytes of `onebit` with owner momentum: the reducer keeps it, and a residual even with two workers."""
-    return common(held, workers, adam=False) + (1 + (workers == 2)) * held / workers
-
-
-def sign_bits(adam: bool) -> float:
-    """Return the bits per element of `onebit`: a sign, a scale per 256 elements and, with Adam, 1/64 of v in 8 bits."""
-    return 1.25 if adam else 1.125
-
-
-def sparse(held: float, workers: int) -> float:
-    """Return the bytes of sparse `onebit`: `common` without second moments, and with smaller messages."""
-    return common(held, workers, adam=False) - 2 * held / 32 * (1.125 - SPARSE_BITS)
+    return 2 * held + (1 + neighbours) * held / 32 + min(held, ROUND)
 
 
 def parameters(held: float, neighbours: int, momentum: bool) -> float:

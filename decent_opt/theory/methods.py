@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from decent_opt.config import DecentConfig
-from decent_opt.config.presets import ONEBIT_ARGMAX, ONEBIT_GOSSIP, slow_exchange
 from decent_opt.theory import host_memory, memory
 from decent_opt.theory.collectives import Group
 from decent_opt.theory.message_sizes import gradient_bits, to_other_hosts
@@ -31,20 +30,17 @@ BF16_HOOK = "DDP, bf16 hook"
 RANK = 4  # of PowerSGD
 TAU = 0.25  # the fraction of gradient blocks that was sent in the measured runs
 
-SIGN_CODEC = COPIES["onebit"]
+SIGN_CODEC = COPIES["cpd"]
 DENSE_CODEC = COPIES["pd"]
 
 QUANTIZED_BITS = (4, 3, 2)
 DEFAULT_BITS = 4
 LOSSLESS = "allreduce, lossless"
-CYCLIC = "cyclic"  # the key of the preset `sparse`, because the studies' "sparse" is a variant of the 1-bit sync
-
-CPD = "cpd"  # the key of the preset, whereas the studies' "signs" also corrects Adam's second moment
+CYCLIC = "cyclic"  # the key of the preset `sparse`
+CPD = "cpd"
 PRESET_BITS = 2
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
-PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
-SLOW_FROM = 8  # with fewer parts, owner momentum gives a higher final loss than the default
 
 # The fraction of steps spent in warm-up when AdamW pretrains or fine-tunes a model (docs/papers.md).
 WARMUP, WARMUP_PRETRAINED = 0.3, 0.2
@@ -57,10 +53,6 @@ Mixes = Literal["ranks", "hosts", "shards", "world"]
 
 # `Method.kind` -> the algorithm, or torch's hook, of which it is a variant. These are the keys of `COPIES`.
 FAMILIES = {
-    "common": "onebit",
-    "momentum": "onebit",
-    "sparse": "onebit",
-    "signs": "cpd",
     "gradient signs": "cpd",
     "parameters": "pd",
     "one peer": "pd",
@@ -120,7 +112,7 @@ class Method:
 
     @property
     def family(self) -> str:
-        """The algorithm that this is a variant of, such as "onebit"."""
+        """The algorithm that this is a variant of, such as "pd"."""
         return FAMILIES.get(self.kind, self.kind)
 
     @property
@@ -151,8 +143,7 @@ class Method:
     @property
     def is_preset(self) -> bool:
         """Whether it changes the training with no more than a method's name, or with `bits`, as in the benchmarks."""
-        keys = (quantized_key(PRESET_BITS), CYCLIC, CPD)
-        return "cache_device" not in self.options and (self.key in keys or (self.key, self.period) == ("common", 1))
+        return "cache_device" not in self.options and self.key in (quantized_key(PRESET_BITS), CYCLIC, CPD)
 
     @property
     def kind(self) -> str:
@@ -163,6 +154,10 @@ class Method:
     def shard_state(self) -> bool:
         """Whether each GPU holds the whole model but only a shard of the optimizer state."""
         return bool(self.options.get("shard_state"))
+
+    def with_period(self, period: int) -> Method:
+        """Return the method with an exchange of the whole model in every `period` steps."""
+        return replace(self, period=period, exchange=replace(self.exchange, period=period))
 
     def held(self, job: Job) -> float:
         """Return the bytes, in float32, of the parameters that one GPU exchanges."""
@@ -197,8 +192,6 @@ def leaving(topology: str, workers: int, group: int) -> float:
     Args:
         group: The number of workers per host, which have consecutive ranks.
     """
-    if topology == "common":  # to the reducers and back
-        return 2 * group * (workers - group) / workers
     if topology == "auto" and workers <= 5:
         return group * (workers - group)
     if workers <= 2:
@@ -247,7 +240,9 @@ def _between_replicas(job: Job, mixes: Mixes, sign_codec: float) -> Iterator[Met
         yield from quantized(job, mixes)
     if job.offload:  # FSDP2 does not support local steps with it, and their cost with ZeRO was not counted
         return
-    local = list(signs(job, mixes, sign_codec))
+    local = []
+    if mixes != "ranks" or job.gpus_per_host == 1:  # the preset makes each host one worker
+        local.append(cpd(job, mixes, sign_codec))
     if mixes != "hosts":  # uncompressed rounds always block if each host runs DDP
         local += hidden_parameters(job, mixes)
     local += parameters(job, mixes)
@@ -402,61 +397,13 @@ def quantized_key(bits: int) -> str:
     return f"allreduce, {bits} bits"
 
 
-def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
-    """Yield `cpd` and `onebit`, which send 1-bit updates of one fragment of the model at every step."""
+def cpd(job: Job, mixes: Mixes, codec: float = SIGN_CODEC) -> Method:
+    """Return the preset `cpd` with a period of 1. `plan.row_of` fits the period to the link, as a run does."""
     group, workers, held = _of(job, mixes)
-    adam = job.optimizer == "adamw"
-    corrected = {"averaged_moment": True} if adam else {}
+    sent = leaving("auto", workers, group) * job.nbytes / 32
     in_step = job.gpus_per_host if mixes == "hosts" else 1
-    cpd_codec = codec * COPIES["cpd"] / SIGN_CODEC  # a measured `codec` scales both methods
-    for parts in PARTS:
-        period = f", period {parts}" if parts > 1 else ""
-        in_parts = {"period": parts, "parts": parts} if parts > 1 else {}
-        sent = leaving(ONEBIT_GOSSIP["topology"], workers, group) * job.nbytes / 32
-        gossip = Method(
-            f"cpd, period {parts}",
-            Exchange(sent, 1, cpd_codec * held / job.nbytes, "hides", parts, in_step=in_step),
-            memory.signs(held, neighbours(ONEBIT_GOSSIP["topology"], workers), parts),
-            "signs",
-            {**ONEBIT_GOSSIP, **corrected, **in_parts},
-            parts,
-            mixes,
-        )
-        yield gossip
-        if parts == DecentConfig(algorithm="cpd").period and group == 1:  # The preset makes each host one worker.
-            yield replace(gossip, name="cpd", key=CPD, options={"algorithm": "cpd"})
-        sent = leaving("common", workers, group) * job.nbytes / 32 * memory.sign_bits(adam)
-        yield Method(
-            f"onebit{period}",
-            Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
-            memory.common(held, workers, adam) if adam else memory.with_drift(held, workers),
-            "common",
-            {"algorithm": "onebit", **in_parts},
-            parts,
-            mixes,
-        )
-        if adam and parts >= SLOW_FROM:
-            sent = leaving("common", workers, group) * job.nbytes / 32 * memory.sign_bits(adam=False)
-            yield Method(
-                f"onebit{period}, owner momentum",
-                Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
-                memory.with_momentum(held, workers),
-                "momentum",
-                {**slow_exchange(workers, parts), **in_parts},
-                parts,
-                mixes,
-            )
-        if adam:
-            sent = leaving("common", workers, group) * job.nbytes / 32 * memory.SPARSE_BITS
-            yield Method(
-                f"onebit{period}, sparse",
-                Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
-                memory.sparse(held, workers),
-                "sparse",
-                {**ONEBIT_ARGMAX, **in_parts},
-                parts,
-                mixes,
-            )
+    exchange = Exchange(sent, 1, codec * held / job.nbytes, "hides", in_step=in_step)
+    return Method(CPD, exchange, memory.signs(held, neighbours("auto", workers)), CPD, {"algorithm": CPD}, mixes=mixes)
 
 
 def parameters(job: Job, mixes: Mixes) -> Iterator[Method]:

@@ -1,8 +1,8 @@
 """What each method costs the device per exchange, apart from the network.
 
-None of it has been timed on a GPU. For the 1-bit sync and the quantized all-reduce, `gpu_costs.json` has what was
-counted on a simulated GPU; `python -m benchmarks.gpu_cost --write` refreshes it. `COPIES` was measured on CPUs, and for
-the other methods the planner scales it by the GPU's memory bandwidth.
+None of it has been timed on a GPU. For the quantized all-reduce, `gpu_costs.json` has what was counted on a simulated
+GPU; `python -m benchmarks.gpu_cost --write` refreshes it. `COPIES` was measured on CPUs, and for the other methods the
+planner scales it by the GPU's memory bandwidth.
 
 The GPU memory traffic and the launches that the sharded collectives add to one GPU's optimizer step.
 
@@ -23,7 +23,6 @@ from decent_opt.theory import host_memory
 from decent_opt.theory.time import FLOAT32, Job
 
 LAUNCH_SECONDS = 5e-6  # assumed CPU time of one kernel launch in the driver, which the counted CPU time leaves out
-COUNTED_WORKERS = 4
 
 COPIES = {
     "ddp": 0.0,  # also HSDP and FSDP; their own costs are part of the step time
@@ -34,7 +33,6 @@ COPIES = {
     # (`benchmarks/codec.py`).
     "allreduce": 12.0,
     # Rounds were measured on a ring. A third and a fourth neighbor add a tenth, which is left out.
-    "onebit": 5.0,
     "cpd": 5.0,
     "pd": 4.5,
 }
@@ -46,25 +44,23 @@ OUTER_MOMENTUM_COPIES = 3  # added to "pd" by `LocalAdamW`: half of the tensors 
 
 @dataclass(frozen=True)
 class Counted:
-    """What a method adds to one rank's step with AdamW. Pairs are (training thread, message thread).
+    """What the quantized all-reduce adds to one rank's step. Pairs are (training thread, message thread).
 
     Attributes:
         parameters: The parameters that the rank holds.
         bytes_per_parameter: The traffic in GPU memory.
-        steady_bytes, early_bytes: The peak of GPU memory in the steady state, and in the first 64 rounds.
+        peak_bytes: The most GPU memory at any time.
     """
 
     model: str
     layout: str
     dtype: str
-    method: str
     parameters: int
     launches: list[int]
     syncs: list[int]
     cpu_seconds: list[float]
     bytes_per_parameter: float
-    steady_bytes: int
-    early_bytes: int
+    peak_bytes: int
 
 
 class GpuCost(NamedTuple):
@@ -88,16 +84,16 @@ def counted() -> tuple[Counted, ...]:
     return tuple(Counted(**row) for row in json.loads(text))
 
 
-def gpu_cost(method: str, nbytes: float, sharded: bool, in_bf16: bool) -> GpuCost:
-    """Estimate the cost of "onebit" or "allreduce" from the two counted models.
+def gpu_cost(nbytes: float, sharded: bool, in_bf16: bool) -> GpuCost:
+    """Estimate the cost of the quantized all-reduce from the two counted models.
 
     It is proportional to the size below the smaller model, and follows the line through both above that.
 
     Args:
         nbytes: The bytes, in float32, of the trained parameters that the GPU holds.
     """
-    wanted = method, "fsdp2" if sharded else "ddp", "bfloat16" if in_bf16 else "float32"
-    small, large = (row for row in counted() if (row.method, row.layout, row.dtype) == wanted)
+    wanted = "fsdp2" if sharded else "ddp", "bfloat16" if in_bf16 else "float32"
+    small, large = (row for row in counted() if (row.layout, row.dtype) == wanted)
     parameters = nbytes / FLOAT32
     below = min(1.0, parameters / small.parameters)
     above = max(0.0, parameters - small.parameters) / (large.parameters - small.parameters)
@@ -109,7 +105,7 @@ def _cost_of(row: Counted) -> GpuCost:
     return GpuCost(
         copied_bytes=row.parameters * row.bytes_per_parameter / 2,  # a copy reads and writes
         host_seconds=row.cpu_seconds[0] + row.launches[0] * LAUNCH_SECONDS,
-        peak_bytes=max(row.steady_bytes, row.early_bytes),
+        peak_bytes=row.peak_bytes,
     )
 
 

@@ -10,14 +10,13 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import replace
-from functools import reduce
 
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
 from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in_flight, transfer_bytes
-from decent_opt.config.presets import waiting_rounds
 from decent_opt.theory import host_memory, memory, message_sizes, overhead
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
 from decent_opt.theory.methods import (
+    CPD,
     DEFAULT_BITS,
     LOSSLESS,
     SHARDED_DDP,
@@ -27,8 +26,8 @@ from decent_opt.theory.methods import (
     in_layout,
     methods,
 )
-from decent_opt.theory.overhead import COUNTED_WORKERS, gpu_cost
-from decent_opt.theory.recommendation import WORTH_IT, Row, best_baseline, better, default_row, recommended
+from decent_opt.theory.overhead import gpu_cost
+from decent_opt.theory.recommendation import Row, better, default_row, recommended
 from decent_opt.theory.time import BFLOAT16, CPU_COPIES, FORWARD, Exchange, Job, Link, Processor, seconds_per_step
 from decent_opt.theory.whole_job import outside_steps
 
@@ -37,8 +36,8 @@ MOST_GPUS = 2**14  # that `_changed_to_fit` considers
 # The all-gathers of metrics per micro-batch in TRL 1.16: `SFTTrainer.compute_loss` and `DPOTrainer._compute_loss`.
 TRL_GATHERS = {None: 0, "sft": 4, "dpo": 15}
 
-TIE = 1.01
-"""`fastest` returns `onebit` unless another method with local steps is this many times faster."""
+LONGEST_PERIOD = 128
+EXCHANGE_SHARE = 0.05  # of the training time
 
 
 def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CODEC) -> list[Row]:
@@ -79,35 +78,13 @@ def is_suitable(row: Row, job: Job) -> bool:
     return method.quantized or not job.single_host
 
 
-def fastest(rows: list[Row], job: Job) -> Row:
-    """Return the simplest row that no other beats by `WORTH_IT`, among the baselines and the suitable methods."""
-    suitable = [row for row in rows if is_suitable(row, job)]
-    quantized = [row for row in suitable if row.method.quantized]
-    quantized.sort(key=lambda row: (-row.method.options.get("bits", 0), not row.method.cached))
-    local = [row for row in suitable if row.method.local_steps and not row.too_large]
-    local.sort(key=lambda row: row.to_loss * (1.0 if row.method.key == "common" else TIE))
-    return reduce(better, [*quantized, *local[:1]], best_baseline(rows))
-
-
-def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method: str) -> tuple[str, float] | None:
-    """Return the fastest method's name and its speedup over the one in use, or None if a change does not pay.
-
-    Args:
-        method: The key of the method in use.
-    """
-    rows = plan(job, link, processor, sign_codec)
-    own = next((row for row in rows if row.method.key == method), None)
-    best = fastest(rows, job)
-    if own is None or own.estimate is None or best is own or own.to_loss < WORTH_IT * best.to_loss:
-        return None
-    return best.method.name, own.to_loss / best.to_loss
-
-
 def row_of(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     """Return a method's estimates, with `to_loss` still in seconds per step of DDP."""
     run = _as_run(job, method)
     rate = link.all_reduce_rate or link.rate
     group_hosts = run.gpus_per_host // job.gpus_per_host
+    if method.key == CPD:
+        method = _with_fitted_period(run, link, processor, method, group_hosts)
     sent = method.exchange.sent / method.exchange.period / group_hosts
     if group_hosts > 1:  # The plain collectives inside a shard group cross the network.
         link = replace(link, inside=min(link.inside, rate))
@@ -177,6 +154,15 @@ def row_of(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     )
 
 
+def _with_fitted_period(job: Job, link: Link, processor: Processor, method: Method, group_hosts: int) -> Method:
+    """Return `cpd` with the period that its preset would choose on this link."""
+    for period in range(1, LONGEST_PERIOD):
+        seconds = _with_exchange(job, link, processor, method.with_period(period), group_hosts)
+        if seconds - job.step <= EXCHANGE_SHARE * seconds:
+            return method.with_period(period)
+    return method.with_period(LONGEST_PERIOD)
+
+
 def _measured_bits_per_gpu(job: Job, link: Link, processor: Processor) -> float:
     """Return the rate that the launcher would find for NCCL's all-gather, or 0 for gloo, which it does not time."""
     rate = min(link.all_reduce_rate or link.rate, link.inside)
@@ -210,7 +196,7 @@ def _with_exchange(job: Job, link: Link, processor: Processor, method: Method, g
         method, link = _in_transfers(job, link, processor, method)
     if processor.is_gpu and method.cached:  # `_compute_seconds` includes the codec, which overlaps with the network.
         method = replace(method, exchange=replace(method.exchange, codec=0.0))
-    elif processor.is_gpu and (method.quantized or (method.local_steps and method.family in ("onebit", "cpd"))):
+    elif processor.is_gpu and method.quantized:
         method, host_seconds = _with_counted_cost(job, processor, method)
     broadcast = job.gradient_bytes / link.inside if method.shard_state else 0.0  # after the step, so not overlapped
     local = replace(job, step=job.step + broadcast)
@@ -222,11 +208,7 @@ def _with_exchange(job: Job, link: Link, processor: Processor, method: Method, g
     if method.warmup:
         averaged = step_with(averaging(job, "shards" if method.shard_state else method.mixes))
         seconds = method.warmup * averaged + (1 - method.warmup) * seconds
-    if method.family == "onebit" and job.optimizer == "adamw":  # with SGD, no rounds block
-        first = min(1.0, waiting_rounds(method.workers(job), pulled=method.key == "common") / job.steps)
-        waited = step_with(replace(method.exchange, when="waits", bucket=math.inf))
-        seconds = first * waited + (1 - first) * seconds
-    return seconds + host_seconds / method.period
+    return seconds + host_seconds
 
 
 def _muon_bytes(job: Job, method: Method, group_hosts: int) -> float:
@@ -288,14 +270,10 @@ def _in_transfers(job: Job, link: Link, processor: Processor, method: Method) ->
 
 
 def _with_counted_cost(job: Job, processor: Processor, method: Method) -> tuple[Method, float]:
-    """Return the method with its counted memory traffic, and the seconds per exchange that the GPU waits for the host.
-
-    Only the default 1-bit sync with AdamW was counted. Its variants and `cpd` are assumed to cost the same.
-    """
-    family = "allreduce" if method.quantized else "onebit"
-    cost = gpu_cost(family, method.held(job), method.sharded, job.trains_in_bf16)
+    """Return a quantized method with its counted memory traffic, and the seconds that the GPU waits for the host."""
+    cost = gpu_cost(method.held(job), method.sharded, job.trains_in_bf16)
     # The ranks of a host that runs DDP each quantize a share of the gradients.
-    copied_bytes = cost.copied_bytes / (job.gpus_per_host if method.quantized and method.mixes == "hosts" else 1)
+    copied_bytes = cost.copied_bytes / (job.gpus_per_host if method.mixes == "hosts" else 1)
     exchange = replace(method.exchange, codec=copied_bytes / job.nbytes)
     # The host launches kernels while the GPU runs earlier ones, so only the slower of the two counts.
     return replace(method, exchange=exchange), max(0.0, cost.host_seconds - copied_bytes / processor.copies)
@@ -307,7 +285,7 @@ def _evidence(job: Job, method: Method) -> Estimate | None:
         return ITSELF
     if method.local_steps and job.optimizer == "muon":  # its loss grows with the workers, unlike the studies'
         return None
-    if method.local_steps and job.eight_bit:  # every measured run corrects Adam's moments, which needs more bits
+    if method.local_adamw and job.eight_bit:  # `LocalAdamW` has no 8-bit moments
         return None
     return estimate(job, method.key, method.period, method.workers(job))
 
@@ -351,15 +329,10 @@ def _owners(job: Job, method: Method) -> int:
 
 def _temporary_memory(job: Job, method: Method) -> float:
     """Return by how many bytes the counted peak of a method exceeds the formula for what it keeps."""
-    held = method.held(job)
-    if method.quantized and not method.cached:
-        family, kept = "allreduce", memory.quantized(held, 4 / 32)
-    elif method.key == "common" and job.optimizer == "adamw":
-        remainders = held if job.trains_in_bf16 else 0.0
-        family, kept = "onebit", memory.common(held, COUNTED_WORKERS, adam=True) + remainders
-    else:
+    if not method.quantized or method.cached:
         return 0.0
-    return max(0.0, gpu_cost(family, held, method.sharded, job.trains_in_bf16).peak_bytes - kept)
+    held = method.held(job)
+    return max(0.0, gpu_cost(held, method.sharded, job.trains_in_bf16).peak_bytes - memory.quantized(held, 4 / 32))
 
 
 def _shards(job: Job, method: Method) -> int:

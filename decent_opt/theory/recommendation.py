@@ -27,7 +27,7 @@ class Row:
     """The estimates for one method.
 
     Attributes:
-        seconds: The mean step time, including the warm-up and the first, blocking rounds of `onebit`.
+        seconds: The mean step time, including any warm-up.
         trains: The share of that time spent computing.
         to_loss: The time to DDP's loss, relative to the simplest baseline that fits; infinite if the loss is unknown.
         sent: The bytes that leave a host per step.

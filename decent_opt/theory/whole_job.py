@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from decent_opt.theory import memory
-from decent_opt.theory.methods import Method
+from decent_opt.theory.methods import CPD, Method
 from decent_opt.theory.time import Job, Link
 
 COMPRESSED_AVERAGE_BITS = 4.3  # per parameter, of `worker/compressed_average.py` on two hosts
@@ -49,7 +49,7 @@ def outside_steps(job: Job, link: Link, method: Method, hosts: int) -> OutsideSt
     written = job.gradient_bytes + memory.moments(job) + (job.scattered_bytes if job.uses_zero else 0.0)
     if method.local_steps:  # The replicas are averaged, and each has its own moments.
         workers = method.workers(job)
-        bits = COMPRESSED_AVERAGE_BITS if method.family in ("cpd", "onebit") else 32
+        bits = COMPRESSED_AVERAGE_BITS if method.key == CPD else 32
         save = 2 * (1 - 1 / workers) * job.nbytes * bits / 32
         written += (workers - 1) * memory.moments(job)
     elif is_zero3 and not is_ours:  # It gathers the 16-bit model, and then broadcasts it.

@@ -25,7 +25,7 @@ ALGORITHMS = {
     "allreduce": "quantized all-reduce",
     "cpd": "CPD-SGDM, compressed gossip",
     "sparse": "half of each gradient per step, at 2 bits",
-    "onebit": "1-bit sync",
+    "onebit": "cpd with a period of 1",
     "pd": "PD-SGDM, periodic gossip of parameters",
     "cpd-paper": "CPD-SGDM with the paper's settings",
     "blocks": "m/n blocks of each gradient",
@@ -49,7 +49,7 @@ def method_flag(default: str | None = None, **others: str) -> Any:
 
 def period_flag() -> Any:
     """Define `--period`."""
-    return flag(None, "optimizer steps between two syncs (default: 8 for pd and cpd, 1 for onebit)", type=int)
+    return flag(None, "optimizer steps between two syncs (default: 8 for pd; cpd fits it to the link)", type=int)
 
 
 def topology_flag() -> Any:

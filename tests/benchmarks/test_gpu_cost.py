@@ -23,18 +23,18 @@ from decent_opt.theory.overhead import Counted, counted
 ADVICE = "If this is intended, run `python -m benchmarks.gpu_cost --write`."
 
 
-def added(model: str, setup: Setup, **options: Any) -> Counts:
-    return count(MODELS[model], setup, **options).added_to(count(MODELS[model], replace(setup, method="none")))
+def added(model: str, setup: Setup) -> Counts:
+    return count(MODELS[model], setup).added_to(count(MODELS[model], replace(setup, method="none")))
 
 
 def case(row: Counted) -> Any:
-    name = f"{row.model}-{row.layout}-{row.dtype}-{row.method}"
+    name = f"{row.model}-{row.layout}-{row.dtype}"
     return pytest.param(row, id=name, marks=[] if name.startswith("1B-ddp-float32") else [pytest.mark.long])
 
 
 @pytest.mark.parametrize("row", list(map(case, counted())))
 def test_the_stored_counts_are_neither_exceeded_nor_stale(row: Counted) -> None:
-    counts = added(row.model, Setup(row.method, row.layout, getattr(torch, row.dtype)))
+    counts = added(row.model, Setup("allreduce", row.layout, getattr(torch, row.dtype)))
     assert counts.parameters == row.parameters
     assert counts.syncs[0] == row.syncs[0], ADVICE
     pairs = {
@@ -42,8 +42,7 @@ def test_the_stored_counts_are_neither_exceeded_nor_stale(row: Counted) -> None:
         "launches of the message thread": (counts.launches[1], row.launches[1]),
         "syncs of the message thread": (counts.syncs[1], row.syncs[1]),
         "traffic": (counts.bytes_per_parameter, row.bytes_per_parameter),
-        "steady memory": (counts.steady_bytes, row.steady_bytes),
-        "early memory": (counts.early_bytes, row.early_bytes),
+        "memory": (counts.peak_bytes, row.peak_bytes),
     }
     for name, (found, stored) in pairs.items():
         # 3% allow for other versions of torch, and for rounding. Launches include the uploads of address tables that
@@ -86,7 +85,7 @@ def test_a_foreach_copy_is_fused_only_within_the_device() -> None:
 
 
 def test_a_skipped_copy_to_the_host_reads_as_zeros() -> None:
-    """The 1-bit sync finds tables with rare rows in such a copy, so stale memory would change the counts."""
+    """The package may branch on such a copy, so stale memory would change the counts."""
     torch.use_deterministic_algorithms(True)  # fills uninitialized memory with NaN
     try:
         with CountingDevice().installed():
@@ -105,14 +104,7 @@ def test_the_traffic_of_a_triton_kernel_is_measured() -> None:
 
 
 @pytest.mark.long
-def test_the_selected_rounds_have_the_peak_of_all_64() -> None:
-    setup = Setup("onebit")
-    every = added("1B", setup, early_rounds=range(1, 65))
-    assert added("1B", setup).early_bytes == pytest.approx(every.early_bytes, rel=0.02)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("method", ["onebit", "allreduce"])
+@pytest.mark.parametrize("method", ["cpd", "allreduce"])
 def test_the_timed_model_launches_the_kernels_of_the_counted_one(method: str) -> None:
     """`cpu_seconds` raises otherwise."""
     setup = Setup(method, "fsdp2")
@@ -126,4 +118,4 @@ def test_the_quantized_all_reduce_meets_its_targets(workers: int, host_size: int
     buckets = 65  # at least, with DDP's default size
     assert 3 * buckets <= sum(counts.launches) <= 1000
     assert 4 < counts.bytes_per_parameter <= 30
-    assert 0 < counts.steady_bytes <= 3 * 4 * counts.parameters / buckets
+    assert 0 < counts.peak_bytes <= 3 * 4 * counts.parameters / buckets

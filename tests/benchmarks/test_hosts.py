@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks import hosts, jsonl
 from benchmarks.cluster import Cluster, why_not
-from decent_opt.theory.plan import WORTH_IT
+from decent_opt.theory.recommendation import WORTH_IT
 
 pytestmark = pytest.mark.long  # these check a benchmark script, not the package
 
@@ -21,9 +21,9 @@ def test_all_methods_are_measured_on_emulated_hosts(tmp_path: Path) -> None:
     output = tmp_path / "hosts.jsonl"
     cell = hosts.Cell(hosts=2, ranks=2, mbit=100, millions=0.1, compute=0.01)
     with Cluster(2, rate=10**8, name=f"do{os.getpid()}h") as cluster:
-        assert hosts.run(cluster, cell, list(hosts.PLANNED), seconds=0.2, limit=250, output=output)
+        assert hosts.run(cluster, cell, list(hosts.METHODS), seconds=0.2, limit=250, output=output)
     rows = {row["method"]: row for row in jsonl.read(output)}
-    assert rows.keys() == hosts.PLANNED.keys()
+    assert rows.keys() == set(hosts.METHODS)
     # Of 0.4 MB: a ring of 4 sends 3/2, and two hosts send each other everything in 8 steps.
     assert rows["ddp"]["bytes"] == pytest.approx(0.6e6, rel=0.15)
     assert rows["parameters"]["bytes"] == pytest.approx(0.05e6, rel=0.3)
@@ -55,8 +55,8 @@ def test_the_first_choice_is_the_measured_winner(rows: list[jsonl.Row]) -> None:
 
 
 def winner(to_loss: dict[str, float]) -> str:
-    """All ways to send signs are one answer, and plain DDP wins where others are not worth their trouble."""
+    """Plain DDP wins where others are not worth their trouble."""
     best = min(to_loss, key=lambda method: to_loss[method])
     if to_loss.get("ddp", math.inf) <= WORTH_IT * to_loss[best]:
         return "ddp"
-    return "signs" if best.startswith("common") else best
+    return best

@@ -34,7 +34,7 @@ from decent_opt.theory import evidence
 STORED = valid_rows(RESULTS)
 
 # The bits per parameter and step, and the steps that a method needs relative to plain training.
-MADE_UP = {ALONE: (0, 1), PLAIN: (16, 1), "cpd": (0.1, 1.25), "onebit": (1, 1.1), "powersgd": (1, 1.5)}
+MADE_UP = {ALONE: (0, 1), PLAIN: (16, 1), "cpd": (0.1, 1.25), "sparse": (1, 1.1), "powersgd": (1, 1.5)}
 
 
 def speedups(mbit: int) -> dict[str, float]:
@@ -91,7 +91,7 @@ def test_tuning_finds_the_rate_the_batch_and_the_rivals_settings(rows: list[json
 def test_the_best_two_of_ours_and_the_best_rival_get_three_seeds(rows: list[jsonl.Row]) -> None:
     seeds = {runs[0]["method"]: len(runs) for runs in report.ranking(rows, 100)}
     assert seeds.keys() == METHODS.keys()
-    assert {method for method, count in seeds.items() if count == 3} == {"cpd", "onebit", "powersgd"}
+    assert {method for method, count in seeds.items() if count == 3} == {"cpd", "sparse", "powersgd"}
 
 
 def test_the_speed_up_counts_the_additional_steps_and_the_extrapolated_time(rows: list[jsonl.Row]) -> None:
@@ -112,7 +112,7 @@ def test_the_report_shows_every_row_and_marks_what_is_missing_or_extrapolated(
     assert "| 8 x H100 | 32,768 | 3.9 Gbit/s | 39 Gbit/s |" in page
     report.draw(rows, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text("utf-8")
-    assert chart.count(">one host<") == chart.count(">cpd<") == chart.count(">DDP, bf16 traffic<") == 2
+    assert chart.count(">one host<") == chart.count(">sparse<") == chart.count(">DDP, bf16 traffic<") == 2
 
 
 def slowed(row: jsonl.Row, factor: float) -> jsonl.Row:
@@ -149,12 +149,12 @@ def test_a_slow_run_of_a_further_seed_keeps_only_its_loss(rows: list[jsonl.Row],
     (run,) = select(found, kind="time", method="cpd", mbit=100, seed=second["seed"])
     assert (run["loss"], run["seconds"]) == (7.5, first["seconds"])
     assert not plan.missing(found)
-    assert "| `cpd` | 3 (2 timed) |" in report.tables(found)
+    assert f"| {METHODS['cpd'].label} | 3 (2 timed) |" in report.tables(found)
 
 
 def test_the_planners_data_has_the_steps_that_a_method_needs(rows: list[jsonl.Row]) -> None:
     factors = {study.method: study.factor for study in studies.second_host(rows)}
-    assert (factors["cpd"], factors["common"], factors["parameters"]) == pytest.approx((1.25, 1.1, 1), abs=0.002)
+    assert (factors["cpd"], factors["cyclic"], factors["parameters"]) == pytest.approx((1.25, 1.1, 1), abs=0.002)
 
 
 def test_the_stored_runs_are_complete_and_the_tables_and_the_chart_show_them() -> None:

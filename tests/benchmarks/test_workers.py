@@ -21,12 +21,12 @@ def test_the_quantized_all_reduce_follows_ddp_with_a_seventh_of_the_bits():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [DDP, '{"algorithm": "onebit"}'])
+@pytest.mark.parametrize("options", [DDP, "allreduce:bits=4"])
 def test_stored_tiny_runs_repeat(options):
     case = Case(options, 4, 400, 0, "adamw", TinyTask.adam_lr, 1.0)
     stored = jsonl.find(jsonl.read(TinyTask.results), case._asdict())
     found = train(case, TinyTask)
-    assert found["loss"] == pytest.approx(stored["loss"], rel=0.003)  # Other CPUs round differently, which flips signs.
+    assert found["loss"] == pytest.approx(stored["loss"], rel=0.003)  # Other CPUs round differently.
     assert found["bits"] == pytest.approx(stored["bits"], abs=0.04)  # headers
 
 

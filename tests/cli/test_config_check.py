@@ -45,7 +45,6 @@ def checked(folder: Path, options: dict[str, Any], *more: str) -> Result:
             "topology weights must sum to 1 within 1e-08 in every row and column, got 0.5 in row 1 of W of round 1",
         ),
         (CPD | {"topology": "one-peer-exponential"}, ["--size=4"], "topology must have one symmetric mixing matrix"),
-        (CPD | {"topology": "common", "gamma": 0.5}, [], 'gamma must be None or 1 with topology="common"'),
         ({"sinks": ["print"]}, [], "unknown option sinks"),
     ],
 )
@@ -59,7 +58,7 @@ def test_invalid_config_is_rejected(options: dict[str, Any], more: list[str], se
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        (CPD | {"compressor": "topk:share=0.1", "topology": "common", "gamma": 1.0}, "--size N"),
+        (CPD | {"compressor": "topk:share=0.1", "topology": "ring", "gamma": 1.0}, "--size N"),
         (PD | {"topology": "hierarchical:group=2,outer=base:k=1"}, "--size N"),
         (PD | {"topology": [[0.5, 0.5], [0.5, 0.5]]}, ""),
         (PD | {"topology": ["complete", [[0.5, 0.5], [0.5, 0.5]]]}, ""),

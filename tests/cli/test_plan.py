@@ -105,27 +105,22 @@ def test_an_ordinary_fine_tuning_gets_the_default_although_local_steps_are_faste
     assert float(gain[1]) == pytest.approx(found["by_name"]["HSDP"]["seconds_per_step"] / seconds, rel=0.05)  # 2 digits
     assert min(row["seconds_per_step"] for row in found["rows"]) < seconds / 2
     above, _, below = text.partition("Methods that change the training")
-    assert all(name in below and name not in above for name in ("cpd", "onebit", "2 bits"))
+    assert all(name in below and name not in above for name in ("cpd", "2 bits"))
 
 
-@pytest.mark.parametrize(
-    ("more", "name", "period"), [("", "cpd, period 1", None), ("--tokens 128K --steps 500", "onebit, period 2", 4)]
-)
-def test_a_method_that_changes_the_training_shows_the_size_of_its_evidence(
-    more: str, name: str, period: int | None
-) -> None:
+@pytest.mark.parametrize("more", ["", "--tokens 128K --steps 500"])
+def test_a_method_that_changes_the_training_shows_the_size_of_its_evidence(more: str) -> None:
     text, found = asked(f"{FINE_TUNING} {more}")
-    row = found["by_name"][name]
+    row = found["by_name"]["cpd"]
     assert row["changes_training"]
-    nearest = row["nearest_run"]
-    studies = [
-        study for study in studies_at(nearest["method"], period or nearest["period"]) if study.optimizer == "adamw"
-    ]
+    studies = studies_at("cpd", row["period"], "adamw")
+    assert {study.optimizer for study in studies} == {"adamw"}
     parameters, steps, workers = max((study.parameters, study.steps, study.workers) for study in studies)
     worst_gap = max(study.loss_gap for study in studies)
-    cells = next(line for line in text.splitlines() if f" {name}  " in line).split()
+    cells = next(line for line in text.splitlines() if " cpd  " in line).split()
     assert {parameter_count(parameters), str(steps), str(workers), f"{worst_gap:+.3f}"} <= set(cells)
-    assert period is None or f"not tested at period 2, so it shows the tests at period {period}." in text
+    note = f"not tested at period {row['period']}, so it shows the tests at period {studies[0].period}."
+    assert (note in text) == (row["period"] != studies[0].period)
 
 
 @pytest.mark.parametrize("line", [LLAMA, FINE_TUNING])
@@ -194,15 +189,16 @@ def test_a_newer_gpu_is_not_assumed_to_reach_host_memory_faster() -> None:
 def test_any_row_has_a_command_or_says_why_not() -> None:
     rows = asked(LLAMA)[1]["rows"]
     places = {row["method"]: place for place, row in enumerate(rows, 1)}
-    onebit, hook = (
+    cpd, hook = (
         runner.invoke(app, ["plan", *LLAMA.split(), f"--row={places[name]}"]).output
-        for name in ("onebit", "DDP, PowerSGD rank 4")
+        for name in ("cpd", "DDP, PowerSGD rank 4")
     )
-    assert "\nonebit:\n  decent-opt run --config onebit -- torchrun" in onebit
+    assert "\ncpd:\n  decent-opt run --config cpd -- torchrun" in cpd
     assert "needs a change to your script, and has no command." in hook
     assert "It would fit only with a larger GPU" in " ".join(hook.split())
-    row = rows[places["onebit"] - 1]
-    assert f"Estimated: {row['seconds_per_step']:.3g} s per step, {row['gpu_memory_bytes'] / 1e9:.3g} GB" in onebit
+    row = rows[places["cpd"] - 1]
+    assert f"Estimated: {row['seconds_per_step']:.3g} s per step, {row['gpu_memory_bytes'] / 1e9:.3g} GB" in cpd
+    assert f"period of about {row['period']}." in " ".join(cpd.split())
     assert "--config blocks` needs no change" in text_of(f"{LLAMA} --row {places['DDP, 25% block hook']}")
 
 
@@ -271,11 +267,10 @@ def test_bf16_with_8_bit_adam_on_two_pcs_at_1_gbit() -> None:
     assert "DDP, bf16 hook" not in found["by_name"]  # the gradients are bf16 already
 
 
-def test_local_steps_are_not_offered_with_8_bit_adam_even_if_they_fit() -> None:
-    line = f"{TWO_PCS} --precision bf16 --memory 80gb"
-    assert "onebit" in asked(line)[0]
-    assert "onebit" not in asked(f"{line} --optimizer adamw8bit")[0]
-    assert "cannot correct 8-bit Adam's moments" in " ".join(planned("--all", optimizer="adamw8bit").output.split())
+def test_cpd_is_offered_with_8_bit_adam_but_local_adamw_is_not() -> None:
+    rows = asked(f"{TWO_PCS} --precision bf16 --memory 80gb --optimizer adamw8bit")[1]["by_name"]
+    assert rows["cpd"]["nearest_run"] is not None
+    assert {row["nearest_run"] is None for name, row in rows.items() if "LocalAdamW" in name} == {True}
 
 
 def test_lora_on_two_pcs_at_1_gbit() -> None:
@@ -437,15 +432,14 @@ def test_trainer_advice_lists_supported_methods(parameters: str, tmp_path: Path)
     assert {row["method"] for row in rows if not row["config"]} == {"DDP", "HSDP", "FSDP/ZeRO-3"}
     preset = next(place for place, row in enumerate(rows, 1) if row["method"] == "cpd")
     assert ("must use FSDP2" in planned("--trainer", f"--row={preset}", **job).output) == (parameters != "2B")
-    onebit = next(place for place, row in enumerate(rows, 1) if row["method"].startswith("onebit"))
-    result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", f"--row={onebit}", **job).output
+    pd = next(place for place, row in enumerate(rows, 1) if row["method"].endswith("overlapped"))
+    result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", f"--row={pd}", **job).output
     assert f"decent-opt run --config {tmp_path}" in result
     config = DecentConfig.load(tmp_path / "run.yaml")
-    if parameters == "7B":
-        assert "must use FSDP2" in planned("--trainer", f"--row={onebit}", **job).output
-        assert not config.shard_state
-    else:
-        assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")
+    layout = rows[pd - 1]["layout"]
+    assert ("must use FSDP2" in planned("--trainer", f"--row={pd}", **job).output) == (layout == "host shards")
+    assert config.shard_state == (layout == "state shards")
+    assert (config.host_size == "auto") == (layout in ("DDP in host", "state shards"))
 
 
 @pytest.mark.parametrize("changed", [{"bandwidth": "100gbit"}, {"bandwidth": "local"}, {"parameters": "1000"}])
@@ -535,8 +529,8 @@ def test_another_row_can_be_written_and_a_file_is_never_overwritten(tmp_path: Pa
         ({"learning-rate": "0"}, "--learning-rate must be a number from"),
         ({"bandwidth": None}, "--bandwidth must be given with several hosts"),
         ({"latency": "2h"}, "--latency must be a time from 0 to 60 seconds"),
-        ({"row": "99"}, "--row must be an integer from 1 to 16, got '99'"),
-        ({"row": "x"}, "--row must be an integer from 1 to 16, got 'x'"),
+        ({"row": "99"}, "--row must be an integer from 1 to 14, got '99'"),
+        ({"row": "x"}, "--row must be an integer from 1 to 14, got 'x'"),
         ({"hosts": "8"}, "one of --hosts and --workers must be given, got both"),
         ({"workers": None}, "one of --hosts and --workers must be given, got neither"),
         ({"workers": None, "hosts": "1"}, "--gpus-per-host must be at least 2 with one host, got 1"),

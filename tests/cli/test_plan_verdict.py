@@ -42,7 +42,7 @@ def planned(line: str) -> dict:
 
 @pytest.mark.parametrize("line", [TWO_GPUS, TWO_NODES])
 def test_one_host_is_recommended_if_no_tested_method_beats_it(line: str) -> None:
-    found = planned(f"{line} --optimizer adamw8bit")  # Local steps have not been tested with it.
+    found = planned(f"{line} --pretrained --optimizer sgd")  # No method has been tested like that.
     assert found["verdict"] == "fewer hosts"
     assert re.fullmatch(
         r"Use one host: the default on all 2 would take an estimated \S+x as long\.", found["recommendation"]
@@ -80,12 +80,9 @@ def test_a_method_is_charged_its_worst_comparable_test() -> None:
     assert worst_study(Job(2, 1e9, 1.0, optimizer="muon"), "cpd", 8, 2) is None
 
 
-def test_an_easier_task_does_not_hide_a_loss_on_more_workers() -> None:
-    """From scratch, `onebit` lost little on 2 workers and much on 8. Only an easier task was tested on 4."""
-    job = Job(4, 1e9, 1.0)
-    assert [worst_study(job, "common", 1, workers).workers for workers in (2, 3, 4, 8)] == [2, 8, 8, 8]
-    found = planned("--parameters 1B --gpu h100 --tokens 1M --hosts 4 --gpus-per-host 8 --bandwidth 10gbit")
-    assert found["answer"] != "onebit"
+def test_a_longer_period_is_charged_the_tests_of_shorter_ones_too() -> None:
+    job = Job(4, 1e9, 1.0, optimizer="sgd")
+    assert [worst_study(job, "cpd", period, 4).period for period in (1, 3, 5, 128)] == [1, 3, 16, 16]
 
 
 @pytest.mark.parametrize("bandwidth", ["100mbit", "1gbit", "25gbit"])
@@ -146,10 +143,9 @@ def test_the_training_is_not_changed_and_no_host_is_dropped_if_another_layout_is
 
 def test_the_written_file_has_the_options_of_the_command(tmp_path: Path) -> None:
     file = tmp_path / "run.json"
-    line = "--parameters 3B --pretrained --step 1 --hosts 3 --gpus-per-host 8 --bandwidth 10gbit"
+    line = "--parameters 2B --pretrained --step 1 --hosts 2 --gpus-per-host 8 --bandwidth 1gbit"
     assert f"decent-opt run --config {file}" in printed(f"{line} --write {file}")
-    assert DecentConfig.load(file) == launched(planned(line)["command"])[0]
-    assert DecentConfig.load(file).host_size == "auto"
+    assert DecentConfig.load(file) == launched(planned(line)["command"])[0] == DecentConfig.load("cpd")
 
 
 def test_fewer_hosts_that_mostly_wait_get_a_warning() -> None:

@@ -16,14 +16,13 @@ def test_memory_is_what_the_planner_says(model: str, gpus: int, parameters: floa
     (line,) = re.findall(rf"^\| {model} \| {gpus} \| (.+) \|$", section("local-steps.md", "Memory"), re.MULTILINE)
     job = Job(2 * gpus, parameters, 1.0, gpus)
     held = job.nbytes / gpus
-    exchanges = [memory.common(held, replicas, adam=True) for replicas in (2, 8)]
-    exchanges += [memory.signs(held, 2), memory.parameters(held, 2, momentum=False)]
+    exchanges = [memory.signs(held, 2), memory.parameters(held, 2, momentum=False)]
     wanted = [f"{memory.training(job, sharded=True) / 1e9:.1f}", *(f"+{size / 1e9:.1f}" for size in exchanges)]
     assert line.split(" | ") == wanted
 
 
 def test_memory_with_the_state_in_shards() -> None:
     parameters = 1e9
-    sharded, whole = (8 / gpus + memory.common(4 * parameters / gpus, 2, adam=True) / parameters for gpus in (8, 1))
+    sharded, whole = (8 / gpus + memory.signs(4 * parameters / gpus, 1) / parameters for gpus in (8, 1))
     text = section("local-steps.md", "Sharded optimizer state")
     assert f"{sharded:.1f} bytes of state per parameter instead of {whole:.1f}" in text

@@ -71,7 +71,7 @@ def test_the_command_passes(has_torchrun: bool, capsys: pytest.CaptureFixture[st
     if find_spec("deepspeed") is None:
         expected["training: ZeRO-3, allreduce"] = "skip"
     assert {name: status for name, (status, _) in results_in(done.stdout).items()} == expected
-    assert {"kernels: onebit, second_moment", "kernels: compressor sign"} < expected.keys()
+    assert {"kernels: cpd", "kernels: compressor sign"} < expected.keys()
 
 
 def test_one_process_times_the_kernels_and_starts_ranks_that_train() -> None:

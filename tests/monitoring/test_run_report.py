@@ -80,7 +80,7 @@ def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest
     assert end.startswith("100 steps in total: sent 100 MB where plain DDP sends 800 MB, per rank\n")
 
 
-def test_the_blocking_steps_of_onebit_give_no_advice(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_blocking_steps_of_a_warmup_give_no_advice(capsys: pytest.CaptureFixture[str]) -> None:
     run = Simulated(ONEBIT)
     run.train(64, compute=0.1, wait=0.1, is_steady=False)
     run.train(100, compute=0.1, wait=0.0, overlapped=0.1)
@@ -210,7 +210,7 @@ def test_the_report_takes_its_options_from_the_config() -> None:
 @pytest.mark.parametrize(
     ("attribute", "value", "remedy"),
     [
-        ("info", DDP, 'algorithm="onebit"'),
+        ("info", DDP, 'algorithm="cpd"'),
         ("info", replace(DDP, supports_local_steps=False), 'algorithm="sparse"'),
         ("is_sharded", True, 'algorithm="sparse"'),
         ("is_tunable", False, 'algorithm="sparse"'),
@@ -274,8 +274,8 @@ def test_models_that_train_one_after_the_other_each_report(capsys: pytest.Captur
         (ALLREDUCE, Usage.LAUNCHER, 0.1, "within the estimate's error; `decent-opt run --compare` measures"),
         (ALLREDUCE, Usage.ENABLE, 0.05, "by no more than decent-opt does; DECENT_OPT_COMPARE=1 measures"),
         (ONEBIT, Usage.LAUNCHER, 0.05, "by no more than decent-opt does; time a few steps"),
-        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'try algorithm="onebit" instead'),
-        (ALLREDUCE, Usage.LAUNCHER, 0.7, "try decent-opt run --config onebit instead"),
+        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'try algorithm="cpd" instead'),
+        (ALLREDUCE, Usage.LAUNCHER, 0.7, "try decent-opt run --config cpd instead"),
         (ALLREDUCE, Usage.LAUNCHER, 0.3, """try decent-opt run --config '{"bits": 2}',"""),
         (ALLREDUCE, Usage.LAUNCHER, 0.001, "run the command without `decent-opt run`"),
         (ALLREDUCE, Usage.TRAINER, 0.3, 'try decent_opt={"bits": 2},'),
@@ -287,10 +287,11 @@ def test_models_that_train_one_after_the_other_each_report(capsys: pytest.Captur
         (replace(ALLREDUCE, has_weights=True), Usage.LAUNCHER, 0.7, "or try decent-opt run --config sparse,"),
         (Method("cpd", 0.13), Usage.KEYWORDS, 0.7, 'try algorithm="cpd", period="auto",'),
         (Method("sparse", 1, slices=2), Usage.LAUNCHER, 0.1, "`decent-opt run --compare` measures"),
-        (Method("allreduce", 2), Usage.CONFIG, 0.3, 'try config={"algorithm": "onebit"} instead'),
+        (Method("allreduce", 2), Usage.CONFIG, 0.3, 'try config={"algorithm": "cpd"} instead'),
         (Method("allreduce", 4, is_tunable=False), Usage.KEYWORDS, 0.7, 'try algorithm="sparse",'),
-        (Method("pd", 4), Usage.KEYWORDS, 0.3, 'try algorithm="onebit" instead'),
-        (Method("onebit", None), Usage.KEYWORDS, 0.7, None),
+        (Method("pd", 4), Usage.KEYWORDS, 0.3, 'try algorithm="cpd" instead'),
+        (ONEBIT, Usage.KEYWORDS, 0.7, 'try algorithm="cpd" instead'),
+        (Method("cpd", None), Usage.KEYWORDS, 0.7, None),
     ],
 )
 def test_advice_matches_entry_point(method: Method, usage: Usage, wait: float, expected: str | None) -> None:

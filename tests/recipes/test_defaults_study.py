@@ -29,8 +29,8 @@ def test_results_use_documented_steps(task: str) -> None:
 @pytest.mark.parametrize(
     ("flags", "printed"),
     [
-        ("text_classification --unasked --seeds 3", "loss 0.172, accuracy 95.80 %, 3 of 3 seeds: ddp"),
-        ("text_classification --unasked", "loss 0.156, accuracy 95.98 %, 1 of 1 seeds: ddp"),
+        ("text_classification --show --seeds 3", "loss 0.172, accuracy 95.80 %, 3 of 3 seeds: ddp"),
+        ("text_classification --show", "loss 0.156, accuracy 95.98 %, 1 of 1 seeds: ddp"),
         ("causal_lm --show --seeds 4", "loss 5.177, 3 of 4 seeds: ddp"),
     ],
 )

@@ -108,15 +108,14 @@ def test_the_quick_demo_writes_everything(
         assert compressed["counted_bytes"] == pytest.approx(compressed["ring_bytes"], rel=0.1)  # gloo adds headers.
     numbers = json.loads((tmp_path / "demo.json").read_text("utf-8"))["rows"]
     assert [(n["group"], n["name"]) for n in numbers] == [(row.group, row.name) for row in ROWS]
-    ddp, alone, allreduce, sparse, onebit, cpd = numbers
+    ddp, alone, allreduce, sparse, cpd = numbers
     assert (alone["workers"], alone["bytes_sent"]) == (1, 0)
     assert ddp["parameters"] > (400_000 if model == "as it is" else 180_000)
     assert ddp["bytes_sent"] == 16 * 4 * ddp["parameters"]  # On two workers, a ring sends the model once per step.
-    # Scales and headers add to the 4 bits per parameter, and the corrections of Adam's moments to the 1 bit.
+    # Scales and headers add to the 4 bits per parameter.
     assert 32 / 5 < allreduce["allreduce_ratio"] < 32 / 4
-    assert 32 / 3 < onebit["allreduce_ratio"] < 32 / 2
     assert cpd["bytes_sent"] < sparse["bytes_sent"] < allreduce["bytes_sent"] / 2
-    assert [row["rounds"] for row in (allreduce, sparse, onebit, cpd)] == [0, 0, 16, 16]
+    assert [row["rounds"] for row in (allreduce, sparse, cpd)] == [0, 0, 16]
     assert allreduce["loss"] == pytest.approx(ddp["loss"], rel=0.01)
 
 

@@ -48,14 +48,10 @@ def train(rank: int, local_adamw: bool, options: dict[str, Any]) -> list[object]
 @pytest.mark.parametrize(
     ("workers", "name"),
     quick(
-        [(2, "onebit")],
+        [(2, "cpd")],
         [
             (4, "cpd"),
-            (4, "cpd, period 1"),
-            (4, "onebit"),
-            (2, "onebit"),
-            (4, "onebit, sparse"),
-            (2, "onebit, period 8, owner momentum"),
+            (2, "cpd"),
             (4, "pd, period 4, LocalAdamW"),
             (4, "pd, period 8, overlapped"),
         ],
@@ -64,7 +60,7 @@ def train(rank: int, local_adamw: bool, options: dict[str, Any]) -> list[object]
 def test_allocated_memory_matches_plan(workers: int, name: str) -> None:
     job = Job(workers, 2 * WIDTH**2, 1.0)
     method = next(method for method in methods(job) if method.name == name)
-    options = method.options | ({"warmup_steps": 2} if method.warmup else {})
+    options = {"period": method.period} | method.options | ({"warmup_steps": 2} if method.warmup else {})
     before = living()
     kept = run_ranks(train, workers, "loopback", (method.local_adamw, options))
     held = (living() - before) / workers

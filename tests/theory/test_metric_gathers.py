@@ -31,9 +31,9 @@ LORA = "plan --parameters 8.2B --lora 16 --tokens 49152 --micro-batch 1536 --hos
 def test_every_method_waits_for_trls_metrics(trl, per_micro_batch, cluster, processor, hops):
     job = replace(JOB, **cluster)
     for method in methods(job, SIGN_CODEC):
-        without, with_trl = (row_of(one, LINK, processor, method).seconds for one in (job, replace(job, trl=trl)))
-        gathers = 16 * per_micro_batch - (trl == "dpo" and method.period == 1)  # DPO has no labels to count.
-        assert with_trl - without == pytest.approx(gathers * hops * LATENCY), method.name
+        without, with_trl = (row_of(one, LINK, processor, method) for one in (job, replace(job, trl=trl)))
+        gathers = 16 * per_micro_batch - (trl == "dpo" and without.method.period == 1)  # DPO has no labels to count.
+        assert with_trl.seconds - without.seconds == pytest.approx(gathers * hops * LATENCY), method.name
 
 
 def test_the_trainer_gathers_once_per_step():

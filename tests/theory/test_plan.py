@@ -24,7 +24,7 @@ from decent_opt.theory.methods import (
     quantized_key,
 )
 from decent_opt.theory.overhead import LAUNCH_SECONDS, counted
-from decent_opt.theory.plan import Row, fastest, memory_per_gpu, plan
+from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import FORWARD, Job, Link, Processor, seconds_per_step
 from decent_opt.topology import make_topology
 
@@ -51,27 +51,23 @@ def test_ddp_is_recommended_without_worthwhile_gain(job: Job, link: Link) -> Non
     assert plan(job, link, Processor())[0].method.name == DDP
 
 
-def test_on_a_slow_link_onebit_is_fastest_and_dense_gradients_are_slowest() -> None:
+def test_on_a_slow_link_cpd_is_fastest_and_dense_gradients_are_slowest() -> None:
     rows = [row for row in plan(SMALL, Link.nominal(1e8, 1e-3), Processor()) if row.method.key != "blocks"]
     assert rows[0].method.is_default
-    assert fastest(rows, SMALL).method.key in ("signs", "common")
     rows.sort(key=lambda row: row.to_loss)
+    assert rows[0].method.key == "cpd"
     assert [row.method.name for row in rows if row.estimate][-2:] == [DDP, FSDP]
 
 
-@pytest.mark.parametrize(("gbit", "plain"), [(1, False), (10, False), (100, True)])
-def test_7b_on_64_gpus(gbit: float, plain: bool) -> None:
+@pytest.mark.parametrize("gbit", [1, 10, 100])
+def test_7b_on_64_gpus(gbit: float) -> None:
     rows = plan(LARGE, cluster(gbit), GPU)
-    best = fastest(rows, LARGE)
-    others = sorted(rows, key=lambda row: (bool(row.too_large), row.to_loss))
-    assert best.plain == plain
-    assert best.method.sharded and not best.too_large  # no GPU holds it whole
-    # The quantized all-reduce can win by its loss although its step is longer, so the bound is for the other methods.
-    assert best.method.quantized == (gbit == 10)
-    first_other = next(row for row in (best, *others) if not row.method.quantized)
-    assert first_other.seconds < 1.05 * LARGE.step  # little time is lost to communication
-    assert best.to_loss <= first_other.to_loss
-    whole = next(row for row in others if row.method.name == DDP)
+    assert rows[0].plain == (gbit == 100)
+    cpd = next(row for row in rows if row.method.key == "cpd")
+    for row in (rows[0], cpd):
+        assert row.method.sharded and not row.too_large  # no GPU holds it whole
+    assert cpd.seconds < 1.05 * LARGE.step  # little time is lost to communication
+    whole = next(row for row in rows if row.method.name == DDP)
     assert "the model sharded" in whole.too_large and whole.needs > 80e9
 
 
@@ -85,11 +81,11 @@ def test_70b_on_512_gpus_waits_for_bytes_and_not_for_latencies() -> None:
 
 def test_suggested_layout_fits_in_memory() -> None:
     job = Job(32, 7e9, 8.0, gpus_per_host=4, activations=30e9)
-    row = next(row for row in plan(job, cluster(10), Processor(memory=60e9)) if row.method.key == "common")
+    row = next(row for row in plan(job, cluster(10), Processor(memory=60e9)) if row.method.key == "cpd")
     gpus = int(row.too_large.split()[0])
     assert gpus > 4
     larger = replace(job, workers=8 * gpus, gpus_per_host=gpus)
-    assert not next(r for r in plan(larger, cluster(10), Processor(memory=60e9)) if r.method.key == "common").too_large
+    assert not next(r for r in plan(larger, cluster(10), Processor(memory=60e9)) if r.method.key == "cpd").too_large
     for has_checkpointing in (False, True):
         rows = plan(replace(job, gradient_checkpointing=has_checkpointing), cluster(10), Processor(memory=30e9))
         assert all("a smaller micro-batch" in row.too_large for row in rows)
@@ -149,21 +145,21 @@ def test_periods_are_not_guessed_far_beyond_what_was_tried() -> None:
 
 
 def test_more_local_steps_never_cost_less_loss() -> None:
-    for key in ("signs", "parameters", "average"):
+    for key in ("parameters", "average"):
         factors = [found.factor for period in (4, 8) if (found := estimate(SMALL, key, period, 4))]
         assert factors == sorted(factors)
 
 
 def test_all_variants_of_a_method_are_offered_to_hosts_with_several_gpus() -> None:
     mixes = {method.key: {m.mixes for m in methods(LARGE) if m.key == method.key} for method in methods(LARGE)}
-    assert mixes["signs"] == mixes["common"] == {"ranks", "hosts", "shards"}
+    assert mixes["cpd"] == {"hosts", "shards"}
     assert mixes["parameters"] == {"ranks", "hosts", "shards"}
     assert [method.name for method in methods(LARGE) if method.key == "ddp"] == [DDP, SHARDED_DDP, FSDP]
 
 
 def seconds_with(monkeypatch: pytest.MonkeyPatch, processor: Processor, **figures: object) -> dict[str, float]:
     """Return each method's step time if the quantized all-reduce had been counted with these figures."""
-    rows = [replace(row, **figures) if row.method == "allreduce" else row for row in counted()]
+    rows = [replace(row, **figures) for row in counted()]
     monkeypatch.setattr(overhead, "counted", lambda: rows)
     job = Job(8, 2e9, 10.0)
     return {row.method.kind: row.seconds for row in plan(job, cluster(100), processor) if not row.plain}
@@ -187,13 +183,13 @@ def test_the_slower_of_gpu_and_host_is_added_to_its_own_method(
     assert seconds_with(monkeypatch, Processor(), **free) == seconds_with(monkeypatch, Processor(), **costly)
 
 
-@pytest.mark.parametrize("precision", ["fp32", "bf16"])
-def test_the_planned_memory_of_onebit_is_its_counted_peak(precision: str) -> None:
-    wanted = "onebit", "ddp", "bfloat16" if precision == "bf16" else "float32"
-    for row in (row for row in counted() if (row.method, row.layout, row.dtype) == wanted):
-        job = Job(4, row.parameters, 1.0, precision=precision)
-        needs = {method.name: memory_per_gpu(job, method) for method in methods(job)}
-        assert needs["onebit"] - needs[DDP] == pytest.approx(max(row.steady_bytes, row.early_bytes), rel=0.01)
+def test_cpd_gets_the_shortest_period_that_hides_its_messages() -> None:
+    """Two workers send 1 bit for each of 1B parameters, which takes 11.5 steps at 100 Mbit/s. 5% may be lost."""
+    job = Job(2, 1e9, 1.0, pretrained=True)
+    rows = [next(row for row in plan(job, cluster(gbit), GPU) if row.method.key == "cpd") for gbit in (25, 0.1, 0.001)]
+    assert [row.method.period for row in rows] == [2, 11, 128]
+    assert [row.trains >= 0.95 for row in rows] == [True, True, False]
+    assert all(row.estimate is not None and row.method.options == {"algorithm": "cpd"} for row in rows)
 
 
 def quantized_row(job: Job, link: Link) -> Row:

@@ -125,7 +125,7 @@ def test_a_shard_group_of_two_hosts_sends_like_plain_fsdp_between_them() -> None
     assert rows[REPLICAS].sent == pytest.approx(pair[FSDP].sent + pair[REPLICAS].sent / 2)
     assert rows[REPLICAS].seconds >= rows[REPLICAS].sent / LINK.rate
     assert rows[SHARDED_DDP].needs == pair[FSDP].needs
-    assert rows[REPLICAS].method.options["shard_group_size"] == rows["onebit"].method.options["shard_group_size"] == 16
+    assert rows[REPLICAS].method.options["shard_group_size"] == rows["cpd"].method.options["shard_group_size"] == 16
 
 
 def test_muon_has_one_moment_and_gathers_only_across_hosts() -> None:
@@ -134,7 +134,7 @@ def test_muon_has_one_moment_and_gathers_only_across_hosts() -> None:
     assert muon[DEFAULT].sent - adamw[DEFAULT].sent == pytest.approx(2 * 6e9 / 2)
     assert muon[DEFAULT].seconds - adamw[DEFAULT].seconds == pytest.approx(6e9 / LINK.rate)
     assert muon[REPLICAS].sent == adamw[REPLICAS].sent
-    assert muon["onebit"].estimate is None
+    assert muon["cpd"].estimate is None
 
 
 @pytest.mark.parametrize(

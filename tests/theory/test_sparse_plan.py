@@ -13,7 +13,7 @@ from decent_opt.compression import lossless
 from decent_opt.compression.public_copy import PROBE, Segment, publish_in_torch_
 from decent_opt.config import DecentConfig
 from decent_opt.theory.message_sizes import UPDATE_RMS, difference_bits
-from decent_opt.theory.plan import Row, fastest, plan
+from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import Job, Link, Processor
 
 JOB = Job(32, 1e9, 1.0, 8, precision="bf16-mixed")
@@ -29,7 +29,7 @@ def test_sparse_is_offered_on_a_slow_link_and_never_recommended(engine: str | No
     rows = planned(engine=engine)
     sparse = faster_sparse(rows)
     assert rows[0].method.is_default and sparse.method.mixes == rows[0].method.mixes
-    assert sparse.estimate.most > 1 and fastest(rows, JOB) is not sparse
+    assert sparse.estimate.most > 1 and rows[0] is not sparse
     assert f"`sparse` (--row {rows.index(sparse) + 1}) waits less, but changes the training" in idle_warning(rows)
     assert command(sparse.method, JOB).startswith("decent-opt run --config sparse --")
 

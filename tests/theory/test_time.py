@@ -9,8 +9,10 @@ from typing import Any
 
 import pytest
 
+from benchmarks.methods import find
 from decent_opt.theory.methods import DDP, SIGN_CODEC, methods
-from decent_opt.theory.plan import WORTH_IT, Row, fastest, plan
+from decent_opt.theory.plan import Row, plan
+from decent_opt.theory.recommendation import WORTH_IT
 from decent_opt.theory.time import (
     CPU_COPIES,
     Exchange,
@@ -96,10 +98,9 @@ def test_steps_to_equal_loss_are_those_of_ddp_and_of_one_worker_alone_at_the_end
 
 SPEEDS = Path(__file__).parents[2] / "benchmarks" / "results" / "speed.jsonl"
 BENCHMARKED = {
-    "onebit": "onebit",
-    "cpd": "cpd, period 1",
-    "cpd:period=2,parts=2": "cpd, period 2",
-    "cpd:period=4,parts=4": "cpd, period 4",
+    "cpd": "cpd",
+    "cpd:period=2,parts=2": "cpd",
+    "cpd:period=4,parts=4": "cpd",
     "pd": "pd, period 8",
     "ddp": DDP,
     "ddp-bf16": "DDP, bf16 hook",
@@ -123,6 +124,7 @@ def test_benchmarks_seconds_per_step() -> None:
     for cell in cells():
         job, link = conditions(cell)
         exchange = next(m.exchange for m in methods(job) if m.name == BENCHMARKED[cell["method"]])
+        exchange = replace(exchange, period=find(cell["method"]).options.get("period", 1))
         assert seconds_per_step(job, link, PROCESSOR, exchange) == pytest.approx(cell["seconds"], rel=0.25), cell
 
 
@@ -133,15 +135,17 @@ def test_the_fastest_estimate_is_the_measured_winner() -> None:
         jobs.setdefault((cell["mbit"], cell["hosts"], cell["millions"], cell["compute"]), []).append(cell)
     right = 0
     for job in jobs.values():
-        measured = {BENCHMARKED[cell["method"]]: cell["seconds"] for cell in job}
+        measured = {BENCHMARKED[cell["method"]]: cell["seconds"] for cell in job if "period" not in cell["method"]}
         rows = [row for row in planned(job[0]) if row.method.name in measured and row.estimate]
         to_loss = {row.method.name: measured[row.method.name] * row.estimate.factor for row in rows if row.estimate}
-        winner = min(to_loss, key=lambda name: to_loss[name])
-        if to_loss[winner] * WORTH_IT >= to_loss[DDP]:
-            winner = DDP
-        right += fastest(rows, conditions(job[0])[0]).method.name == winner
+        right += winner({row.method.name: row.to_loss for row in rows}) == winner(to_loss)
     assert len(jobs) >= 12
     assert right >= 10
+
+
+def winner(to_loss: dict[str, float]) -> str:
+    best = min(to_loss, key=lambda name: to_loss[name])
+    return DDP if to_loss[best] * WORTH_IT >= to_loss[DDP] else best
 
 
 def planned(cell: dict[str, Any]) -> list[Row]:

@@ -31,7 +31,6 @@ from decent_opt.communication.bandwidth_test import (
 )
 from decent_opt.communication.hosts import host_name, ranks_by_name
 from decent_opt.communication.rdma import nccl_may_use_rdma
-from decent_opt.config.presets import ONEBIT_GOSSIP
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher.comparison import CLEAR_GAIN
 from decent_opt.theory.collectives import Group
@@ -252,7 +251,7 @@ def measure_link(transport: Transport, device: torch.device, ranks: int) -> Link
     """
     everyone = Group(transport.size // ranks, ranks)
     host, place = divmod(transport.rank, ranks)
-    peers = make_topology(ONEBIT_GOSSIP["topology"], everyone.hosts).peers(host, 0)
+    peers = make_topology("auto", everyone.hosts).peers(host, 0)
     senders, receivers = ([peer * ranks + place for peer in side] for side in (peers.receive, peers.send))
 
     def exchange(nbytes: int) -> Callable[[], None]:

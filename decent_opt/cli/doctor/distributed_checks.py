@@ -46,8 +46,8 @@ _METHODS = {
     "sparse": _Method({"micro_batches": MICRO_BATCHES}, sgd, 0.35),
     # In a ring, the error would grow with the number of ranks.
     "cpd": _Method({"period": 1}, sgd, 0.35),
-    # The remaining rounds overlap their messages with compute.
-    "onebit": _Method({"waiting_rounds": 4}, adamw, 0.6),
+    # With AdamW, the local steps are scaled.
+    "onebit": _Method({}, adamw, 0.6),
 }
 
 

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import pkgutil
 import time
 from collections.abc import Callable, Iterator
-from fnmatch import fnmatch
 from functools import partial
-from importlib import import_module
 
 import torch
 from torch import Tensor
 
-from decent_opt import buckets
-from decent_opt.algorithms import onebit
+from decent_opt.buckets.fused_ops import has_sign_kernels
 from decent_opt.cli.doctor.outcomes import Check, CheckFailed
 from decent_opt.collectives.allreduce import intra_node
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox, public_copy
 from decent_opt.compression.fused import Fused
 from decent_opt.compression.tiles import matrix_of, tiles_of
-from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.native import gpu, hadamard_gpu
 
 CODEC_SHAPE = (16384, 4096)  # A smaller matrix would time the GPU's cache and the launches, not its memory.
@@ -33,7 +28,7 @@ def checks() -> Iterator[tuple[str, Check]]:
     yield "throughput: allreduce, 4 bits", _time_hadamard
     yield "throughput: weight differences", _time_differences
     yield "throughput: sparse weight updates", _time_sparse_updates
-    yield "throughput: onebit", _time_signs
+    yield "throughput: cpd", _time_signs
 
 
 # -- kernels -------------------------------------------------------------------------------------------------------
@@ -49,13 +44,7 @@ def _self_tests() -> Iterator[tuple[str, Callable[[torch.device], bool]]]:
         yield f"intra-node mean, {name}", partial(intra_node.has_kernels, dtype=dtype)
     yield "weight differences", lossless.has_kernels
     yield "sparse weight updates", public_copy.has_kernels
-    # Each module of the 1-bit sync that has kernels defines `has_kernels(device)` or `has_<kind>_kernels(device)`.
-    for package in (onebit, buckets):
-        for _, name, _ in pkgutil.iter_modules(package.__path__):
-            module = import_module(f"{package.__name__}.{name}")
-            for attribute, function in vars(module).items():
-                if fnmatch(attribute, "has_*kernels") and function.__module__ == module.__name__:
-                    yield f"onebit, {name}", function
+    yield "cpd", has_sign_kernels
     for name in names():
         if isinstance(compressor := make_compressor(name), Fused):
             yield f"compressor {name}", partial(_has_kernels, compressor)
@@ -86,7 +75,7 @@ def _time_hadamard(device: torch.device) -> str:
 
 def _time_signs(device: torch.device) -> str:
     values = gpu.random(*CODEC_SHAPE, device)
-    compressor = make_compressor(ONEBIT_ADAM["compressor"])
+    compressor = make_compressor("sign")
     layout = Layout.of(CODEC_SHAPE)
     key = Key(draws=PHILOX)
     message = values.new_zeros(compressor.nbytes(layout, values.dtype), dtype=torch.uint8)

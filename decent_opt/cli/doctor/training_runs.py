@@ -69,7 +69,7 @@ def sgd(parameters: Iterable[Tensor]) -> torch.optim.Optimizer:
 
 
 def adamw(parameters: Iterable[Tensor]) -> torch.optim.Optimizer:
-    """Return AdamW, for which the 1-bit sync has kernels of its own."""
+    """Return AdamW, whose local steps `cpd` scales."""
     return torch.optim.AdamW(parameters, lr=1e-3)
 
 

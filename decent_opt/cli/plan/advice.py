@@ -359,6 +359,11 @@ def pcie_cost(row: Row) -> str:
     return f"PCIe copies take {rounded(row.pcie_seconds)} s per step." if row.pcie_seconds else ""
 
 
+def fitted_period(method: Method) -> str:
+    """Return the period that `cpd` is expected to choose, or "" for another method."""
+    return f"On this link, cpd should choose a period of about {method.period}." if method.key == CPD else ""
+
+
 def faster_sparse(rows: Sequence[Row]) -> Row | None:
     """Return a row of `sparse` that fits and beats the recommendation, in the script's own layout if possible."""
     fitting = [row for row in rows if row.method.is_sparse and not row.too_large]

@@ -22,6 +22,7 @@ from decent_opt.cli.plan.advice import (
     comparison,
     comparison_cost,
     faster_sparse,
+    fitted_period,
     host_costs,
     idle_warning,
     launcher_choice,
@@ -130,7 +131,7 @@ def show_command(row: Row, rows: Sequence[Row], job: Job) -> None:
         return
     typer.echo(f"{method.name}:\n{textwrap.indent(line, '  ')}")
     _say(setup(method, job))
-    _say(_estimates(row))
+    _say(_estimates(row), fitted_period(method))
     _say(sparse_costs(row) if method.is_sparse else "")
     if row is not rows[0]:
         _say(host_costs(row, job), pcie_cost(row))
@@ -207,7 +208,7 @@ def _show_changes(rows: Sequence[Row], job: Job, show_all: bool) -> None:
         "cross-entropy minus DDP's, over all tests."
     )
     for row in wanted:
-        _say(_other_period(row, rows))
+        _say(_other_period(row, rows, job))
     _say(_caveat_of_local_steps(job) if show_all else "")
 
 
@@ -222,10 +223,10 @@ def _show_outside_steps(rows: Sequence[Row], wanted: Sequence[Row], job: Job) ->
     _print(shown)
 
 
-def _other_period(row: Row, rows: Sequence[Row]) -> str:
+def _other_period(row: Row, rows: Sequence[Row], job: Job) -> str:
     """Return a note if a row's loss gap comes from tests with another period than its own, and otherwise ""."""
     period = row.method.period
-    found = studies_at(row.method.key, period)
+    found = studies_at(row.method.key, period, job.optimizer)
     if row.estimate is None or not found or found[0].period == period:
         return ""
     return (
@@ -236,11 +237,9 @@ def _other_period(row: Row, rows: Sequence[Row]) -> str:
 
 def _caveat_of_local_steps(job: Job) -> str:
     if job.single_host:
-        return "On one host, onebit, cpd and pd send through CPU memory, at a speed that is a guess."
-    if job.eight_bit:
-        return "onebit, cpd and pd cannot correct 8-bit Adam's moments, so their tests do not apply."
+        return "On one host, cpd and pd send through CPU memory, at a speed that is a guess."
     if job.optimizer == "muon":
-        return "With Muon, local steps raise the loss, so the tests of onebit, cpd and pd do not apply."
+        return "With Muon, local steps raise the loss, so the tests of cpd and pd do not apply."
     return ""
 
 
@@ -308,6 +307,7 @@ def as_data(rows: Sequence[Row], job: Job, choice: Choice | None = None) -> dict
                 "layout": layout(row.method, rows),
                 "default": row is default_row(rows),
                 "changes_training": row.method.changes_training,
+                "period": row.method.period,
                 "seconds_per_step": row.seconds,
                 "seconds_outside_steps": vars(row.outside_steps),
                 "training_share": row.trains,
@@ -433,15 +433,11 @@ def changes(rows: Sequence[Row], wanted: Sequence[Row], job: Job) -> Table:
 
 
 def _tested(row: Row, job: Job) -> list[str]:
-    """Return the parameters, workers and steps of a method's largest study, and the loss gaps of all its studies.
-
-    Studies with another optimizer than the job's count only if there are no others.
-    """
+    """Return the parameters, workers and steps of a method's largest study, and the loss gaps of all its studies."""
     method = row.method
-    found = studies_at(method.key, method.period)
+    found = studies_at(method.key, method.period, job.optimizer)
     if row.estimate is None or not found:
         return ["", "", "", "not measured"]
-    found = [study for study in found if study.optimizer == job.optimizer] or found
     largest = max(found, key=lambda study: (study.parameters, study.steps, study.workers))
     gaps = sorted(study.loss_gap for study in found)
     gap = " to ".join(dict.fromkeys(f"{gap:+.3f}".replace("-0.000", "+0.000") for gap in (gaps[0], gaps[-1])))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from decent_opt.cli.plan.advice import MOSTLY_IDLE, answer, spoken, times
+from decent_opt.cli.plan.advice import MOSTLY_IDLE, answer, fitted_period, spoken, times
 from decent_opt.cli.tables import parameter_count, rounded
 from decent_opt.theory.recommendation import WORTH_IT, Row, Verdict, verdict
 from decent_opt.theory.soonest import Choice, Way
@@ -50,10 +50,13 @@ def costs(choice: Choice) -> str:
         steps = (
             f"it needed {best.steps_factor - 1:.0%} more steps and data" if best.steps_factor >= 1.005 else "it kept up"
         )
+        setting = f"{parameter_count(study.parameters)} parameters on {study.workers} hosts"
+        if period := fitted_period(best.row.method):
+            sentences.append(period)
+            setting += f" and a period of {study.period}"
         sentences.append(
-            f"This changes the training. In its worst comparable test, with {parameter_count(study.parameters)} "
-            f"parameters on {study.workers} hosts, {steps}, which the estimate includes. "
-            "Tune the learning rate, and check the loss."
+            f"This changes the training, so check the loss. In its worst comparable test, with {setting}, {steps}, "
+            "which the estimate includes."
         )
     elif best.hosts < choice.unchanged.hosts:
         sentences.append("More hosts need more tokens per step or a faster network to pay.")
