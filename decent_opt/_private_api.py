@@ -181,6 +181,9 @@ DDP_PYTHON_REDUCER = PrivateApi(
 
 DDP_BROADCAST = PrivateApi("skipping DDP's broadcast", {"torch.distributed.utils": ("_sync_params_and_buffers",)})
 
+SCALED_STEPS = PrivateApi(
+    "scale_steps", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks", "Optimizer()._optimizer_step_post_hooks")}
+)
 GOSSIP_HOOK = PrivateApi("gossip_hook", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks",)})
 
 DDP_HOSTS = PrivateApi(

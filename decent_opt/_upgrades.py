@@ -104,7 +104,11 @@ def method_in_group(group: Mapping[str, Any]) -> dict[str, Any]:
     if not preset:
         return {"name": "cpd-paper" if has_copies else "pd", "preset": defaults, "options": options}
     if "parts" in preset:
-        return {"name": "cpd", "preset": defaults | {"topology": "auto", "parts": None}, "options": options}
+        return {
+            "name": "cpd",
+            "preset": defaults | {"topology": "auto", "parts": None, "scale_steps": False},
+            "options": options,
+        }
     del preset["algorithm"]
     if options.get("compressor") == "sign":  # It stood for the preset's.
         del options["compressor"]
@@ -118,7 +122,8 @@ def upgrade_method(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     options = dict(entry)
     has_period = not isinstance(options.get("period", "auto"), str)
     name = options.pop("algorithm", "pd" if has_period or options.keys() & _PD_ONLY else "onebit")
-    return {"name": "cpd-paper" if name == "cpd" and options else name, "preset": {}, "options": options}
+    name = "cpd-paper" if name == "cpd" and options else name
+    return {"name": name, "preset": {"scale_steps": False} if name == "cpd" else {}, "options": options}
 
 
 def names_in_programs(name: str, options: Mapping[str, Any]) -> set[str]:

@@ -39,7 +39,7 @@ from decent_opt.optim.multi import CombinedOptimizer, together
 from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.optimizer_state import for_base, restore_own_entries
 from decent_opt.worker.base import wait_as_long_as
-from decent_opt.worker.local_step import Scaling, called, is_state_probe
+from decent_opt.worker.local_step import Scaling, called, closure_in, is_state_probe, with_closure
 from decent_opt.worker.worker import Worker
 
 __all__ = ["GossipState", "Hosts", "decentralize", "gossip_hook", "host_groups"]
@@ -229,6 +229,7 @@ class GossipState:
                 member.register_step_pre_hook(self._before_step),
                 member.register_step_post_hook(self._after_step),
             ]
+        self.rounds.scaled_steps.attach()
 
     def _before_save(self, _: torch.optim.Optimizer) -> None:
         self.rounds.flush_state()
@@ -244,13 +245,13 @@ class GossipState:
         self.rounds.enter_loaded()
 
     def _call_closure(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        closure = closure_in(args, kwargs)
         if closure is None or not self.rounds.local_step.corrects(optimizer):
             return None
-        return _with_closure(args, kwargs, called(closure))
+        return with_closure(args, kwargs, called(closure))
 
     def _before_step(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        closure = closure_in(args, kwargs)
         self._probe = is_state_probe(optimizer, closure)
         self.rounds.before_step()
         scaling = Scaling.of(optimizer)
@@ -263,7 +264,7 @@ class GossipState:
         self._corrects = steps_alone and self.rounds.local_step.prepare(optimizer, scaling)
         if scaling.found_inf is not None:
             self._apply_scaling(optimizer, scaling)
-        return None if closure is None else _with_closure(args, kwargs, closure)
+        return None if closure is None else with_closure(args, kwargs, closure)
 
     def _apply_scaling(self, optimizer: torch.optim.Optimizer, scaling: Scaling) -> None:
         parameters = parameters_of(optimizer)
@@ -320,10 +321,6 @@ class GossipState:
                 "Replicas are synchronized only if the training loop steps that same optimizer object.",
                 self._backwards,
             )
-
-
-def _with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Callable[[], Any]) -> Any:
-    return ((args[0], closure, *args[2:]), kwargs) if len(args) > 1 else (args, {**kwargs, "closure": closure})
 
 
 def gossip_hook(state: GossipState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:

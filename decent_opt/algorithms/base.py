@@ -37,6 +37,7 @@ from torch import Tensor
 from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
 from decent_opt.algorithms.identical_workers import IdenticalWorkersCheck
 from decent_opt.algorithms.records import exact_average_stats, record_of
+from decent_opt.algorithms.step_scale import StepScale
 from decent_opt.buckets.bucket import Fragment
 from decent_opt.buckets.collectives import average_
 from decent_opt.buckets.stats import RoundStats
@@ -97,6 +98,7 @@ class Algorithm(ABC):
         state_keys: the per-parameter entries that the algorithm keeps in the optimizer's state.
         uses_reducers: whether messages go to all workers through reducers, rather than to neighbors.
         spread: how far the workers' estimates of their average may differ; see `CompressedAverage`.
+        step_scale: measures the factor on the local steps; None if they are not scaled.
         matrix: a digest of the mixing matrices in force.
         last_round: the parameters that the last round exchanged. During a round, it describes the previous one.
         no_exchange_before: a step number. After the loss of a peer, some workers are ahead of others, and nothing is
@@ -106,6 +108,7 @@ class Algorithm(ABC):
     state_keys: ClassVar[tuple[str, ...]] = ()
     uses_reducers: ClassVar[bool] = False
     spread: float | None = None
+    step_scale: StepScale | None = None
 
     def __init__(
         self, replica: Replica, setup: AlgorithmSetup, monitor: Monitor, non_optimized: NonOptimizedTensors

@@ -34,7 +34,7 @@ _QUANTIZED = SHARDING_OPTIONS | {"bits", "warmup_steps", "weight_share"}
 _ROUNDS = _JOB_WITH_ROUNDS | {"averaged_moment", "gamma", "global_every", "outer_momentum", "parts", "period"}
 _ROUNDS |= {"topology", "warmup_steps"}
 _GLOBAL_MODEL = frozenset({"momentum_pull", "outer_rate", "owner_momentum", "waiting_rounds"})
-_COMPRESSED_ROUNDS = _ROUNDS | _GLOBAL_MODEL | {"compressor", "dense", "order", "seed"}
+_COMPRESSED_ROUNDS = _ROUNDS | _GLOBAL_MODEL | {"compressor", "dense", "order", "scale_steps", "seed"}
 _OWN_OPTIONS: dict[str, Set[str]] = {
     "allreduce": _QUANTIZED | {"lossless"},
     "cpd": _COMPRESSED_ROUNDS,

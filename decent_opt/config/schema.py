@@ -35,6 +35,7 @@ ALLOWED = {
     "owner_momentum": "a number from 0 to 0.8",
     "momentum_sync": '"local" or "average"',
     "averaged_moment": "True or False",
+    "scale_steps": "True or False",
     "momentum_pull": "a number from 0 to 0.6",
     "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
     "algorithm": '"allreduce", "cpd", "sparse", "onebit", "pd", "cpd-paper" or "blocks"',
@@ -127,6 +128,12 @@ class OptionSchema(BaseModel):
 
     averaged_moment: bool = False
     """For Adam and AdamW, whether local steps use the second moment of the workers' mean gradient, as under DDP."""
+
+    scale_steps: bool = False
+    """For "cpd", whether local steps are lengthened, by at most sqrt(n), so that their mean is as long as DDP's step.
+
+    The preset sets it. It has no effect with SGD, with `averaged_moment`, or on a rate that is large for the weights.
+    """
 
     momentum_pull: float = Field(default=0.0, ge=0, le=0.6)
     """The strength of the momentum correction, which requires a global model and adds no traffic.

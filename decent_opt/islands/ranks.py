@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from decent_opt.algorithms.step_scale import Measured
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.islands.serialization import deserialize, serialize
@@ -178,12 +179,16 @@ class IslandRanks:
         return bool(told_to_leave)
 
     def _tell(self, what: int) -> list[int]:
-        """Share what rank 0 changed, its `place`, and whether any rank received the signal to leave."""
+        """Share what rank 0 changed, its `place` and step factor, and whether any rank received the signal to leave."""
         assert isinstance(self._inside, DistributedTransport)
         place = self.place if self._training is not None else (0, 0)
-        numbers = torch.tensor([what, int(self._termination.received), *place])
+        source = None if self._training is None else self._training.optimizer.local_worker.algorithm.step_scale
+        measured = Measured() if source is None else source.measured
+        numbers = torch.tensor([what, int(self._termination.received), *place, *measured], dtype=torch.float64)
         dist.all_reduce(numbers, op=dist.ReduceOp.MAX, group=self._inside.group)
-        return cast("list[int]", numbers.tolist())
+        if (scale := self._optimizer.local_worker.algorithm.step_scale) is not None:
+            scale.measured = Measured(*numbers[4:].tolist())
+        return [int(number) for number in numbers[:4].tolist()]
 
     def _take_state_of_rank_0(self, shared: SharedModel) -> None:
         """Copy the model, moments, counters and handed-over state from rank 0, which may have joined a run."""

@@ -14,7 +14,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, Protocol
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
@@ -40,6 +40,9 @@ class GatheredModel(SharedModel, Protocol):
 
     def gather(self, moments: bool) -> None:
         """Gather the shards into the copy, the inverse of `scatter`. Collective over the island's ranks."""
+
+    def gradients(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Gather one gradient at a time, and on rank 0, yield it with its parameter in the copy. Collective."""
 
 
 class ShardedIslandRanks(IslandRanks):
@@ -78,6 +81,10 @@ class ShardedIslandRanks(IslandRanks):
             gathered.local_worker.before_step()
             _copy_groups(gathered, self._optimizer)
         self._agree()
+        if self._optimizer.local_worker.scaled_steps.is_active:
+            for pair in self._whole.gradients():
+                if (scale := gathered.local_worker.algorithm.step_scale) is not None:
+                    scale.observe([pair])
 
     def _end_step(self) -> None:
         gathered = None if self._training is None else self._training.optimizer

@@ -105,6 +105,7 @@ class RunReport:
         self._is_advised = False
         self._has_noted_traffic = False
         self._has_paused = False
+        self._step_factors = (0.0, 0)  # their sum and number
         self._exchanges = 0  # of gradients, since the last step
         self._is_new = True
         self._is_running = False
@@ -194,6 +195,12 @@ class RunReport:
     def add_average(self, nbytes: int, seconds: float) -> None:
         """Count an average of the replicas between two steps."""
         (self._leader or self)._measurement.count_average(nbytes, seconds)
+
+    def add_step_factor(self, factor: float | None) -> None:
+        """Count the factor by which `scale_steps` has multiplied a step's learning rate, if it applies."""
+        if factor is not None:
+            total, steps = self._step_factors
+            self._step_factors = total + factor, steps + 1
 
     def add_wait(self, seconds: float) -> None:
         """Count a wait for messages that are too small to say anything about the bandwidth."""
@@ -442,7 +449,9 @@ class RunReport:
         times = describe_times(self._measurement, summary, baseline(self.engine), is_lower_bound=self.plain_sends_more)
         if self._emulates_hosts:
             times = [*times[:1], "the hosts are emulated on one machine, so no speedup is expected or estimated"]
-        self.note(with_details(traffic, *times, *describe_job_times(summary)))
+        total_factor, steps = self._step_factors
+        factor = [f"local steps used {total_factor / steps:.2f} times your learning rate on average"] if steps else []
+        self.note(with_details(traffic, *times, *describe_job_times(summary), *factor))
         self._note_foreign_traffic()
 
     def _summary(self) -> Summary:

@@ -17,7 +17,7 @@ from decent_opt.communication import Transport, agreement
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.state.param_groups import HYPERPARAMETERS
+from decent_opt.state.param_groups import AUTO, HYPERPARAMETERS
 from decent_opt.state.replica import describe
 from decent_opt.topology import Peers, Topology
 
@@ -39,7 +39,7 @@ COMMON = (
     "shard_state",
 )
 # The options that are added to the fingerprint when there is a compressor.
-COMPRESSED = ("order", "dense", "seed", "gamma")
+COMPRESSED = ("order", "dense", "seed", "gamma", "scale_steps")
 _OPTIONS = {entry: option for option, entry in HYPERPARAMETERS.items()}
 _MAX_EXPANSION = 8  # no compressor makes an element more than this many times as long
 _MESSAGE_OVERHEAD = 4096  # bytes allowed for a message in addition to its elements
@@ -63,7 +63,7 @@ def fingerprint_of(
         fingerprint["compressor"] = _describe_compressor(compressor)
         fingerprint |= {name: repr(getattr(config, name)) for name in COMPRESSED}
     fingerprint["topology"] = matrix
-    fingerprint |= {_OPTIONS.get(name, name): repr(value) for name, value in in_force.items()}
+    fingerprint |= {_OPTIONS.get(name, name): repr(value) for name, value in in_force.items() if name != AUTO}
     return fingerprint | {name: repr(getattr(config, name)) for name in COMMON}
 
 

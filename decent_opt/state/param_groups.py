@@ -22,7 +22,7 @@ Counters and algorithm state:
     decent_round           The number of rounds started.
     decent_due             The step after which the round in flight is applied, or None if no round is in flight.
     decent_gamma           The consensus step size of CPD-SGDM and of overlapped rounds; otherwise None.
-    decent_auto            What `gamma="auto"` has observed so far, as a string; None without that option.
+    decent_auto            What automatic settings have observed so far, as lines of text, or None. See `observed`.
     decent_rule            The method, as JSON: its name, its preset and the given options. See `saved_method.py`.
     decent_matrix          The digest of the mixing matrix W that the public copies were built for; None with PD-SGDM.
     decent_draws           The generator that random compressors use, `MT19937` or `PHILOX`. See `compression.Key`.
@@ -161,6 +161,29 @@ def enter(
         group.update(entries)
     write(groups, {option: entries[entry] for option, entry in HYPERPARAMETERS.items()})
     return entries
+
+
+def observed(optimizer: torch.optim.Optimizer, topic: str = "") -> str | None:
+    """Return what an automatic setting has stored with `set_observed`. The topic of `gamma="auto"` is empty."""
+    return _observations(optimizer).get(topic)
+
+
+def set_observed(optimizer: torch.optim.Optimizer, topic: str, text: str | None) -> None:
+    """Store one line of text without colons, or remove it with None.
+
+    All topics share one key, because torch.distributed.checkpoint loads only the keys that a new optimizer has, and
+    fails on those that an older checkpoint lacks.
+    """
+    texts = _observations(optimizer) | {topic: text}
+    lines = [f"{name}:{line}" if name else line for name, line in sorted(texts.items()) if line is not None]
+    entry = "\n".join(lines) or None
+    for group in optimizer.param_groups:
+        group[AUTO] = entry
+
+
+def _observations(optimizer: torch.optim.Optimizer) -> dict[str, str | None]:
+    lines = (optimizer.param_groups[0].get(AUTO) or "").splitlines()
+    return {topic: text for topic, _, text in (line.rpartition(":") for line in lines)}
 
 
 def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import chain, count
 from weakref import WeakMethod, ref
 
@@ -129,6 +130,7 @@ class Replica(Mixer):
         on_change: A callback that receives the trainable parameters when they, or the memory of one, have changed.
         keeps: A predicate for whether this rank steps and mixes a parameter. With `shard_state`, another rank of the
             host may do so instead.
+        weights: Returns the weights on this rank, including frozen ones, each with whether it is trained.
         earlier_steps: The number of steps that the optimizer took before this run, if its counter is on an accelerator.
     """
 
@@ -148,6 +150,7 @@ class Replica(Mixer):
         self._seen: list[Tensor] = []  # kept alive so that their ids are not reused
         self.on_change: Callable[[dict[str, Tensor]], None] = lambda trainable: None
         self.keeps: Callable[[Tensor], bool] = lambda parameter: True
+        self.weights: Callable[[], Iterable[tuple[Tensor, bool]]] = partial(_weights, optimizer, model)
         self.stepping = getattr(optimizer, "joined", [optimizer])  # a model may have several joined optimizers
         self.kind = " and ".join(type(one).__name__ for one in self.stepping)
         found = [weight_like_state_of(one) for one in self.stepping]
@@ -296,6 +299,11 @@ class Replica(Mixer):
                 "decent_opt.optim.WEIGHT_LIKE_STATE[%r] = %r",
                 *(self.kind, " and ".join(names), type(self.stepping[0]).__name__, names),
             )
+
+
+def _weights(optimizer: torch.optim.Optimizer, model: torch.nn.Module | None) -> list[tuple[Tensor, bool]]:
+    stepped = [p for group in optimizer.param_groups for p in group["params"]]
+    return [(p, p.requires_grad) for p in dict.fromkeys([*(() if model is None else model.parameters()), *stepped])]
 
 
 def weight_like_state_of(optimizer: torch.optim.Optimizer) -> WeightLikeState | None:

@@ -40,6 +40,17 @@ def called(closure: Closure) -> Closure:
     return lambda: losses.pop() if losses else closure()
 
 
+def closure_in(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Closure | None:
+    """Return the closure among the arguments of a step hook, which begin with the optimizer."""
+    closure: Closure | None = args[1] if len(args) > 1 else kwargs.get("closure")
+    return closure if callable(closure) else None
+
+
+def with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Closure) -> Any:
+    """Return the result with which a step pre-hook replaces the closure."""
+    return ((args[0], closure, *args[2:]), kwargs) if len(args) > 1 else (args, {**kwargs, "closure": closure})
+
+
 @untraced
 def is_state_probe(optimizer: torch.optim.Optimizer, closure: Callable[[], Any] | None) -> bool:
     """Return whether this call of `step` only creates the optimizer's state, and is not a training step.

@@ -60,6 +60,7 @@ from decent_opt.worker.description import adapted, method_of
 from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_options
 from decent_opt.worker.local_step import Closure, LocalStep, Scaling, called, is_state_probe
 from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
+from decent_opt.worker.scaled_steps import ScaledSteps
 
 logger = logging.getLogger(__name__)
 
@@ -88,6 +89,7 @@ class Worker:
         hosts: groups the ranks into hosts where that is the default.
         sharded_state: None without the option `shard_state`.
         local_step: takes the base optimizer's step.
+        scaled_steps: scales the learning rate during that step.
         data: tracks whether any worker still has batches.
         elastic: changes the set of workers when some are lost or join; None if the loss of a peer is an error.
 
@@ -172,6 +174,8 @@ class Worker:
             self.elastic = PeerLossRecovery(self.config, transports, self._regroup_survivors)
         self.data = UnevenData(self.algorithm)
         self.local_step = LocalStep(self.algorithm, learner, self.data, self._surviving)
+        self.scaled_steps = ScaledSteps(self.local_step)
+        self.scaled_steps.attach()
         self._auto_period = AutoPeriod.of(config)
         self._consensus = Consensus(self.algorithm, self._surviving, self.sharded_state)
 
@@ -197,6 +201,7 @@ class Worker:
             logger.warning("%s; its last message is not applied", error)  # training is over, so nobody has to regroup
         finally:
             self._closed = True
+            self.scaled_steps.release()
             self.replica.release()
             for part in (*(self.hosts.connections or self.transports), self.elastic):
                 if part is not None:
@@ -205,6 +210,7 @@ class Worker:
     def stop(self) -> None:
         """Stop working, and leave the transports open for another worker."""
         self.finish_round()
+        self.scaled_steps.release()
         self.replica.release()
         for group in self.optimizer.param_groups:
             for key in group.keys() - param_groups.without_ours(group).keys():
@@ -222,7 +228,8 @@ class Worker:
         sharded = self.sharded_state
         if sharded is not None and closure is not None:
             closure = called(closure)  # evaluate it now, because it computes the gradients of all parameters
-        with self.hide_own_state(), nullcontext() if sharded is None else sharded.own_gradients():
+        own_gradients = nullcontext() if sharded is None else sharded.own_gradients()
+        with self.hide_own_state(), own_gradients, self.scaled_steps.around(base, scaling):
             result = base.step(closure) if probe else self.local_step(base, scaling, closure)
         if wrapper.counts_steps and not probe:
             self.after_step()
@@ -263,6 +270,7 @@ class Worker:
                 "the forward and backward pass, and call step() after each replay"
             )
         self.wait_until_read()
+        self.scaled_steps.restore()  # The last step may have raised.
         self._placement = Placement(self.optimizer)
         if self.elastic is not None:
             self.elastic.before_step()
@@ -328,6 +336,7 @@ class Worker:
             self.algorithm.last_round.after_step()
             self.algorithm.end_step()
             is_steady = not (self._in_warmup or self.algorithm.will_overlap_later)
+            self._monitor.report.add_step_factor(self.scaled_steps.take_factor())
             self._monitor.report.end_step(self._method, is_steady)
 
         if self.sharded_state is not None:
@@ -458,6 +467,7 @@ class Worker:
         if method.config != self.method.config:
             self._auto_period = AutoPeriod.of(method.config)
         self._continue_as(method)
+        self.scaled_steps.attach()
 
     def _continue_as(self, method: ResolvedMethod) -> None:
         """Continue from the optimizer's state with this method, and with the workers that it asks for."""

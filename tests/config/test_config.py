@@ -132,6 +132,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("overlap_steps", -1, "-1"),
     ("overlap_steps", 1.5, "1.5"),
     ("averaged_moment", 0.5, "0.5"),
+    ("scale_steps", 1.5, "1.5"),
     ("outer_rate", 0, "0"),
     ("owner_momentum", 0.95, "0.95"),
     ("momentum_pull", 0.9, "0.9"),

@@ -241,7 +241,7 @@ CPD_OF_0_6 = {"algorithm": "cpd", "compressor": "sign", "gamma": 0.8, "period": 
     [
         (None, {"period": 4}, {"algorithm": "pd", "period": 4}),
         (None, {"algorithm": "cpd", "seed": 1}, {"algorithm": "cpd-paper", "seed": 1}),
-        (CPD_OF_0_6, {"algorithm": "cpd"}, {"algorithm": "cpd"}),
+        (CPD_OF_0_6, {"algorithm": "cpd"}, {"algorithm": "cpd", "scale_steps": False}),
         (ADAM_OF_0_6, {"period": "auto"}, ADAM_OF_0_6 | {"algorithm": "onebit", "period": "auto"}),
     ],
     ids=str,
@@ -264,4 +264,4 @@ def test_groups_of_0_6_get_the_name_of_their_method(rule, options, expected):
 )
 def test_recovery_manifests_of_0_6_get_the_name_of_their_method(options, name):
     resumed = resolve_method(DecentConfig(), SavedMethod.read(options)).config
-    assert resumed == DecentConfig(**options | {"algorithm": name})
+    assert resumed == DecentConfig(**options | {"algorithm": name} | ({"scale_steps": False} if name == "cpd" else {}))

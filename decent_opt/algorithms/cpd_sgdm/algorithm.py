@@ -12,7 +12,8 @@ In this order, the paper's, step 3 overlaps with the next p local steps, so step
 With `order="fresh"`, as in Choco-SGD, a round blocks and runs steps 2, 3 and 1.
 
 `CPDSGDMAlgorithm.exchange` follows these steps, and `gossip.py` has their arithmetic. Buffers have no public copies and
-are not mixed in rounds; `consensus_()` averages them.
+are not mixed in rounds; `consensus_()` averages them. With `scale_steps`, a message also carries a sample of the
+sender's gradient (`algorithms/step_scale.py`).
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from decent_opt.algorithms.reference_copies import (
     found_nonfinite,
     transport_for_deltas,
 )
+from decent_opt.algorithms.step_scale import StepScale
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
@@ -63,8 +65,10 @@ class CPDSGDMAlgorithm(Algorithm):
         self._copies = ReferenceCopies(replica, self.config, self.transports)
         self._errors = ErrorMonitor(replica, self.config, self.compressor, has_gamma=True)
         self._tuner = GammaTuner(self.optimizer, self.compressor)
+        self.step_scale = StepScale.of(replica, self.config)
         if self.transport.size > 1:
             compile_kernels(self.compressor, replica.device)
+        self._steps_per_round = 1
         self.connect(setup.topology)
 
     @classmethod
@@ -88,6 +92,9 @@ class CPDSGDMAlgorithm(Algorithm):
         draws = self._copies.agree_on_draws(self.transport)
         self.initialize_unfrozen(tensors, round)
         buckets = self._buckets.of(self.fragment_of(round))
+        if self.step_scale is not None:
+            self.gossip.trailer = self.step_scale.sample()
+            self._steps_per_round = max(1, period_now(self.group) // self.parts)
 
         if self.config.order == "fresh":
             # Steps 2, 3 and 1.
@@ -137,6 +144,8 @@ class CPDSGDMAlgorithm(Algorithm):
         if round is None:
             return
         stats = self.gossip.receive()
+        if self.step_scale is not None:
+            self.step_scale.compare(self.gossip.trailers, self.transport.size, self._steps_per_round)
         self._buckets.restore_entries()
         stats.spread = stats.spread * self.parts**0.5  # extrapolate from one fragment to the whole model
         self._observe_norms(stats, round)
@@ -167,11 +176,15 @@ class CPDSGDMAlgorithm(Algorithm):
     def flush_state(self) -> None:
         """Complete the round in flight. Its result is in the consensus terms, which are part of the state."""
         self.finish_round()
+        if self.step_scale is not None:
+            self.step_scale.store()
 
     def on_load(self, fresh: bool = False) -> None:
         super().on_load(fresh)
         self._copies.on_load(self.last_round.parameters, self.matrix, fresh)
         self._tuner.discard_block()
+        if self.step_scale is not None:
+            self.step_scale.load()
 
     def on_synchronized(self, verified: bool = True) -> None:
         self._copies.restart(self._buckets, verified)

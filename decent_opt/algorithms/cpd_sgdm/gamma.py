@@ -11,7 +11,7 @@ from decent_opt.algorithms.reference_copies import total_learning_rate
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
 from decent_opt.compression import Compressor
-from decent_opt.state.param_groups import AUTO, GAMMA, in_force
+from decent_opt.state.param_groups import GAMMA, observed, set_observed
 from decent_opt.theory.step_size import BLOCK, AutoGamma
 
 
@@ -67,15 +67,15 @@ class GammaTuner:
         """Discard all measurements, because an exact average has reset the compression error."""
         self._block.clear()
         self._pending = None
-        if in_force(self._optimizer)[AUTO] is not None:
+        if observed(self._optimizer) is not None:
             rule = self._load()
             rule.restart()
             self._store(rule)
 
     def _load(self) -> AutoGamma:
-        return AutoGamma(first_gamma(self._compressor), in_force(self._optimizer)[AUTO])
+        return AutoGamma(first_gamma(self._compressor), observed(self._optimizer))
 
     def _store(self, rule: AutoGamma) -> None:
         for group in self._optimizer.param_groups:
             group[GAMMA] = rule.gamma
-            group[AUTO] = rule.state
+        set_observed(self._optimizer, "", rule.state)

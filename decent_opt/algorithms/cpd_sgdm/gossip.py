@@ -49,12 +49,18 @@ class CompressedGossip:
         topology: must have one symmetric mixing matrix for all rounds.
         bucket_bytes: the maximum size of the parameters in one bucket.
         seed: the seed of random compressors, the same on all ranks.
+
+    Attributes:
+        trailer: bytes to append to the next round's first message, equally many on all workers.
+        trailers: after `receive`, those of this worker and its neighbors, in rank order, until the next round.
     """
 
     def __init__(self, transport: Transport, topology: Topology, bucket_bytes: int, seed: int = 0) -> None:
         self.transport = transport
         self.bucket_bytes = bucket_bytes
         self.peers = topology.peers(transport.rank, 0)
+        self.trailer = torch.zeros(0, dtype=torch.uint8)
+        self.trailers: list[Tensor] = []
         self._codec = DeltaCodec(transport.rank, seed)
         self._background = BackgroundRound()
         self._posted: list[_Posted] = []
@@ -89,15 +95,26 @@ class CompressedGossip:
         self._stats = RoundStats()
         self._codec.begin_round(states, round, draws)
         norms = []
+        self.trailers = []
         for state in states:
-            message, *buffers = self._codec.buffers(state, 1 + len(self.peers.receive))
+            extra = len(self.trailer) if state is states[0] else 0
+            outgoing, *buffers = self._codec.buffers(state, 1 + len(self.peers.receive), extra)
+            receives = dict(zip(self.peers.receive, buffers, strict=True))
+            end = len(outgoing) - extra
+            message = outgoing[:end]
             began = time.perf_counter()
             with phase("encode"):
-                stamp(message, round, self.transport.rank)
+                stamp(outgoing, round, self.transport.rank)
                 norms.append(self._encode(state, message, gamma))
+                if extra:
+                    outgoing[end:].copy_(self.trailer)
+                    seal(outgoing)
+                    self.trailers = [
+                        one[end:] for _, one in sorted({**receives, self.transport.rank: outgoing}.items())
+                    ]
             self._stats.encode_seconds += time.perf_counter() - began
-            incoming = dict(zip(self.peers.receive, buffers, strict=True))
-            transfer = SendRecv(self.transport, message, self.peers.send, incoming, round)
+            incoming = {peer: buffer[:end] for peer, buffer in receives.items()}
+            transfer = SendRecv(self.transport, outgoing, self.peers.send, receives, round)
             own_weight = 0.0 if state.ops is None else self.peers.self_weight - 1.0
             self._posted.append(_Posted(state, message, incoming, transfer, own_weight))
         record_norms(self._stats, norms)

@@ -91,6 +91,7 @@ class DecentEngine(EngineExtension):
             self.monitor,
             self._buffers,
         )
+        self.rounds.replica.weights = lambda: [(local_part(p), p.requires_grad) for p in engine.module.parameters()]
         # Rounds mix the master weights, but DeepSpeed would send gradients, which usually have 16 bits.
         weights = self._trained_masters()
         if nbytes := sum(weight.nbytes for weight in weights):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
 from typing import Any, cast
 
 import torch
@@ -66,6 +67,13 @@ class WholeModel:
                 own = {key: value for key, value in state.items() if str(key).startswith(OWN_PREFIX)}
                 state.clear()  # moments from an earlier call are stale and use memory
                 state.update({k: v.cpu() if isinstance(v, Tensor) else v for k, v in entries.items()} | own)
+
+    def gradients(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Gather one gradient at a time, and on rank 0, yield it with its parameter in the copy. Collective."""
+        for parameter in self._optimized_parameters():
+            gradient = _full(parameter.grad)
+            if self._whole and gradient is not None:
+                yield self._whole[parameter], gradient
 
     @torch.no_grad()
     def scatter(self, moments: bool) -> None:
