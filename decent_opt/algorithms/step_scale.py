@@ -36,7 +36,7 @@ from decent_opt.state.weight_like import normalizes_update
 LIMIT = 0.003  # the largest scaled rate, relative to the weights
 SMOOTHING = 0.9
 SQUARES_WEIGHT = 0.001  # of a new sample in v, as with Adam's default
-# A sample has one byte per 1,024 parameters, within these bounds. With the most, r is accurate to about 2 %.
+# A sample has one byte per 1,024 parameters, within these bounds.
 PARAMETERS_PER_COORDINATE, FEWEST_COORDINATES, MOST_COORDINATES = 1024, 256, 2048
 _WIRE_DTYPE = torch.float8_e4m3fn  # |s| is at most 32, but far below 1 after the gradients have shrunk
 _LARGEST_WEIGHTS = 1e3  # A tensor with a larger RMS holds a mask or packed codes.

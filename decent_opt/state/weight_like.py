@@ -116,7 +116,9 @@ class SmallCopy:
         # Omit PyTorch's hooks, and the `step` that a scheduler sets on the instance, which would step the original.
         own = {k: v for k, v in vars(optimizer).items() if not k.startswith("_optimizer_") and k != "step"}
         rest = {name: self._copied(value) for name, value in own.items()}
-        copy.__setstate__({"defaults": dict(optimizer.defaults), **rest})
+        # `__setstate__` makes the whole class run hooks, which fails in a wrapper that has skipped torch's constructor.
+        restore = copy.__setstate__ if hasattr(optimizer, "_optimizer_step_pre_hooks") else vars(copy).update
+        restore({"defaults": dict(optimizer.defaults), **rest})
         return copy
 
     def _remember(self, original: Any, copy: Any) -> None:

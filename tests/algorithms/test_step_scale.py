@@ -1,0 +1,235 @@
+"""`scale_steps`: the rule against its reference, what the script sees, the optimizers that get it, and resuming."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from decent_opt import Decentralized
+from decent_opt.algorithms.step_scale import weight_rms
+from decent_opt.state.replica import Replica
+from decent_opt.testing import run_ranks
+from decent_opt.theory.step_size import BLOCK
+from decent_opt.topology import make_topology
+from tests.helpers.combinations import each_once
+from tests.helpers.rates import RecordingAdamW
+from tests.helpers.training import INTERRUPTIONS, resumes_exactly
+from tests.reference.compressed import CompressedSimulator
+from tests.reference.step_scale import ScaledAdamW
+
+CPD = {"algorithm": "cpd", "period": 1, "report": False}
+STEPS = 16
+SIZE = 200  # so few that all coordinates are sampled
+
+
+def gradient(rank: int, step: int, size: int = SIZE, signal: float = 0.3) -> Tensor:
+    """Return a common signal plus noise of size 1, with another scale in each coordinate."""
+    noise = torch.randn(size, generator=torch.Generator().manual_seed(1000 * rank + step))
+    return (signal + noise) * torch.logspace(-4, 1, size)
+
+
+def train(rank: int, optimizer: Any, x: Tensor, steps: int = STEPS, signal: float = 0.3) -> Tensor:
+    for step in range(1, steps + 1):
+        x.grad = gradient(rank, step, x.numel(), signal).view_as(x)
+        optimizer.step()
+    optimizer.close()
+    return x.detach()
+
+
+def factors_of(
+    rank: int, lr: float, size: int = SIZE, steps: int = STEPS, signal: float = 0.3, **options: Any
+) -> tuple[list[float], Tensor]:
+    x = nn.Parameter(torch.full((size,), 0.5))
+    base = RecordingAdamW([x], lr, weight_decay=0.5)
+    train(rank, Decentralized(base, **CPD | options), x, steps, signal)
+    return base.factors(), x.detach()
+
+
+@pytest.mark.parametrize(
+    ("topology", "n", "lr"), [("complete", 4, 2e-4), ("ring", 6, 2e-4), ("complete", 4, 1.2e-3), ("ring", 3, 2e-3)]
+)
+def test_steps_match_the_reference(topology: str, n: int, lr: float) -> None:
+    found = run_ranks(partial(factors_of, lr=lr, topology=topology, compressor="identity", gamma=0.5), n, "loopback")
+    graph = make_topology(topology, n)
+    rule = ScaledAdamW(torch.tensor(graph.matrix(0)), lr, weight_decay=0.5)
+    x0 = torch.full((SIZE,), 0.5, dtype=torch.float64)
+    simulator = CompressedSimulator(
+        x0, lambda k, _, t: gradient(k, t).double(), rule, graph, lambda _, x, __: x, gamma=0.5, period=1
+    )
+    for _ in range(STEPS):
+        simulator.step()
+    # In float32, a few samples round to another 8-bit value, and weights of 0.5 are accurate to 3e-8 per step.
+    factors = torch.tensor([factors for factors, _ in found], dtype=torch.float64)
+    torch.testing.assert_close(factors.T, torch.stack(rule.factors), rtol=1e-3, atol=0)
+    torch.testing.assert_close(torch.stack([x for _, x in found]).double(), simulator.X, rtol=0, atol=2e-6)
+    assert factors[0, -1] > 1.2 if lr < 1.5e-3 else (factors == 1).all()
+
+
+@pytest.mark.parametrize(("n", "signal"), [(2, 0.0), (4, 0.5), (4, 10.0), (16, 0.3)])
+def test_all_workers_find_the_true_ratio(n: int, signal: float) -> None:
+    found = run_ranks(partial(factors_of, lr=1e-5, size=2**15, steps=24, signal=signal, period=8), n, "loopback")
+    expected = math.sqrt((signal**2 + 1) / (signal**2 + 1 / n))
+    # This small model has the smallest sample, of 256 coordinates.
+    assert [factors[-1] for factors, _ in found] == pytest.approx([expected] * n, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"scale_steps": False}, {"algorithm": "cpd-paper"}, {"averaged_moment": True}, {"warmup_steps": STEPS}],
+    ids=str,
+)
+def test_steps_that_are_not_scaled(options: dict[str, Any]) -> None:
+    for factors, _ in run_ranks(partial(factors_of, lr=1e-5, **options), 2, "loopback"):
+        assert set(factors[-STEPS:]) == {1}
+
+
+class Plain(torch.optim.Optimizer):
+    """SGD or sign descent, with the same hyperparameters."""
+
+    def __init__(self, parameters: Any, lr: float, takes_sign: bool = False) -> None:
+        super().__init__(parameters, {"lr": lr})
+        self.takes_sign = takes_sign
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for group in self.param_groups:
+            for p in group["params"]:
+                p.sub_(p.grad.sign() if self.takes_sign else p.grad, alpha=group["lr"])
+
+
+class Subclass(torch.optim.AdamW):
+    def step(self, closure: Any = None) -> Any:
+        return super().step(closure)
+
+
+class Wrapper(torch.optim.Optimizer):
+    """Shares another optimizer's groups, and runs no hooks of its own."""
+
+    def __init__(self, parameters: Any, lr: float) -> None:
+        self.inner = torch.optim.AdamW(parameters, lr)
+        self.param_groups, self.state, self.defaults = self.inner.param_groups, self.inner.state, self.inner.defaults
+
+    def step(self, closure: Any = None) -> Any:
+        return self.inner.step(closure)
+
+
+OPTIMIZERS: dict[str, tuple[Any, bool]] = {
+    "fused": (partial(torch.optim.AdamW, fused=True), True),
+    "tensor rate": (lambda parameters, lr: torch.optim.AdamW(parameters, torch.tensor(lr)), True),
+    "RMSprop": (torch.optim.RMSprop, True),
+    "Muon": (getattr(torch.optim, "Muon", torch.optim.AdamW), True),
+    "sign descent": (partial(Plain, takes_sign=True), True),
+    "subclass": (Subclass, True),
+    "wrapper": (Wrapper, True),
+    "SGD": (partial(torch.optim.SGD, momentum=0.9), False),
+    "own SGD": (Plain, False),
+}
+
+
+def distance(rank: int, name: str, scale_steps: bool) -> float:
+    x = nn.Parameter(torch.full((20, 10), 0.5))
+    base = OPTIMIZERS[name][0]([x], lr=1e-4)
+    train(rank, Decentralized(base, scale_steps=scale_steps, gamma=1e-3, **CPD), x, 40, signal=0.0)
+    assert float(base.param_groups[0]["lr"]) == pytest.approx(1e-4, rel=1e-7)
+    return float((x.detach() - 0.5).norm())
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_only_optimizers_that_normalize_get_the_factor_once(name: str) -> None:
+    scaled, plain = (run_ranks(distance, 4, "loopback", (name, on))[0] for on in (True, False))
+    # Pure noise on four workers gives a factor of 2, except in the first three steps, which are the longest.
+    assert 1.4 < scaled / plain < 2.05 if OPTIMIZERS[name][1] else scaled == plain
+
+
+def seen_by_script(rank: int) -> None:
+    x = nn.Parameter(torch.ones(SIZE))
+    base = RecordingAdamW([x], 1e-4)
+    seen = []
+
+    def look(*_: object) -> None:
+        seen.append((base.param_groups[0]["lr"], base.param_groups[0]["weight_decay"]))
+
+    base.register_step_post_hook(look)
+    optimizer = Decentralized(base, **CPD)
+    base.register_step_pre_hook(look)
+    for step in range(STEPS):
+
+        def closure(step: int = step) -> None:
+            look()
+            x.grad = gradient(rank, step)
+
+        optimizer.step(closure)
+    assert seen == [(1e-4, 0.01)] * 3 * STEPS
+    assert base.factors()[-1] > 1.2
+
+    x.grad = x.grad.to_sparse()
+    with pytest.raises(RuntimeError, match="sparse"):
+        optimizer.step()
+    assert base.factors()[-1] > 1.2
+
+    optimizer.close()
+    x.grad = gradient(rank, 0)
+    base.step()
+    assert base.factors()[-1] == 1
+
+
+def test_hooks_and_closures_see_the_scripts_values_even_after_an_error() -> None:
+    run_ranks(seen_by_script, 2, "loopback")
+
+
+def decays_used(rank: int) -> list[float]:
+    x = nn.Parameter(torch.ones(SIZE))
+    base = RecordingAdamW([x], 1e-4)
+    base.param_groups[0]["decoupled_weight_decay"] = False
+    train(rank, Decentralized(base, **CPD), x)
+    assert base.used[-1][0] > 1.2e-4
+    return [decay for _, decay in base.used]
+
+
+def test_an_l2_penalty_stays_as_it_is() -> None:
+    assert set(run_ranks(decays_used, 2, "loopback")[0]) == {0.01}
+
+
+def with_scaler(rank: int, is_enabled: bool, fused: bool) -> list[float]:
+    x = nn.Parameter(torch.ones(SIZE))
+    base = RecordingAdamW([x], 1e-4, fused=fused)
+    optimizer = Decentralized(base, **CPD)
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2, enabled=is_enabled)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        scaler.scale(x @ gradient(rank, step)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    optimizer.close()
+    return base.factors()
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_changing_loss_scale_does_not_change_the_factor(fused: bool) -> None:
+    assert run_ranks(with_scaler, 2, "loopback", (True, fused)) == run_ranks(with_scaler, 2, "loopback", (False, fused))
+
+
+def test_weight_rms_counts_frozen_weights_but_no_masks_or_codes() -> None:
+    model = nn.ParameterList([torch.full((4,), 3.0), torch.full((7,), 2.0), torch.tensor([0.0, -1e9, -math.inf])])
+    model.append(nn.Parameter(torch.full((9,), 200, dtype=torch.uint8), requires_grad=False))
+    model[1].requires_grad = model[2].requires_grad = False
+    assert weight_rms(Replica(torch.optim.AdamW([model[0]]), model)) == math.sqrt((4 * 9 + 7 * 4) / 4)
+
+
+def slow_adamw(parameters: Any, **options: Any) -> Decentralized:
+    return Decentralized(torch.optim.AdamW(parameters, 1e-4), **CPD | options)
+
+
+@pytest.mark.parametrize(
+    ("how", "case"),
+    each_once(INTERRUPTIONS, [(1, {}), (9, {"period": 4}), (BLOCK, {"gamma": "auto"}), (9, {"period": 2, "parts": 1})]),
+    ids=str,
+)
+def test_resume_is_bit_exact(how: str, case: tuple[int, dict[str, Any]]) -> None:
+    cut, options = case
+    assert run_ranks(resumes_exactly, 3, "loopback", (slow_adamw, options, cut, how), timeout=60) == [True] * 3
