@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 
 from benchmarks.gpu_cost import replicated, sharded
-from decent_opt.theory.overhead import COUNTED_WORKERS
 
 
 def main() -> None:
@@ -25,7 +24,7 @@ def main() -> None:
     if arguments.command == "sharded":
         sharded.print_table(arguments)
         return
-    if arguments.write and (arguments.options or arguments.workers != COUNTED_WORKERS or "cpd" in arguments.method):
+    if arguments.write and (arguments.options or arguments.workers != replicated.WORKERS or "cpd" in arguments.method):
         parser.error("--write must be used without --options, --workers and --method cpd")
     replicated.print_table(arguments)
 

@@ -243,5 +243,5 @@ def print_table(arguments: argparse.Namespace) -> None:
             print_row([model, layout, dtype, method, *cells(counts, seconds)], arguments.markdown)
             if arguments.lines:
                 print_lines(counts, setup)
-            if arguments.write and method == "allreduce":
+            if arguments.write:
                 write([{"model": model, "layout": layout, "dtype": dtype, **stored(counts, seconds)}])

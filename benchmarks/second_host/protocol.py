@@ -71,7 +71,7 @@ METHODS = {
     ),
     "sparse": Method("`sparse`", {"algorithm": "sparse"}),
     "pd": Method("`pd`", {"algorithm": "pd"}),
-    "cpd": Method("`cpd`, period 8, unscaled", {"algorithm": "cpd", "period": 8}),
+    "cpd": Method("`cpd`, period 8, unscaled", {"algorithm": "cpd", "period": 8, "scale_steps": False}),
 }
 ON_FOUR_HOSTS = ("powersgd", "averaging", "allreduce", "cpd")
 
