@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import difflib
 import json
-import logging
 import os
 import re
 import reprlib
 import unicodedata
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from functools import cache
+from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -21,8 +20,6 @@ import hjson
 from decent_opt.config.presets import PRESETS
 from decent_opt.errors import ConfigError
 
-logger = logging.getLogger(__name__)
-
 VARIABLE = "DECENT_OPT_CONFIG"
 OFF = "off"  # In place of the launcher's options, it turns decent-opt off. See `switches.why_off`.
 # Each of these names is a configuration by itself.
@@ -31,6 +28,7 @@ NAMED: dict[str, dict[str, Any]] = {name: {"algorithm": name} for name in PRESET
 }
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
 _OTHER_BASE = re.compile(r"[-+]?(?:0[0-9_]+|[0-9_]+(?::[0-9]+)+(?:\.[0-9_]*)?)\Z")
+_PATTERN_OPTIONS = ("dense", "cached_export", "buffers")  # Their values are names in the model, such as 1.10.
 LARGEST = 2**26  # the maximum file size in bytes; the matrices of a thousand workers take a third of it
 
 
@@ -81,12 +79,15 @@ def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
     return read_mapping(field, path, is_json=kind == ".json")
 
 
-def read_mapping(field: str, path: Path, is_json: bool, section: str | None = None) -> Mapping[Any, Any]:
+def read_mapping(
+    field: str, path: Path, is_json: bool, section: str | None = None, text_keys: Collection[str] = ()
+) -> Mapping[Any, Any]:
     """Parse a JSON or YAML file that holds a mapping.
 
     Args:
         field: What an error message calls the file.
         section: The key of our options, if the file is another program's. That program's own keys may then repeat.
+        text_keys: The keys, at any depth, under which YAML's unquoted 1.10 or no is text.
     """
     try:
         too_large = path.stat().st_size > LARGEST
@@ -98,7 +99,9 @@ def read_mapping(field: str, path: Path, is_json: bool, section: str | None = No
         raise ConfigError(f"{field} must be a UTF-8 text file, got {short_repr(str(path))}: {error}") from None
     if too_large:
         raise ConfigError(f"{field} must be a file of at most {LARGEST >> 20} MB, got {short_repr(str(path))}")
-    parse = _parse_json if is_json else _parse_yaml
+    if not text.strip():  # as a failed copy or export leaves it
+        raise ConfigError(f"{field} must not be empty, got {path}; write {{}} in it to use the defaults")
+    parse = _parse_json if is_json else partial(_parse_yaml, text_keys={*text_keys, *_PATTERN_OPTIONS})
     return parse(field, str(path), text, section)
 
 
@@ -124,14 +127,12 @@ def _parse_json(field: str, name: str, text: str, section: str | None = None) ->
     except (ValueError, OverflowError, RecursionError):
         reason = "a number is too long or the nesting is too deep"
     else:
-        if value == {} and not objects:  # as a failed export leaves it
-            raise ConfigError(f"{field} must be valid JSON, got {name}: it is empty")
         ours = value.get(section) if isinstance(value, dict) else None
         return _as_mapping(field, name, text, value, _checked_keys(objects, section, ours))
     raise ConfigError(f"{field} must be valid JSON, got {name}: {reason}{syntax_hint(text)}")
 
 
-def _parse_yaml(field: str, name: str, text: str, section: str | None = None) -> Mapping[Any, Any]:
+def _parse_yaml(field: str, name: str, text: str, section: str | None, text_keys: set[str]) -> Mapping[Any, Any]:
     import yaml  # only YAML files pay for the import
 
     objects: list[tuple[object, list[str]]] = []  # the node of each mapping with its keys, including repeated ones
@@ -147,14 +148,14 @@ def _parse_yaml(field: str, name: str, text: str, section: str | None = None) ->
         def compose_mapping_node(self, anchor: Any) -> Any:
             node = super().compose_mapping_node(anchor)
             objects.append((node, [key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode)]))
+            node.value = [(key, _as_text(inner) if str(key.value) in text_keys else inner) for key, inner in node.value]
             return node
 
     Loader.add_implicit_resolver("tag:yaml.org,2002:float", _EXPONENT, list("-+.0123456789"))
     try:
         loader = Loader(text)
         node = loader.get_single_node()
-        if node is None or node.value == "":  # empty, or only comments
-            _warn_empty(name)
+        if node is None or node.value == "":  # only comments
             return {}
         pairs = node.value if isinstance(node, yaml.MappingNode) else []
         ours = next((inner for key, inner in pairs if key.value == section), None)
@@ -177,9 +178,13 @@ def _parse_yaml(field: str, name: str, text: str, section: str | None = None) ->
     raise ConfigError(f"{field} must be valid YAML, got {name}: {reason}{syntax_hint(text)}")
 
 
-@cache  # A run reads its options several times.
-def _warn_empty(name: str) -> None:
-    logger.warning("%s sets no options, so decent-opt uses its defaults. Write {} in it if that is intended.", name)
+def _as_text(node: Any) -> Any:
+    """Return a copy of a YAML node, or of a pair of them, in which every scalar but null is a string."""
+    if isinstance(node, tuple):
+        return tuple(map(_as_text, node))
+    if isinstance(node.value, list):
+        return type(node)(node.tag, list(map(_as_text, node.value)))
+    return node if node.tag.endswith((":null", ":merge")) else type(node)("tag:yaml.org,2002:str", node.value)
 
 
 def _checked_keys(objects: list[tuple[object, list[str]]], section: str | None, ours: object) -> list[list[str]]:

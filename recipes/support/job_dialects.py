@@ -45,6 +45,9 @@ _DEFAULTS = {
 }
 _DATA_KEYS = ("data", "datasets", "dataset_name", "dataset_mixture", "dataset_mixer")
 _MIXTURE_NAMES = {"id": "path", "config": "name"}
+# The keys whose values are text, at the top level or in a mixture.
+TEXT_KEYS = {"dataset_name", "dataset_mixer", "hub_model_revision", *_MIXTURE_NAMES}
+TEXT_KEYS |= {"dataset_config", "dataset_configs", "dataset_train_split", "dataset_test_split", "dataset_splits"}
 
 
 def translate(job: Job, known: Collection[str], evaluates: bool) -> Job:

@@ -10,7 +10,6 @@ from argparse import Action, Namespace
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import fields
-from datetime import date
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
@@ -21,7 +20,7 @@ from trl import TrlParser
 
 from decent_opt.config.sources import read_mapping
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.support.job_dialects import ADVICE, translate
+from decent_opt.recipes.support.job_dialects import ADVICE, TEXT_KEYS, translate
 from decent_opt.recipes.support.job_options import DatasetEntry, JobFile, Settings
 from decent_opt.recipes.support.progress import hide_library_bars_in_pipes
 
@@ -38,6 +37,8 @@ _LOWERCASE = ("report_to", "loss_type", "attn_implementation")
 # Options whose mappings have only numbers and switches, which reach their libraries unchecked.
 _NUMERIC_MAPPINGS = ("lr_scheduler_kwargs", "gradient_checkpointing_kwargs", "activation_checkpointing_kwargs")
 _EMPTY_IS_DEFAULT = ("model_revision", "report_to", "dataset_text_field", "project")
+# The keys whose values are text, but that are no flags.
+_NESTED_TEXT = ("env", "path", "name", "data_dir", "data_files", "split", "columns", "revision", "subfolder")
 _TYPO_SIMILARITY = 0.85  # difflib's default suggests any option with the same first word.
 
 
@@ -71,8 +72,9 @@ class JobParser(TrlParser):
         """Return the flags of the job file that `--config` names, followed by the given ones."""
         names = [*self._options, *(name for group in ALTERNATIVES for name in group)]
         given = self.parse_args(flags, Namespace(**dict.fromkeys(names)))
-        job = dict(read_mapping("--config", Path(given.config), is_json=False)) if given.config else {}
-        job = {key: self._meant(key, value) for key, value in job.items()}
+        text_keys = {*filter(self._is_text, self._options), *_NESTED_TEXT, *TEXT_KEYS}
+        job = read_mapping("--config", Path(given.config), is_json=False, text_keys=text_keys) if given.config else {}
+        job = {key: value if key in text_keys else self._meant(key, value) for key, value in job.items()}
         with _naming(given.config):
             job = translate(job, self._options, _evaluates(job, given))
         if given.lora is not None:
@@ -97,11 +99,16 @@ class JobParser(TrlParser):
         alternatives = get_args(hint) if get_origin(hint) in (Union, UnionType) else [hint]
         return {get_origin(one) or one for one in alternatives}
 
+    def _is_text(self, key: str) -> bool:
+        """Return whether an option takes only text, or a list of texts."""
+        takes_switch = key in ("decent_opt", "resume_from_checkpoint")
+        return self._options[key].type is str and self._types_of(key) <= {str, list, type(None)} and not takes_switch
+
     def _meant(self, key: str, value: Any) -> Any:
         """Return a job's value without the quotes around its numbers and switches."""
         if key in _NUMERIC_MAPPINGS and isinstance(value, dict):
             return {name: _unquoted(inner) for name, inner in value.items()}
-        if key not in self._options:  # The keys of other dialects include names that look like numbers.
+        if key not in self._options:  # It belongs to another dialect.
             return _unquoted(value) if isinstance(_unquoted(value), bool) else value
         if isinstance(value, dict) and key != "decent_opt":
             return _with_switches(value)
@@ -122,7 +129,7 @@ class JobParser(TrlParser):
         variables = job.pop("env", {})
         if not isinstance(variables, dict):
             raise ConfigError(f"env must map environment variables to values, got {variables!r}.")
-        os.environ.update({name: str(value) for name, value in variables.items()})
+        os.environ.update({name: str(value or "") for name, value in variables.items()})
         flags = []
         for key, value in job.items():
             action = self._options[key]
@@ -220,7 +227,7 @@ def _as_flag(action: Action, types: set[Any], value: Any) -> list[str]:
 
 
 def _is_word(value: Any) -> bool:
-    return isinstance(value, str | int | float | date) and not isinstance(value, bool)
+    return isinstance(value, str | int | float) and not isinstance(value, bool)
 
 
 def _evaluates(job: dict[str, Any], given: Namespace) -> bool:

@@ -250,7 +250,8 @@ FILES: list[tuple[str, str | bytes | None, str]] = [  # name, content, end of th
     ("gone.yaml", None, "config must be a readable file, got {path}: No such file or directory"),
     ("run.toml", "period = 4", "config must be a .json, .yaml or .yml file, got {path}"),
     ("run", "period: 4", "config must be a .json, .yaml or .yml file, got {path}"),
-    ("a.json", "", "config must be valid JSON, got {name}: it is empty"),
+    ("a.json", "", "config must not be empty, got {name}; write {{}} in it to use the defaults"),
+    ("a.yaml", " \n", "config must not be empty, got {name}; write {{}} in it to use the defaults"),
     ("a.json", "{} /* open", "config must be valid JSON, got {name}: a comment or string is not closed"),
     ("a.json", '{"bits": 2', "config must be valid JSON, got {name}: "),
     ("a.json", '{"timeout": 1e400}', "a number is too long"),
@@ -476,11 +477,15 @@ def test_yaml_has_numbers_as_json_has_them(tmp_path: Path) -> None:
         DecentConfig.load(write(tmp_path, "a.yaml", "timeout: 1:30"))
 
 
-@pytest.mark.parametrize("text", ["", "# period: 3\n\n  # later\n", "---\n", "{}"])
-def test_an_empty_yaml_file_warns_once(text: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    path = write(tmp_path, "a.yaml", text)
-    assert DecentConfig.load(path) == DecentConfig.load(path) == DecentConfig()
-    assert caplog.text.count(f"{path} sets no options") == (text != "{}")
+@pytest.mark.parametrize("text", ["# period: 3\n\n  # later\n", "---\n", "{}"])
+def test_a_yaml_file_may_set_no_options(text: str, tmp_path: Path) -> None:
+    assert DecentConfig.load(write(tmp_path, "a.yaml", text)) == DecentConfig()
+
+
+def test_name_patterns_in_yaml_stay_text(tmp_path: Path) -> None:
+    text = "algorithm: cpd\ndense: [1.10, 1.000, 007, 12e3, no]\nbuffers: {0.10: local}"
+    config = DecentConfig.load(write(tmp_path, "a.yaml", text))
+    assert (config.dense, config.buffers) == (["1.10", "1.000", "007", "12e3", "no"], {"0.10": "local"})
 
 
 def test_a_yaml_merge_is_no_repetition(tmp_path: Path) -> None:
