@@ -1,7 +1,8 @@
 """A digest of a training set that does not depend on how it is stored, and takes little memory.
 
-Checkpoints store it, so its values must never change. It covers integers and text. Floats are left out, because those
-that a script computes differ in their last bits between hosts, and so are bytes, such as encoded images.
+Checkpoints store it, so its values must never change. It covers integers, text and a table's bytes. Floats are left
+out, because those that a script computes differ in their last bits between hosts. So are images and audio, which a
+table may embed, or name by a path in the host's cache.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ _SUFFIX = " (format 2)"
 _MAX_ROWS = 2**20  # Larger datasets are sampled evenly.
 _CHUNK_ELEMENTS = 2**18
 _CHUNK_TEXTS = 16
+_BYTES_PER_VALUE = 4096  # Only the length of the rest counts, because it may be a whole video.
+_MEDIA_FIELDS = {"bytes", "path"}
 _TOKENS = {"input_ids", "chosen_ids", "chosen_input_ids", "completion_ids", "completion_input_ids"}
 
 
@@ -94,7 +97,7 @@ def _fields(row: Any) -> object:
 def _table_content(dataset: Any, step: int, uses_tokens: bool) -> Mapping[str, object]:
     """Hash each nested field of a Hugging Face `Dataset` by itself, so that the size of a chunk does not matter."""
     types = {field.name: str(field.type) for field in dataset.features.arrow_schema}
-    columns = [name for name in types if "binary" not in types[name]]
+    columns = list(types)
     if _TOKENS.intersection(columns):
         texts = [name for name in columns if "string" in types[name]]
         unused = {name for name in texts if not name.startswith("label")}  # A collator may encode the labels.
@@ -111,7 +114,7 @@ def _table_content(dataset: Any, step: int, uses_tokens: bool) -> Mapping[str, o
 
 
 def _arrow_bytes(values: Any, path: str) -> Iterator[tuple[str, bytes]]:
-    """Yield the integers, the texts and the lengths of lists in a chunked Arrow array, each with its field's path."""
+    """Yield the integers, texts, bytes and lengths of lists in a chunked Arrow array, each with its field's path."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -119,6 +122,8 @@ def _arrow_bytes(values: Any, path: str) -> Iterator[tuple[str, bytes]]:
     if isinstance(kind, pa.BaseExtensionType):
         yield from _arrow_bytes(pa.chunked_array([chunk.storage for chunk in values.chunks], kind.storage_type), path)
     elif pa.types.is_struct(kind):
+        if {field.name for field in kind} == _MEDIA_FIELDS:
+            return
         for field, child in zip(kind, values.flatten(), strict=True):
             yield from _arrow_bytes(child, f"{path}.{field.name}")
     elif isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType):
@@ -129,6 +134,10 @@ def _arrow_bytes(values: Any, path: str) -> Iterator[tuple[str, bytes]]:
         for start in range(0, len(values), _CHUNK_ELEMENTS):
             integers = values.slice(start, _CHUNK_ELEMENTS).cast(pa.int64(), safe=False).fill_null(-(2**63))
             yield path, integers.to_numpy().astype("<i8", copy=False).tobytes()
+    elif "binary" in str(kind) and not pa.types.is_dictionary(kind):
+        for value in values:
+            content = value.as_buffer() if value.is_valid else b""
+            yield path, len(content).to_bytes(8, "little") + bytes(content[:_BYTES_PER_VALUE])
     elif "string" in str(kind):
         for start in range(0, len(values), _CHUNK_TEXTS):
             for text in values.slice(start, _CHUNK_TEXTS).to_pylist():

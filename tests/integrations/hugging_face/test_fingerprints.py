@@ -65,6 +65,10 @@ CONTAINERS = {
     "dataclasses": lambda rows: [make_dataclass("Features", ["input_ids"])(row) for row in rows],
     "text with label_ids": lambda rows: Dataset.from_dict({"text": list(map(str, rows)), "label_ids": [[0], [1]]}),
     "tokens with labels as text": lambda rows: Dataset.from_list([ROWS[0] | {"label": str(row)} for row in rows]),
+    "text beside bytes": lambda rows: Dataset.from_list([{"page": {"text": str(row), "scan": b"a"}} for row in rows]),
+    "a field named binary": lambda rows: Dataset.from_list([{"labels": {"is_binary": row}} for row in rows]),
+    "bytes": lambda rows: Dataset.from_dict({"text": [None, *map(bytes, rows)]}),
+    "lists of bytes": lambda rows: Dataset.from_dict({"parts": [[bytes(row), b""] for row in rows]}),
     "chats": lambda rows: Dataset.from_list([{"messages": [{"content": str(row), "score": 0.5}]} for row in rows]),
 }
 
@@ -125,6 +129,14 @@ def test_the_digest_ignores_storage_and_computed_floats():
 
     pieces = concatenate_datasets([Dataset.from_list([row]) for row in ROWS[::-1]]).select([1, 0])
     assert digest(pieces.with_format("torch"), -1.0) == digest(Dataset.from_list(ROWS), -1.001)
+
+
+def test_the_digest_ignores_where_images_are_stored():
+    def digest(image, caption):
+        return data_digest(Dataset.from_list([{"page": {"image": image, "caption": caption}}]), uses_tokens=True)
+
+    embedded = {"bytes": b"a", "path": "a.png"}
+    assert digest(embedded, "a") == digest({"bytes": None, "path": "zip://a.png::/cache"}, "a") != digest(embedded, "b")
 
 
 def test_tokens_that_contain_the_date_are_left_out():
