@@ -195,6 +195,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("accelerate.utils.fsdp_utils", "fsdp2_load_full_state_dict", "Broadcast equal weights only within hosts."),
         ("accelerate.accelerator", _FSDP_FILES, "Save and load FSDP2 checkpoints without a shared file system."),
         ("transformers.trainer", "rotate_checkpoints", "With recovery, wait until all hosts have the new checkpoint."),
+        ("transformers.training_args.TrainingArguments", "should_save", "With recovery, write on every disk."),
         ("transformers.trainer", "deepspeed_load_checkpoint", "With recovery, load the copy in place of lost shards."),
         ("transformers.trainer", _FSDP_FILES, "Save and load FSDP2 checkpoints without a shared file system."),
     ],

@@ -83,6 +83,24 @@ def test_a_job_continues_from_one_disk(tmp_path, config, exact, inexact, hosts):
         assert run.output.count(INEXACT) == len(inexact)
 
 
+@pytest.mark.parametrize(
+    ("config", "exact", "inexact"),
+    [
+        pytest.param({}, ["ddp"], [], id="ddp"),
+        pytest.param({}, ["zero0"], ["zero3", "fsdp2"], id="more", marks=long),
+        pytest.param({"algorithm": "cpd-paper", "period": 2}, [], ["ddp", "zero2"], id="cpd", marks=long),
+    ],
+)
+def test_the_ranks_of_one_node_may_have_their_own_disks(tmp_path, monkeypatch, config, exact, inexact):
+    monkeypatch.setenv("DISK_PER_RANK", "1")
+    jobs = Jobs(tmp_path, exact + inexact, RECOVERY | {"host_size": 1} | config, hosts=(2,))
+    run = jobs.resume({"lose0": lose(0)})
+    for engine in exact:
+        jobs.assert_exact(run, f"{engine}-lose0")
+    for engine in inexact:
+        jobs.assert_continued(run, f"{engine}-lose0")
+
+
 @long
 @pytest.mark.parametrize("hosts", [(1, 1), (2,)], ids=["two-disks", "one-disk"])
 def test_adapters_resume_with_their_frozen_weights_and_only_in_their_job(tmp_path, hosts):

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import transformers.trainer
+from transformers import TrainingArguments
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import RECOVERY
@@ -374,10 +375,13 @@ def _writing_on_each_disk(trainer: Any, writes: bool) -> Iterator[list[Callable[
     with ExitStack() as stack:
         if trainer.decent.is_sharded:  # The export stays as the script asks, because it takes a whole model's memory.
             each_node = replaced(args, save_on_each_node=args.save_on_each_node)
-            stack.enter_context(replaced(trainer, save_model=each_node(trainer.save_model)))
+            usual_ranks = replaced(TrainingArguments, should_save=TrainingArguments.should_save)
+            stack.enter_context(replaced(trainer, save_model=usual_ranks(each_node(trainer.save_model))))
         elif trainer.is_deepspeed_enabled and writes:
             stack.enter_context(replaced(trainer.deepspeed, save_non_zero_checkpoint=True))
         stack.enter_context(replaced(args, save_on_each_node=writes))
+        # That selects only local rank 0, but the ranks of one node may have different disks.
+        stack.enter_context(replaced(TrainingArguments, should_save=property(lambda _: writes)))
         is_method = hasattr(trainer, "_rotate_checkpoints")  # as in transformers 4
         owner, name = (trainer, "_rotate_checkpoints") if is_method else (transformers.trainer, "rotate_checkpoints")
         rotate = getattr(owner, name)

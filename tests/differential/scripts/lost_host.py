@@ -106,7 +106,7 @@ def train_with_accelerate(trainer, disk, resumes):
 def train_on_own_disk(scenario, resumes):
     """All hosts use the same path, which the Trainer stores for its best checkpoint."""
     scenario = ROOT / scenario
-    disk = scenario / f"disk{pretrained.HOST}"
+    disk = scenario / f"disk{dist.get_rank() if 'DISK_PER_RANK' in os.environ else pretrained.HOST}"
     disk.mkdir(parents=True, exist_ok=True)
     os.chdir(tempfile.mkdtemp(dir=ROOT))
     Path("output_dir").symlink_to(disk)
