@@ -122,10 +122,10 @@ class _SavedState:
     def _save(self, models: list[nn.Module], weights: list[dict[str, Tensor]], folder: str) -> None:
         """Save this rank's part, and set up the `weights` and optimizer states that Accelerate writes next."""
         self._first.saving.folder = Path(folder)
-        self.parts.clear(folder)
-        if not attached_models(self.accelerator):
-            Path(folder, RUN_FILE).unlink(missing_ok=True)  # Left by an overwritten all-reduce checkpoint.
-        self.accelerator.wait_for_everyone()
+        with self._first.saving.step():  # Unlike a barrier, this also meets a rank that could not create the folder.
+            self.parts.clear(folder)
+            if not attached_models(self.accelerator):
+                Path(folder, RUN_FILE).unlink(missing_ok=True)  # Left by an overwritten all-reduce checkpoint.
         exact = self.optimizer.rounds.config.exact_checkpoints and not self.optimizer.rounds.alone
         if self.model not in models:  # The model is sharded. See `prepare_sharded`.
             self.parts.save(folder, exact, in_files=False)

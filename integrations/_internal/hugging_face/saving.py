@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -76,7 +77,12 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
     def save_state(*args: Any, **kwargs: Any) -> Any:
         # If Accelerate chooses the folder itself, it passes it to a save hook, which updates `saving.folder`.
         requested_dir = args[0] if args else kwargs.get("output_dir")
-        with own_is_wanted(), saving.checkpoint(Path(requested_dir or accelerator.project_dir or "."), discard):
+        if accelerator.project_configuration.automatic_checkpoint_naming:
+            requested_dir = os.path.join(accelerator.project_dir, "checkpoints")
+        folder = Path(requested_dir or ".")
+        with own_is_wanted(), saving.checkpoint(folder, discard):
+            with saving.step():  # Accelerate creates it just before collectives, which a failed rank would miss.
+                folder.mkdir(parents=True, exist_ok=True)
             return save(*args, **kwargs)
 
     return save_state

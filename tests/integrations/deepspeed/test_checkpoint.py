@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -201,3 +204,31 @@ def test_machines_load_copies_at_different_paths(pool: RankPool, tmp_path: Path)
         )
         assert gone.startswith("tag of the checkpoint must be the same on all ranks")
         assert "none, without a file 'latest' on rank" in gone
+
+
+def fill_disk(rank: int, cell: Cell, folder: Path, exact: bool) -> None:
+    engine = small.engine_of(cell, small.settings(cell, small.block_of(cell, exact_checkpoints=exact)))
+    list(small.train(engine, cell, rank, range(2)))
+    engine.save_checkpoint(folder, "kept")
+    before = set(folder.rglob("*"))
+    failures = [(0, "torch.save"), (1, "os.makedirs")]
+    failures.append((1, "torch.save") if exact else (0, "deepspeed.runtime.engine.copyfile"))
+    for failing, write in failures:
+        torch.distributed.barrier()
+        weights = small.weights(engine)
+        full = mock.patch(write, side_effect=OSError(errno.ENOSPC, "full")) if rank == failing else nullcontext()
+        with full, pytest.raises(OSError, match=rf"No space left on device \(rank {failing}\)"):
+            engine.save_checkpoint(folder, "lost")
+        assert set(folder.rglob("*")) == before
+        assert torch.equal(small.weights(engine), weights)
+    list(small.train(engine, cell, rank, range(2, 4)))
+    engine.load_checkpoint(folder)
+    assert engine.global_steps == 2
+    engine.decent.close()
+
+
+@pytest.mark.parametrize(("stage", "exact"), [(0, True), (2, False)])
+def test_a_full_disk_raises_on_all_ranks_and_keeps_the_earlier_checkpoint(
+    pool: RankPool, tmp_path: Path, stage: int, exact: bool
+) -> None:
+    pool.run(fill_disk, 4 if stage else 2, (Cell(stage=stage), tmp_path, exact))
