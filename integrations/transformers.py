@@ -22,6 +22,7 @@ from transformers import Trainer, TrainingArguments
 from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from decent_opt._patching import replaced
 from decent_opt._private_api import TRANSFORMERS
 from decent_opt.checkpoint.disk_full import DiskFullError
 from decent_opt.checkpoint.manifest import MANIFEST
@@ -41,6 +42,7 @@ from decent_opt.integrations._internal.hugging_face.sharding import (
 )
 from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
+from decent_opt.monitoring.activity import active_on_error
 from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.job_times import timed_save
 
@@ -98,6 +100,7 @@ class DecentTrainerMixin(_Base):
         ConfigError: If a setting is not supported. The message names an alternative, and docs/python-api.md lists them.
     """
 
+    @active_on_error()
     def __init__(self, *args: Any, decent_opt: Source = None, **kwargs: Any) -> None:
         # Keep all our state under one attribute, so that it cannot collide with the names of other Trainer subclasses.
         self.decent = TrainerHooks(self, decent_opt)
@@ -134,6 +137,7 @@ class DecentTrainerMixin(_Base):
         choose_sharding(self.accelerator, options is None, model)
         install_mesh(self.accelerator, source)
 
+    @active_on_error()
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train the model, and return with the same weights on all workers.
 
@@ -187,7 +191,12 @@ class DecentTrainerMixin(_Base):
             super().save_model(*args, **kwargs)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
-        with self.decent.after_step():
+        notify = replaced(self.decent, may_skip_save=False)(self.callback_handler.call_event)  # Callbacks may save too.
+        with (
+            self.decent.after_step(),
+            replaced(self.decent, may_skip_save=True),
+            replaced(self.callback_handler, call_event=notify),
+        ):
             super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
@@ -214,8 +223,8 @@ class DecentTrainerMixin(_Base):
                 save()
         except DiskFullError as error:
             self.state.best_model_checkpoint = best
-            if not self.control.should_save:  # The script has called this, and may delete earlier checkpoints next.
-                raise
+            if not (self.decent.may_skip_save and self.control.should_save):
+                raise  # The script has called this, and may delete earlier checkpoints next.
             if self.args.process_index == 0:
                 say(
                     f"{folder} was not saved because a disk is full: {error.strerror}. Training continues, and "

@@ -10,8 +10,8 @@ import atexit
 import os
 import sys
 import tempfile
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
 
@@ -43,6 +43,17 @@ def record_active() -> None:
         )
     process.is_active = True
     mark_active()
+
+
+@contextmanager
+def active_on_error() -> Iterator[None]:
+    """Let an error inside the context, such as a refused resume, take the place of "never became active"."""
+    try:
+        yield
+    except Exception:
+        process.is_active = True
+        mark_active()
+        raise
 
 
 def mark_active() -> None:

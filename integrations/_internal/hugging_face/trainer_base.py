@@ -57,6 +57,7 @@ class TrainerHooks:
         self.resumed_from: str | None = None
         self.connected = False
         self.recovery: Recovery | None = None
+        self.may_skip_save = False  # True where the Trainer itself makes its periodic saves
 
     @property
     def model(self) -> nn.Module:

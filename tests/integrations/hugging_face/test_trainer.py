@@ -316,10 +316,27 @@ def out_of_room(rank: int, folder: str) -> tuple[int, bool]:
     """From step 6 on the disk is full, on the second worker alone; the run goes on, and the first checkpoint stays."""
     import errno
 
+    from transformers import TrainerCallback
+
     from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts
 
+    refused = []
+
+    class OwnSaves(TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+            if state.global_step == 6:  # The Trainer saves in this step too.
+                with pytest.raises(OSError, match="No space left"):
+                    trainer._save_checkpoint(trainer.model, None)
+                refused.append(state.global_step)
+
+        on_log = on_save = on_step_end
+
     with launched():
-        trainer = trainer_of(folder, max_steps=9, save_strategy="steps", save_steps=3, save_total_limit=1)
+        trainer = trainer_of(
+            folder, max_steps=9, save_strategy="steps", save_steps=3, save_total_limit=1, logging_strategy="steps",
+            logging_steps=3,
+        )  # fmt: skip
+        trainer.add_callback(OwnSaves)
         save = RankParts.save
 
         def full(*args: Any, **kwargs: Any) -> None:
@@ -330,6 +347,7 @@ def out_of_room(rank: int, folder: str) -> tuple[int, bool]:
         RankParts.save = full  # type: ignore[method-assign]
         try:
             trainer.train()
+            assert len(refused) == 3
             with pytest.raises(OSError, match="No space left"):  # The script's own save must not look successful.
                 trainer._save_checkpoint(trainer.model, None)
         finally:

@@ -429,6 +429,23 @@ def test_the_baseline_is_what_the_script_would_send(ranks: RankPool, tmp_path: P
     assert f"where plain DDP sends {size}" in notices
 
 
+REFUSED_RESUME = """
+import torch, transformers
+arguments = transformers.TrainingArguments("out", use_cpu=True, report_to="none")
+try:
+    transformers.Trainer(torch.nn.Linear(1, 1), arguments, train_dataset=[0]).train("out/checkpoint-7")
+except ValueError:
+    print("refused")
+"""
+
+
+def test_a_refused_resume_is_not_blamed_on_the_launcher(ranks: RankPool, tmp_path: Path) -> None:
+    (tmp_path / "resume.py").write_text(REFUSED_RESUME, "utf-8")
+    (output, notices), _ = ranks.run(run, 2, (str(tmp_path / "resume.py"), [], str(tmp_path)))
+    assert "refused" in output
+    assert "never became active" not in notices
+
+
 def test_a_script_that_trains_nothing_is_reported_once(ranks: RankPool, tmp_path: Path) -> None:
     (tmp_path / "idle.py").write_text("import sys; sys.exit()", "utf-8")
     (_, notices), (_, quiet) = ranks.run(run, 2, (str(tmp_path / "idle.py"), [], str(tmp_path)))
