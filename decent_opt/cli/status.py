@@ -19,7 +19,7 @@ def status(
 ) -> None:
     """Show each island of an elastic run: its step, speed, distance to the average model, and slowest peer.
 
-    It needs the run's DECENT_OPT_SECRET, if one was set. Exits with status 2 if the island does not respond.
+    It needs the run's DECENT_OPT_SECRET or its generated secret. Exits with status 2 if the island does not respond.
     """
     from decent_opt.errors import ConfigError
     from decent_opt.islands.connections import ask_status

@@ -14,6 +14,7 @@ from torch import Tensor
 from decent_opt.errors import ConfigError
 from decent_opt.islands.link import CONTROL, Link, Refused
 from decent_opt.islands.listener import PATIENCE, Listener, open_link
+from decent_opt.islands.secret import read_secret
 from decent_opt.islands.serialization import Message, decode_message, encode_message
 
 
@@ -199,6 +200,7 @@ def ask_status(address: str) -> list[Message]:
     Raises:
         ConfigError: If no island with this secret answers at the address.
     """
+    read_secret(may_generate=False)  # A new one could not be the run's.
     if (link := open_link(address)) is None:
         raise ConfigError(f"No island is listening at {address}")
     try:

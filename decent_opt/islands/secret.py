@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 import tempfile
@@ -10,6 +11,8 @@ from pathlib import Path
 
 from decent_opt.errors import ConfigError
 
+logger = logging.getLogger(__name__)
+
 SECRET = "DECENT_OPT_SECRET"  # an environment variable, because other users can see command-line arguments
 _MIN_LENGTH = 32
 # Of the 29 sequences of four characters in the shortest secret, this many must differ. Random ones hardly ever repeat.
@@ -17,17 +20,19 @@ _MIN_SEQUENCES = 20
 _HOW = "Generate one with `openssl rand -hex 32`."
 
 
-def read_secret() -> bytes:
+def read_secret(may_generate: bool = True) -> bytes:
     """Return the secret. If the variable is not set, all of this user's islands on a machine share `secret_file`.
 
     Raises:
-        ConfigError: If the secret is weak, or its file cannot be created or is not private.
+        ConfigError: If the secret is weak, or its file is missing, cannot be created or is not private.
     """
     if text := os.environ.get(SECRET, "").strip():
         return _require_strong(os.fsencode(text), SECRET)
     try:
         file = secret_file()
         if not file.exists():
+            if not may_generate:
+                raise ConfigError(f"{SECRET} must be set to the run's secret, because {file} does not exist.")
             _generate(file)
         status, secret = file.stat(), file.read_bytes().strip()
     except (OSError, RuntimeError) as error:  # The latter means that there is no home folder.
@@ -50,6 +55,7 @@ def _generate(file: Path) -> None:
         os.fsync(draft.fileno())
         with suppress(FileExistsError):
             os.link(draft.name, file)
+            logger.warning("Generated a secret in %s. On other machines, set %s to its text.", file, SECRET)
 
 
 def _require_strong(secret: bytes, source: str) -> bytes:

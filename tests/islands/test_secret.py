@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from decent_opt import ConfigError
+from decent_opt.islands.connections import ask_status
 from decent_opt.islands.link import Link, Refused, handshake
 from decent_opt.islands.listener import Listener, open_link, read_address
 from decent_opt.islands.secret import SECRET, read_secret, secret_file
@@ -21,12 +22,20 @@ def _new_user(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
 
 
-def test_islands_that_start_together_generate_one_private_secret() -> None:
+def test_islands_that_start_together_generate_one_private_secret(caplog: pytest.LogCaptureFixture) -> None:
     with ThreadPoolExecutor(8) as threads:
         (secret,) = set(threads.map(lambda _: read_secret(), range(8)))
     assert len(secret) == 64
     assert secret_file().stat().st_mode & 0o777 == 0o600
     assert list(secret_file().parent.iterdir()) == [secret_file()]
+    assert caplog.text.count(f"Generated a secret in {secret_file()}") == 1
+    assert secret.decode() not in caplog.text
+
+
+def test_asking_for_the_status_generates_no_secret(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(ConfigError, match=f"{SECRET} must be set"):
+        ask_status(f"127.0.0.1:{server.getsockname()[1]}")
+    assert not list(tmp_path.iterdir())
 
 
 def test_only_those_who_know_the_generated_secret_connect(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
