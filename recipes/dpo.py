@@ -12,7 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from trl import DPOConfig, DPOTrainer
+try:
+    from trl import DPOConfig, DPOTrainer
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(f"{error}. Run `pip install 'decent-opt[recipes]'`.", name=error.name) from None
 
 from decent_opt import enable  # (*)
 from decent_opt.errors import ConfigError

@@ -11,7 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from trl import SFTConfig, SFTTrainer
+try:
+    from trl import SFTConfig, SFTTrainer
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(f"{error}. Run `pip install 'decent-opt[recipes]'`.", name=error.name) from None
 
 from decent_opt import enable  # (*)
 from decent_opt.errors import ConfigError

@@ -37,12 +37,13 @@ def rows_in(data: Sequence[str]) -> Iterator[Row]:
             yield from each_object(pattern)
         for file in files:
             if ending(file) in CSV:
-                yield from _csv_objects(file, encoding)
+                yield from csv_objects(file, encoding)
             else:
                 yield from each_object(f"{file}:{encoding}" if encoding else str(file))
 
 
-def _csv_objects(file: Path, encoding: str) -> Iterator[Row]:
+def csv_objects(file: Path, encoding: str = "") -> Iterator[Row]:
+    """Yield the rows of a CSV file with all of its columns."""
     has_rows = False
     try:
         read = partial(stream_text, file, encoding)

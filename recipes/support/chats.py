@@ -197,6 +197,13 @@ def _raw_reading(chat: Chat, template: Template, text_format: str) -> RawText | 
         if not chat.messages:
             raise ValueError("a row must have a prompt and an answer with --text_format chat, got undivided text")
         return None
+    if chat.raw and chat.raw.has_implicit_prompt and text_format != "raw":
+        shared = chat.raw.columns["prompt"]
+        if not template.is_applied_to(shared):  # Answers to the same question often begin alike.
+            raise ValueError(
+                f"the answers must come with a 'prompt', got only their common beginning {shared!r:.60}; pass "
+                "--text_format raw if that is the prompt"
+            )
     if chat.raw and (text_format == "raw" or not chat.messages or template.is_applied_to(chat.raw.columns["prompt"])):
         return chat.raw
     for message in chat.messages:

@@ -6,12 +6,10 @@ from collections.abc import Callable, Iterator
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
-from textwrap import shorten
 from typing import Any
 
 import numpy as np
 from transformers import AutoTokenizer
-from trl import DatasetMixtureConfig, get_dataset
 from trl.chat_template_utils import get_training_chat_template
 
 from decent_opt.communication.gather import gather_in_group
@@ -20,12 +18,14 @@ from decent_opt.config.sources import is_off
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.job_record import ROWS_DIGEST
 from decent_opt.integrations._internal.hugging_face.reference_cache import share_reference_cache
+from decent_opt.monitoring.activity import active_on_error
 from decent_opt.recipes.support.chat_fields import Fields
 from decent_opt.recipes.support.chat_formats import CONVERSATIONS, Chat, to_chat, to_text
 from decent_opt.recipes.support.chat_tables import rows_in
 from decent_opt.recipes.support.chats import Converter, chat_dataset, is_raw
 from decent_opt.recipes.support.job_checks import check_data_options, check_training_options
 from decent_opt.recipes.support.job_kernels import check_kernels
+from decent_opt.recipes.support.job_mixture import mixture_reader
 from decent_opt.recipes.support.job_model import check_model_options, hub_options
 from decent_opt.recipes.support.job_options import Settings
 from decent_opt.recipes.support.models import pretrained
@@ -42,6 +42,7 @@ from decent_opt.recipes.support.workers import one_first, world
 logger = logging.getLogger(__name__)
 
 
+@active_on_error()
 def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) -> tuple[Any, Any, Any]:
     """Return the tokenizer, the training set, and the test set or None. All ranks must call this.
 
@@ -185,25 +186,4 @@ def _without_empty_reasoning(arguments: Any, tokenizer: Any, train_set: Any, tes
 
 def _reader(files: list[str], datasets: list[Any]) -> Callable[[], Iterator[Row]]:
     """Return a function that iterates over the rows of the files or, without any, of the datasets."""
-    if files:
-        return partial(rows_in, files)
-    # TRL concatenates only datasets whose columns have the same types, but needs all of them to apply fractions.
-    has_fractions = any(entry.fraction is not None for entry in datasets)
-    groups = [datasets] if has_fractions else [[entry] for entry in datasets]
-    parts = list(map(_load_datasets, groups))
-    return lambda: ((f"row {number} of {name}", row) for name, rows in parts for number, row in enumerate(rows, 1))
-
-
-def _load_datasets(entries: list[Any]) -> tuple[str, Any]:
-    """Return the names of some datasets, and their concatenation."""
-    names = " + ".join(str(entry.data_files or entry.path) for entry in entries)
-    try:
-        rows = get_dataset(DatasetMixtureConfig(entries))["train"]
-        if (weight := entries[0].weight) not in (None, 1):  # Such an entry has no fraction, so it is alone.
-            rows = rows.shuffle(seed=entries[0].seed).select(range(int(len(rows) * weight)))
-        return names, rows
-    except Exception as error:  # many types: no network, an unknown name, subset or split, a malformed file
-        reason = shorten(str(error.__cause__ or error), 250)
-        is_encoding = isinstance(error.__cause__ or error, UnicodeError)
-        advice = ". List a file that is not UTF-8 under data, as in chats.csv:cp1252." if is_encoding else ""
-        raise ConfigError(f"datasets must be readable, got {names} ({reason}){advice}") from None
+    return partial(rows_in, files) if files else mixture_reader(datasets)

@@ -49,8 +49,10 @@ def to_preference(row: dict[str, Any]) -> Chat:
     prompt_key = fields.first_of(PROMPT_KEYS)
     if prompt_key is None and (texts := raw_text(fields, chosen=sides[0], rejected=sides[1])):
         null_key = Fields(dict.fromkeys(row, "")).first_of(PROMPT_KEYS)
-        if null_key and not transcript_messages(texts.columns["chosen"]):
-            raise ValueError(f"{null_key!r} must be a non-empty text, got None")
+        if not transcript_messages(texts.columns["chosen"]):
+            if null_key:
+                raise ValueError(f"{null_key!r} must be a non-empty text, got None")
+            fields.check_spelling(*PROMPT_KEYS)
         return _pair_of_texts(fields, texts)
     pair = _pair(_conversation(fields, prompt_key, sides[0]), _conversation(fields, prompt_key, sides[1]))
     raw = raw_text(fields, prompt=prompt_key, chosen=sides[0], rejected=sides[1]) if prompt_key else None

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import runpy
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -143,6 +145,18 @@ def test_yaml_words_keep_their_meaning() -> None:
     assert (arguments.save_strategy, arguments.decent_opt, arguments.max_length) == ("no", "off", None)
     _, arguments = parsed("output_dir: 2027-01-01", "--resume_from_checkpoint=false")
     assert (arguments.output_dir, arguments.resume_from_checkpoint) == ("2027-01-01", None)
+
+
+@pytest.mark.parametrize("word", ["1.10", "1234e56", "1.000", "007", "0x1F", "1_000", "no", "2027-1-02 3:04:05"])
+def test_unquoted_text_stays_as_written(word: str) -> None:
+    settings, arguments = parsed(
+        f"dataset_name: {word}\ndataset_config: {word}\ntest_datasets: [{{path: a, split: {word}, weight: 0.50}}]\n"
+        f"run_name: {word}\nmodel_revision: {word}\nhub_model_revision: {word}\nlabel_names: [{word}]\n"
+        f"env: {{A_TAG: {word}}}\nlearning_rate: 1.10"
+    )
+    texts = {settings.datasets[0].path, settings.datasets[0].name, settings.test_datasets[0].split, os.environ["A_TAG"]}
+    texts |= {arguments.run_name, settings.model_revision, arguments.hub_revision, *arguments.label_names}
+    assert (texts, arguments.learning_rate, settings.test_datasets[0].weight) == ({word}, 1.1, 0.5)
 
 
 def test_letter_case_and_quotes_do_not_change_a_value() -> None:
@@ -287,6 +301,12 @@ def test_bad_input_gives_one_line_before_the_model_is_loaded(recipe: str, text: 
 def test_dpo_accepts_the_laptop_job() -> None:
     flags = ["--config", str(HERE / JOBS["sft_135m_laptop"].file), "--data=pairs.jsonl"]
     assert parse_job("dpo", dpo.Arguments, flags)[0].data == ["pairs.jsonl"]
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_a_recipe_without_trl_names_the_extra(recipe: str) -> None:
+    with mock.patch.dict("sys.modules", trl=None), pytest.raises(ImportError, match=r"trl.*'decent-opt\[recipes\]'"):
+        runpy.run_path(str(HERE / f"{recipe}.py"))
 
 
 def test_a_missing_job_file_is_named() -> None:

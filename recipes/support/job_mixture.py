@@ -1,0 +1,98 @@
+"""Load the `datasets` of a job file, and select their rows as TRL's `get_dataset` does.
+
+CSV files are read like those of `--data`. In the `datasets` package, pandas would turn 007 into 7 and NA into null.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from textwrap import shorten
+from typing import Any
+
+import numpy as np
+from datasets import DownloadManager, ReadInstruction, load_dataset, load_dataset_builder
+from datasets.packaged_modules.csv.csv import Csv
+
+from decent_opt.errors import ConfigError
+from decent_opt.recipes.support.chat_tables import csv_objects
+from decent_opt.recipes.support.job_options import DatasetEntry
+from decent_opt.recipes.support.rows import Row, columns_of
+
+
+def mixture_reader(entries: list[DatasetEntry]) -> Callable[[], Iterator[Row]]:
+    """Return a function that iterates over the selected rows of all entries.
+
+    Raises:
+        ConfigError: If a dataset cannot be read.
+    """
+    tables = list(map(_load, entries))
+    selections = _selections(entries, list(map(len, tables)))
+
+    def rows() -> Iterator[Row]:
+        for entry, table, indices in zip(entries, tables, selections, strict=True):
+            if isinstance(table, list):
+                yield from map(table.__getitem__, indices)
+            else:
+                places = (f"row {index + 1} of {entry.data_files or entry.path}" for index in indices)
+                yield from zip(places, table.select(indices), strict=True)
+
+    return rows
+
+
+def _selections(entries: list[DatasetEntry], sizes: list[int]) -> list[Sequence[int]]:
+    """Return the indices of the rows that each entry's `fraction` or `weight` keeps."""
+    fractions = [entry.fraction for entry in entries if entry.fraction is not None]
+    if not fractions:
+        return list(map(_sample, entries, sizes))
+    if len(fractions) < len(entries) or min(fractions) < 0 or not any(fractions):
+        got = [entry.fraction for entry in entries]
+        raise ConfigError(f"datasets must each have a share of the mixture as its fraction, or none, got {got}.")
+    shares = [fraction / sum(fractions) for fraction in fractions]
+    total = min(size / share for size, share in zip(sizes, shares, strict=True) if share)  # No row is repeated.
+    return [range(round(share * total)) for share in shares]
+
+
+def _sample(entry: DatasetEntry, size: int) -> Any:
+    if entry.weight is None or entry.weight == 1:
+        return range(size)
+    return np.random.default_rng(entry.seed).permutation(size)[: int(size * entry.weight)]  # as `Dataset.shuffle`
+
+
+def _load(entry: DatasetEntry) -> Any:
+    """Return an entry's split and columns as a `Dataset`, or as a list of rows if it consists of CSV files."""
+    source = {"path": entry.path, "name": entry.name, "data_dir": entry.data_dir, "data_files": entry.data_files}
+    try:
+        is_own = entry.path == "csv" or Path(entry.path).is_dir()  # The card of one on the Hub says how to read it.
+        if is_own and isinstance(builder := load_dataset_builder(**source), Csv):
+            return _csv_rows(entry, builder.config.data_files)
+        table = load_dataset(**source, split=entry.split)
+        return table if entry.columns is None else table.select_columns(entry.columns)
+    except Exception as error:  # many types: no network, an unknown name, subset or split, a malformed file
+        reason = shorten(str(error.__cause__ or error), 250)
+        is_encoding = isinstance(error.__cause__ or error, UnicodeError) or "byte order mark" in reason
+        advice = ". List a file that is not UTF-8 under data, as in chats.csv:cp1252." if is_encoding else ""
+        raise ConfigError(
+            f"datasets must be readable, got {entry.data_files or entry.path} ({reason}){advice}"
+        ) from None
+
+
+def _csv_rows(entry: DatasetEntry, files: dict[str, list[str]]) -> list[Row]:
+    """Return the rows of an entry's split, such as train[:10%]+test, given the files of each split."""
+    spec = "+".join(map(str, files)) if entry.split == "all" else entry.split
+    used = {part.partition("[")[0].strip() for part in spec.split("+")}
+    splits: dict[str, list[Row]] = {str(name): [] for name in files}
+    for name in used & splits.keys():
+        for file in DownloadManager().download(list(files[name])):
+            splits[name] += csv_objects(Path(file))
+    parts = ReadInstruction.from_spec(spec).to_absolute({name: len(rows) for name, rows in splits.items()})
+    rows = [row for part in parts for row in splits[part.splitname][part.from_ : part.to]]
+    return [(place, _selected(cells, entry.columns)) for place, cells in rows]
+
+
+def _selected(cells: dict[str, Any], columns: str | list[str] | None) -> dict[str, Any]:
+    if columns is None:
+        return cells
+    wanted = [columns] if isinstance(columns, str) else columns
+    names = columns_of(list(cells), wanted)
+    if len(names) < len(wanted):
+        raise ValueError(f"columns must be among {list(cells)}, got {wanted}")
+    return {column: cells[name] for column, name in names.items()}
