@@ -123,7 +123,8 @@ def upgrade_method(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     has_period = not isinstance(options.get("period", "auto"), str)
     name = options.pop("algorithm", "pd" if has_period or options.keys() & _PD_ONLY else "onebit")
     name = "cpd-paper" if name == "cpd" and options else name
-    return {"name": name, "preset": {"scale_steps": False} if name == "cpd" else {}, "options": options}
+    preset = {"period": _DEFAULTS["period"], "scale_steps": False} if name == "cpd" else {}
+    return {"name": name, "preset": preset, "options": options}
 
 
 def names_in_programs(name: str, options: Mapping[str, Any]) -> set[str]:

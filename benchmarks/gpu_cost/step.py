@@ -201,7 +201,8 @@ class Rank:
     def _decentralized(self, setup: Setup) -> torch.optim.Optimizer:
         """Wrap the optimizer as the integrations for DDP and FSDP2 do."""
         model: nn.Module = nn.ParameterList(self._parameters)
-        options = {"algorithm": setup.method, "report": False, **dict(setup.options)}
+        period = {"period": 8} if setup.method == "cpd" else {}
+        options = {"algorithm": setup.method, "report": False, **period, **dict(setup.options)}
         if setup.method == "allreduce":
             config = DecentConfig(**options)
             intra_node = StubTransport(setup.host_size, self.device)

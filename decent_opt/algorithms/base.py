@@ -45,6 +45,7 @@ from decent_opt.communication import Transport
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.config.values import parts_for
 from decent_opt.monitoring import Monitor
 from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
@@ -53,7 +54,8 @@ from decent_opt.state.consistency import LastMixed, digest_of
 from decent_opt.state.last_round import LastRound
 from decent_opt.state.nonfinite import NonFiniteRecovery, nothing_left
 from decent_opt.state.optimizer_state import REMAINDER, OwnState
-from decent_opt.state.param_groups import DUE, GLOBAL, MATRIX, OUTER, PERIOD, ROUND, STEP, SYNC
+from decent_opt.state.param_groups import DUE, GAMMA, GLOBAL, MATRIX, OUTER, ROUND, STEP, SYNC, period_now
+from decent_opt.state.period_fit import fit_in_force
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
 from decent_opt.topology import Peers, Topology
@@ -241,10 +243,9 @@ class Algorithm(ABC):
         """Whether the last round was one of the initial ones, which block although later rounds will not."""
         return False
 
-    @property
-    def message_transport(self) -> Transport:
-        """The transport that carries the messages of a round."""
-        return self.transport
+    def codec_seconds_per_element(self) -> float:
+        """Measure what an element adds to the arithmetic of a round; 0 if that is small beside its transfer."""
+        return 0.0
 
     def shared_momentum(self, workers: int) -> SharedMomentum | None:
         """Return the momentum from which clipping can estimate the mean gradient; None to clip by the local norm."""
@@ -360,8 +361,19 @@ class Algorithm(ABC):
 
     @property
     def parts(self) -> int:
-        """The number of rounds that exchange the whole model once. With `period="auto"`, every step has a round."""
-        return self.group[PERIOD] if isinstance(self.config.period, str) else self.config.parts or 1
+        """The number of rounds that exchange the whole model once.
+
+        With `parts=None` or `period="auto"` it follows the period, also if the script changes that.
+        """
+        if self.config.parts is not None and not isinstance(self.config.period, str):
+            return self.config.parts
+        fit = fit_in_force(self.optimizer)
+        return parts_for(period_now(self.group)) if fit is None else fit.parts
+
+    @property
+    def gamma(self) -> Any:
+        """The consensus step size of the next round; None if the algorithm has none."""
+        return self.group[GAMMA]
 
     @property
     def codec(self) -> str | None:
@@ -441,4 +453,4 @@ class Algorithm(ABC):
 
     def record(self, kind: str, round: int, stats: RoundStats, mixed: Iterable[Tensor]) -> None:
         """Emit the record of an exchange of these parameters or gradients."""
-        self.monitor.emit(record_of(kind, self.group, round, stats, mixed, self.transport.size, self.codec))
+        self.monitor.emit(record_of(kind, self.group, round, stats, mixed, self.transport.size, self.codec, self.gamma))

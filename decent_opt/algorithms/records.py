@@ -11,7 +11,7 @@ from torch import Tensor
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.monitoring import RoundRecord
-from decent_opt.state.param_groups import GAMMA, STEP
+from decent_opt.state.param_groups import STEP
 
 
 def exact_average_stats(sent: int, began: float) -> RoundStats:
@@ -28,6 +28,7 @@ def record_of(
     mixed: Iterable[Tensor],
     workers: int,
     codec: str | None,
+    gamma: float | None,
 ) -> RoundRecord:
     """Build the monitor's record of an exchange of these parameters or gradients.
 
@@ -48,7 +49,7 @@ def record_of(
         decode_seconds=stats.decode_seconds,
         distance=stats.spread if gossip else None,
         compressor=codec if gossip else None,
-        gamma=group[GAMMA] if gossip else None,
+        gamma=gamma if gossip else None,
         error=stats.error,
         not_finite=stats.reported,
         workers=workers,

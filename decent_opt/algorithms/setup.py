@@ -52,8 +52,6 @@ def _check_weight_like_state(replica: Replica, config: DecentConfig) -> None:
     """Raise `ConfigError` for rounds that would mix the parameters but not the optimizer's weight-like state."""
     if not replica.weight_like:
         return
-    if isinstance(config.period, str):
-        raise ConfigError(f"period must be a number with {replica.kind}, got {config.period!r}")
     supported = {"algorithm": "pd", "overlap_steps": 0, "outer_momentum": 0.0, "parts": 1}
     for name, allowed in supported.items():
         if (value := getattr(config, name)) != allowed:
@@ -61,3 +59,5 @@ def _check_weight_like_state(replica: Replica, config: DecentConfig) -> None:
                 f"{name} must be {allowed!r} with {replica.kind}, whose state holds weight-like tensors that are "
                 f"averaged with the parameters ({', '.join(replica.weight_like)}), got {value!r}"
             )
+    if isinstance(config.period, str):
+        raise ConfigError(f"period must be a number with {replica.kind}, got {config.period!r}")

@@ -25,6 +25,9 @@ from decent_opt.errors import ConfigError
 
 Source: TypeAlias = "str | os.PathLike[str] | Mapping[str, Any] | DecentConfig | Layers | None"
 
+# These options divide or count periods, so with them a preset has the default period instead of "auto".
+_NEED_FIXED_PERIOD = ("parts", "global_every", "outer_momentum")
+
 
 class DecentConfig(OptionSchema):
     """A method and its options. Each field has the value that was given, or else that of the method's preset.
@@ -57,6 +60,8 @@ class DecentConfig(OptionSchema):
         algorithm = options.get("algorithm", default)
         preset = {**PRESETS[algorithm], **preset}
         values = {name: value for name, value in preset.items() if not undoes(name, value, options)} | options
+        if preset.get("period") == "auto" and "period" not in options and any(map(options.get, _NEED_FIXED_PERIOD)):
+            del values["period"]
         if values.get("compressor") == "sign" and str(preset.get("compressor")).startswith("sign:"):
             values["compressor"] = preset["compressor"]  # The preset has the chunk size and gain for it.
         super().__init__(**values | {"algorithm": algorithm})
@@ -108,6 +113,12 @@ class DecentConfig(OptionSchema):
     def with_preset(self, preset: Mapping[str, Any]) -> DecentConfig:
         """Return the same method and given options with another preset."""
         return DecentConfig.of(self.given(), self.algorithm, preset).mark_merged()
+
+    def with_fixed_period(self) -> DecentConfig:
+        """Return the same options, with the default period if the preset's is "auto"."""
+        if self.preset.get("period") != "auto":
+            return self
+        return self.with_preset(self.preset | {"period": type(self).model_fields["period"].default})
 
     @property
     def is_merged(self) -> bool:

@@ -11,8 +11,8 @@ from typing import Any
 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     "allreduce": {},
-    # Every step sends an eighth of the model, which is mixed one step later instead of a whole period later.
-    "cpd": {"topology": "auto", "parts": None, "scale_steps": True},
+    # Every step sends a fragment of the model, which is mixed one step later instead of a whole period later.
+    "cpd": {"period": "auto", "topology": "auto", "parts": None, "scale_steps": True},
     "sparse": {"estimator": "cyclic", "tau": 0.5, "bits": 2, "weight_share": 0.1},
     "onebit": {"period": 1, "topology": "common"},
     "pd": {},

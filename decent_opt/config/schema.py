@@ -87,8 +87,8 @@ class OptionSchema(BaseModel):
     period: Period = Field(default=8, json_schema_extra=lambda schema: replace_schema(schema, PERIOD_SCHEMA))
     """The number of local steps per round, p >= 1.
 
-    A list of (from_step, p) pairs sets the period p for the steps after from_step. "auto" exchanges a fragment of the
-    model at every step, sized to cost 5 % of the training time; "auto:share=0.1" allows 10 %.
+    A list of (from_step, p) pairs sets the period p for the steps after from_step. "auto", as in the preset of "cpd",
+    fits it to the network, so that exchanges cost at most 5 % of the training time; "auto:share=0.1" allows 10 %.
     """
 
     topology: Any = Field(default="ring", json_schema_extra=lambda schema: replace_schema(schema, TOPOLOGY_SCHEMA))

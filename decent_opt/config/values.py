@@ -11,6 +11,7 @@ import numpy as np
 # The limit for counts, which checkpoints store as 64-bit integers. It is far above the length of any run.
 MAX_INTEGER = 10**15
 MAX_PARTS = 64  # Scripts set huge periods to pause the rounds.
+LONGEST_AUTO_PERIOD = 128  # of compressed rounds. Every run with period="auto" starts with it.
 
 PERIOD_SCHEMA = {
     "anyOf": [
@@ -74,7 +75,7 @@ def plain_period(value: Any) -> object:
 
 
 def periods_of(period: int | list[tuple[int, int]] | str) -> list[int]:
-    """Return all periods in a value of the `period` option. "auto" starts with 1."""
+    """Return all periods in a value of the `period` option. "auto" counts as the shortest, 1."""
     if isinstance(period, str):
         return [1]
     return [period] if isinstance(period, int) else [p for _, p in period]

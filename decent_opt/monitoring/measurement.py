@@ -132,11 +132,15 @@ class Measurement:
 
     def count_average(self, nbytes: int, seconds: float) -> None:
         """Count an average of the replicas, which belongs to no step."""
-        self._count_for_host(Costs(sent_bytes=nbytes))
-        self.total.sent_bytes += nbytes * self.network.turns
+        self.count_probe(nbytes)
         self.averages += 1
         self.average_bytes += nbytes * self.network.turns
         self.average_seconds += seconds
+
+    def count_probe(self, nbytes: int) -> None:
+        """Count bytes that are no part of a round, and leave the step in progress untimed."""
+        self._count_for_host(Costs(sent_bytes=nbytes))
+        self.total.sent_bytes += nbytes * self.network.turns
         self.skip_timing()
 
     def skip_timing(self) -> None:

@@ -196,6 +196,10 @@ class RunReport:
         """Count an average of the replicas between two steps."""
         (self._leader or self)._measurement.count_average(nbytes, seconds)
 
+    def add_probe(self, nbytes: int) -> None:
+        """Count the messages with which the step in progress has measured the link."""
+        (self._leader or self)._measurement.count_probe(nbytes)
+
     def add_step_factor(self, factor: float | None) -> None:
         """Count the factor by which `scale_steps` has multiplied a step's learning rate, if it applies."""
         if factor is not None:

@@ -68,7 +68,7 @@ import torch
 from decent_opt._upgrades import OPTIONS_KEY
 from decent_opt.compression import MT19937, PHILOX
 from decent_opt.config import DecentConfig, Period
-from decent_opt.config.values import periods_of
+from decent_opt.config.values import LONGEST_AUTO_PERIOD
 from decent_opt.errors import ConfigError
 
 PERIOD = "decent_period"
@@ -209,7 +209,7 @@ def without_ours(group: dict[str, Any]) -> dict[str, Any]:
 def period_to_entry(period: Period) -> int | str:
     """Convert a period to the form stored in `param_groups`. For "auto", return the initial period."""
     if isinstance(period, str):
-        return periods_of(period)[0]
+        return LONGEST_AUTO_PERIOD
     return period if isinstance(period, int) else ",".join(f"{start}:{p}" for start, p in period)
 
 

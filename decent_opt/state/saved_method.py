@@ -13,6 +13,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, method_to_save
 from decent_opt.state import param_groups
 from decent_opt.state.param_groups import METHOD, STEP
+from decent_opt.state.period_fit import enter_fit
 
 
 def saved_method(group: Mapping[str, Any]) -> SavedMethod | None:
@@ -23,7 +24,9 @@ def saved_method(group: Mapping[str, Any]) -> SavedMethod | None:
 def enter_method(optimizer: torch.optim.Optimizer, config: DecentConfig, gamma: float | None) -> dict[str, Any]:
     """Write a method into every group, and return the hyperparameters and counters that are then in force."""
     saved = saved_method(optimizer.param_groups[0])
-    in_force = param_groups.enter(optimizer, config, gamma, {} if saved is None else saved.changes(config))
+    changes = {} if saved is None else saved.changes(config)
+    in_force = param_groups.enter(optimizer, config, gamma, changes)
+    enter_fit(optimizer, config, is_continued=saved is not None and not changes.keys() & {"algorithm", "period"})
     entry = json.dumps(method_to_save(config))
     for group in optimizer.param_groups:
         group.pop(OPTIONS_KEY, None)

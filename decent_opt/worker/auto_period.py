@@ -1,193 +1,202 @@
-"""`period="auto"`: exchange at every step the largest fragment of the model that fits into a share of training time.
+"""`period="auto"`: fit the period to the link, as the smallest power of two whose exchanges are nearly free.
 
-    t  seconds of a step without exchanges
-    c  codec seconds: the time to encode and decode the whole model
-    e  transfer seconds: the time that the messages of the whole model take
-    s  seconds of a step with exchanges, from `theory.time.with_rounds`, as in `decent-opt plan`
-    p  the smallest period with  s - t <= share s;  1/p of the model is exchanged at every step
+Every step sends one fragment of the model, so a longer period makes the messages smaller, but not fewer. Only the costs
+that grow with the message count: its transfer must hide behind a step, and its codec time must stay within a share of
+the step. Blocking rounds have that share for both. If the link's latency alone is too long, rounds take several steps.
 
-The workers measure these times in a few rounds, at growing intervals. In such a round they wait for their messages
-immediately, which changes no values, and use the times of the slowest worker.
+A run starts with the smallest fragments, which suit any link, and chooses after its third step. Later measurements are
+rare, and two in a row must ask for a change. The period and the number of fragments are in `param_groups`. Changing
+them between two rounds loses nothing, because the state of the rounds is per parameter and not per fragment.
 """
 
 from __future__ import annotations
 
-import logging
 import math
 import statistics
 import time
+from collections import deque
+from functools import partial
 from typing import NamedTuple, cast
 
 import torch
 
 from decent_opt.algorithms.base import Algorithm
-from decent_opt.communication import global_rank
+from decent_opt.communication.bandwidth_test import synchronize
+from decent_opt.communication.link_probe import LinkProbe, MaxOverRanks, rung
 from decent_opt.config import DecentConfig
-from decent_opt.config.values import share_of_pace
+from decent_opt.config.values import LONGEST_AUTO_PERIOD, parts_for, share_of_pace
+from decent_opt.monitoring.announcements import with_details
+from decent_opt.monitoring.wording import format_seconds
 from decent_opt.state.consistency import ask_everyone
 from decent_opt.state.param_groups import ROUND, STEP
-from decent_opt.theory.time import with_rounds
+from decent_opt.state.period_fit import Fit, fit_in_force, write_fit
+from decent_opt.worker.description import message_bytes
 
-logger = logging.getLogger(__name__)
+# The steps from the first round to the first measurement, to the second, and between later ones. The first step is not
+# timed, because it allocates and compiles. The second measurement corrects a choice for which the next two were slow.
+FIRST_GAP = 2
+SECOND_GAP = 16
+GAP = 200
+TIMED_STEPS = 7  # before a measurement. Their median ignores evaluations and saves.
 
-LONGEST = 1000  # the longest period, in steps; a link that needs more is unusable
-SELDOM = 256  # rounds between measurements, after the initial ones in rounds 2, 4, 8, ... of a process
-WORTH = 0.8  # hysteresis: a shorter period is adopted only if it is at most this fraction of the current one
+_HEADROOM = 0.8  # the share of a step that an overlapped transfer is planned to take, since steps and links vary
+_MAX_LATENCY_SHARE = 0.75  # of the time that a round has
+_MIN_LATENCY = 0.005  # A shorter one is mostly CPU time, which is too noisy to act on.
+_MAX_STEPS_PER_ROUND = 8
+_LONGEST_UNCOMPRESSED = 1024
 
-_OUTLIER = 3  # a step that takes more than this many medians is assumed to include an evaluation or a checkpoint
+
+class Times(NamedTuple):
+    """The seconds of a step without its round, of an empty message, and of the whole model's transfer and codec."""
+
+    step: float
+    latency: float
+    transfer: float
+    codec: float
 
 
-class _Measurement(NamedTuple):
-    """One rank's timing of a round.
+def fit_period(times: Times, config: DecentConfig, current: Fit) -> Fit:
+    """Return the period and the number of fragments for these times. A measured fit is kept if it is close enough."""
+    share = share_of_pace(config.period)
+    assert share is not None
+    overlaps = config.algorithm != "pd" and config.order == "paper"
+    allowed = times.step * share / (1 - share)
+    budget = _HEADROOM * (times.step + allowed) if overlaps else allowed  # the link's seconds per step
 
-    Attributes:
-        step_seconds: the time of a step without its exchange.
-        codec_seconds: the time spent encoding and decoding.
-        transfer_seconds: the time spent waiting for messages.
-        latency_seconds: the time of a round without a payload; 0 unless messages overlap with compute.
-    """
+    latency = times.latency if times.latency > _MIN_LATENCY else 0.0
+    steps_before = current.period // current.parts if current.is_measured else None
+    steps_per_round = rung(latency / (_MAX_LATENCY_SHARE * budget), _MAX_STEPS_PER_ROUND, steps_before)
 
-    step_seconds: float
-    codec_seconds: float
-    transfer_seconds: float
-    latency_seconds: float
+    # The payload has what latency leaves. If that is nothing, fragments that take a fraction of it are small enough.
+    latency /= steps_per_round
+    room = max(budget - latency, latency * (1 / _MAX_LATENCY_SHARE - 1))
+    need = max(times.transfer / room, times.codec / allowed) if overlaps else (times.transfer + times.codec) / room
+    longest = _LONGEST_UNCOMPRESSED if config.algorithm == "pd" else LONGEST_AUTO_PERIOD
+    period = max(steps_per_round, rung(need, longest, current.period if steps_per_round == steps_before else None))
+    return Fit(period, period // steps_per_round, is_measured=True)
 
 
 class AutoPeriod:
-    """Measures step and exchange times on one worker, and sets its period.
+    """Times one worker's steps and link, and sets its period, unless the options or the script have fixed it.
 
-    Args:
-        share: the fraction of training time that exchanges may take.
-        overlaps: whether messages overlap with the next steps.
+    Attributes:
+        max_over_shards: includes the other shards of this replica, if the worker's transports do not reach them.
     """
 
-    def __init__(self, share: float, overlaps: bool) -> None:
-        self._share = share
-        self._overlaps = overlaps
-        self._rounds = 0
+    def __init__(self) -> None:
+        self.max_over_shards: MaxOverRanks = list
+        self._is_announced = False
+        self._codec_seconds: float | None = None
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget the measurements, but not the period. All ranks call this together, and then count steps alike."""
+        self._probe = LinkProbe()
+        self._steps_left: int | None = None  # until the next measurement; None before the first round
         self._step_began = 0.0
-        self._step_times: list[float] = []  # since the last measurement
-        self._min_latency = math.inf
-        self._min_codec = math.inf  # the smallest c so far
-        self._measured = True  # whether this step had a measurement; if so, timing restarts with the next
+        self._step_times: deque[float] = deque(maxlen=TIMED_STEPS)
+        self._shortest_step = math.inf
+        self._measurements = 0
+        self._was_unfit = False
 
-    @classmethod
-    def of(cls, config: DecentConfig) -> AutoPeriod | None:
-        """Create the tuner for these options, or return None if they specify a fixed period."""
-        share = share_of_pace(config.period)
-        return None if share is None else cls(share, config.algorithm != "pd" and config.order == "paper")
+    def regroup(self, algorithm: Algorithm) -> None:
+        """Restart with other workers, from the period of the one that is furthest ahead. Collective among them."""
+        self.restart()
+        if isinstance(algorithm.config.period, str):
+            own = fit_in_force(algorithm.optimizer)
+            answers = algorithm.transport.gather((algorithm.group[STEP], own and tuple(own)))
+            if fit := max(answers, key=lambda answer: answer[0])[1]:
+                write_fit(algorithm.optimizer, Fit._make(fit))
 
-    @staticmethod
-    def _is_measuring_round(round: int) -> bool:
-        return round.bit_count() == 1 or round % SELDOM == 0
-
-    def end_step(self, device: torch.device) -> float:
-        """Return the time at which the local step ended. Before a measuring round, synchronize the device first."""
-        if device.type == "cuda" and self._is_measuring_round(self._rounds + 1):
-            torch.cuda.synchronize(device)
-        return time.perf_counter()
-
-    def count_step(self, step_ended: float) -> None:
-        """Record the duration of a step. Call this after every step and its exchange.
-
-        Args:
-            step_ended: the result of `end_step` for this step.
-        """
-        self._step_times = [] if self._measured else [*self._step_times[-SELDOM:], step_ended - self._step_began]
+    def begin_step(self) -> None:
+        """Start timing a step, after the last one's round."""
         self._step_began = time.perf_counter()
-        self._measured = False
 
-    def after_round(self, algorithm: Algorithm, step_ended: float) -> int | None:
-        """Take a measurement if one is due, and return the period if it must change. Collective.
+    def end_step(self, device: torch.device) -> None:
+        """Stop timing a step, before its round. Only the last steps before a measurement wait for the device."""
+        if self._steps_left is not None:
+            self._steps_left -= 1
+            if self._steps_left <= TIMED_STEPS:
+                synchronize(device)
+            self._step_times.append(time.perf_counter() - self._step_began)
 
-        Args:
-            step_ended: the result of `end_step` before the round.
-        """
-        self._rounds += 1
-        if not self._is_measuring_round(self._rounds):
-            return None
-        algorithm.finish_round()
-        chosen = None
-        # The first round is not representative, because it allocates and compiles.
-        if self._rounds > 1 and not self._measured:
-            own = self._seconds(algorithm, step_ended)
-            # Exchange plain tuples, because the transport between islands does not preserve named ones.
-            item = None if own is None else tuple(own)
-            answers = ask_everyone(item, algorithm.transport, algorithm.transports.intra_node)
-            measurements = [_Measurement._make(cast("tuple[float, ...]", answer)) for answer in answers if answer]
-            if measurements:
-                chosen = self._choose(algorithm, measurements)
-        self._measured = True
-        return chosen
+    def before_round(self, algorithm: Algorithm) -> None:
+        """Take a measurement if one is due, and change the period if necessary. Collective in that case."""
+        current = fit_in_force(algorithm.optimizer)
+        if current is None:
+            self._steps_left = None
+        elif self._steps_left is None:
+            self._steps_left = FIRST_GAP
+        elif self._steps_left <= 0:
+            algorithm.finish_round()
+            self._refit(algorithm, current, self._measure(algorithm))
 
-    def _choose(self, algorithm: Algorithm, measurements: list[_Measurement]) -> int | None:
-        """Derive the times of one round from all ranks' measurements, and return the period if it must change."""
-        latency = min(self._min_latency, *(m.latency_seconds for m in measurements))
-        self._min_latency = latency
-        transfer = max(0.0, max(m.transfer_seconds for m in measurements) - latency)
-        step = max(*(m.step_seconds for m in measurements), 1e-9)
+    def _refit(self, algorithm: Algorithm, current: Fit, times: Times) -> None:
+        fit = fit_period(times, algorithm.config, current)
+        self._measurements += 1
+        if fit != current and current.is_measured and not self._was_unfit:
+            self._was_unfit = True
+            self._steps_left = TIMED_STEPS + 1
+            return
+        self._was_unfit = False
+        self._steps_left = SECOND_GAP if self._measurements == 1 else GAP
+        if fit != current:
+            algorithm.before_repartition()
+            write_fit(algorithm.optimizer, fit)
+        if fit != current or not self._is_announced:
+            self._is_announced = True
+            _announce(algorithm, current, fit, times)
 
-        # Each fragment also has a fixed cost, which would make c appear to grow with every longer period.
-        parts = algorithm.parts
-        codec = min(max(m.codec_seconds for m in measurements), self._min_codec / parts)
-        self._min_codec = parts * codec
+    def _measure(self, algorithm: Algorithm) -> Times:
+        """Return the times of the slowest ranks, which are the same on all ranks."""
+        max_over_ranks = partial(self._max_over_ranks, algorithm)
+        transports = algorithm.transports
+        if self._codec_seconds is None:
+            self._codec_seconds = algorithm.codec_seconds_per_element()
+        codec = self._codec_seconds * sum(p.numel() for p in algorithm.replica.trainable().values())
+        nbytes: float = message_bytes(algorithm)
+        if transports.intra_node is not None and transports.each_holds_all:
+            nbytes /= transports.intra_node.size  # They share the sending.
+        # This is also a barrier, so that no wait for a straggler is taken for the link's time.
+        step, codec, nbytes = max_over_ranks([statistics.median_low(self._step_times), codec, nbytes])
 
-        # The payload has what latency leaves of a step. If that is little, smaller fragments save little time.
-        transfer *= step / max(step - latency, latency)
-        period = self.period(step, parts * codec, parts * transfer)
-        # If fragments of the current size fit, keep them: smaller ones would have the same fixed cost.
-        if period == parts or (self.period(step, codec, transfer) == 1 and period > WORTH * parts):
-            return None
-        if global_rank(algorithm.transport, algorithm.transport.rank) == 0:
-            logger.info(
-                'period="auto": after step %d workers exchange %s of the model at every step',
-                algorithm.group[STEP],
-                "all" if period == 1 else f"1/{period}",
-            )
-        return period
+        # A busy host makes steps longer for a while. Only a faster link should shorten the period.
+        step = max(min(step, self._shortest_step), 1e-9)
+        if len(self._step_times) == TIMED_STEPS:
+            self._shortest_step = step
 
-    def _seconds(self, algorithm: Algorithm, step_ended: float) -> _Measurement | None:
-        """Return this rank's measurement of the last round.
+        transport = algorithm.transport
+        if (peers := algorithm.neighbors(algorithm.group[ROUND])) is None:
+            receivers = senders = [rank for rank in range(transport.size) if rank != transport.rank]
+            nbytes *= 2 / transport.size
+        else:
+            receivers, senders = list(peers.send), list(peers.receive)
+        device = algorithm.replica.device if algorithm.config.message_path == "device" else torch.device("cpu")
+        link = self._probe.measure(transport, receivers, senders, round(nbytes), step / 2, device, max_over_ranks)
+        algorithm.monitor.report.add_probe(self._probe.sent_bytes)
+        return Times(step, link.latency, link.transfer, codec)
 
-        Returns None after an exact average, and on a rank whose shard of the model is frozen.
-        """
-        records = algorithm.monitor.records
-        if not records or records[-1].kind != "gossip" or not algorithm.replica.mixed:
-            return None
-        record = records[-1]
-        step = usual([*self._step_times, step_ended - self._step_began])
-        if algorithm.replica.device.type != "cpu":  # in unsynchronized steps the host may have run ahead
-            step = max(step, step_ended - self._step_began)
-        codec = record.encode_seconds + record.decode_seconds
-        latency = empty_round(algorithm) if self._overlaps else 0.0
-        return _Measurement(step, codec, sum(record.wait_seconds.values()), latency)
-
-    def period(self, step: float, codec: float, transfer_seconds: float) -> int:
-        """Return the smallest period whose exchanges fit into the share, given the times t, c and e."""
-        for p in range(1, LONGEST):
-            seconds = with_rounds(step, transfer_seconds, codec, p, self._overlaps)
-            if seconds - step <= self._share * seconds * (1 + 1e-9):  # tolerate rounding errors
-                return p
-        return LONGEST
+    def _max_over_ranks(self, algorithm: Algorithm, values: list[float]) -> list[float]:
+        answers = cast("list[list[float]]", ask_everyone(values, algorithm.transport, algorithm.transports.intra_node))
+        return self.max_over_shards([max(column) for column in zip(*answers, strict=True)])
 
 
-def usual(steps: list[float]) -> float:
-    """Return the mean of these step times, ignoring steps that an evaluation or a checkpoint has prolonged."""
-    limit = _OUTLIER * statistics.median_low(steps)
-    return statistics.fmean(seconds for seconds in steps if seconds <= limit)
-
-
-def empty_round(algorithm: Algorithm) -> float:
-    """Measure the seconds that a round without a payload takes on the last worker to arrive. Collective."""
-    if algorithm.config.message_path == "device":
-        return 0.0
-    transport = algorithm.message_transport
-    neighbors = algorithm.neighbors(0)
-    others = [rank for rank in range(transport.size) if rank != transport.rank]
-    peers = others if neighbors is None else neighbors.send
-    began = time.perf_counter()
-    for _ in range(2):  # a round trip, because messages that the peers sent earlier arrive immediately
-        out = {peer: torch.zeros(8, dtype=torch.uint8) for peer in peers}
-        back = {peer: torch.zeros(8, dtype=torch.uint8) for peer in peers}
-        transport.post(out, back, algorithm.group[ROUND] - 1).wait()
-    return (time.perf_counter() - began) / 2
+def _announce(algorithm: Algorithm, before: Fit, fit: Fit, times: Times) -> None:
+    """Print the period, its reason, and the options that fix it."""
+    config = algorithm.config
+    report = algorithm.monitor.report
+    options: dict[str, object] = {"algorithm": config.algorithm, "period": fit.period}
+    if fit.parts != (config.parts or parts_for(fit.period)):
+        options["parts"] = fit.parts
+    choice = f"period {fit.period}"
+    if before.is_measured and fit != before:
+        choice += f" instead of {before.period} after step {algorithm.group[STEP]}"
+    step, latency, transfer, codec = (format_seconds(round(seconds, 4)) for seconds in times)
+    reasons = f"a step takes {step}; the whole model takes {transfer} to send"
+    if times.codec:
+        reasons += f" and {codec} to encode and decode"
+    if fit.parts < fit.period:
+        reasons += f"; the latency is {latency}"
+    report.note(
+        with_details(f"chose {choice} for this network; to keep it fixed, use {report.spell(**options)}", reasons)
+    )

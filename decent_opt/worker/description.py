@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from fnmatch import fnmatchcase
 
 from torch import Tensor
 
@@ -18,9 +19,8 @@ def method_of(algorithm: Algorithm, reason: str) -> Method:
     config = algorithm.config
     bits = None
     if not isinstance(config.period, str):
-        parameters = [p for p in algorithm.replica.trainable().values() if p.numel()]
-        nbytes = sum(_message_bytes(algorithm, p) for p in parameters)
-        bits = 8 * nbytes / max(1, sum(p.numel() for p in parameters)) / period_now(algorithm.group)
+        numel = sum(p.numel() for p in algorithm.replica.trainable().values())
+        bits = 8 * message_bytes(algorithm) / max(1, numel) / period_now(algorithm.group)
     return Method(config.algorithm, bits, reason, is_tunable=not algorithm.replica.weight_like)
 
 
@@ -34,7 +34,12 @@ def adapted(network: Network, algorithm: Algorithm) -> Network:
     return replace(network, turns=turns, is_timed=not on_device)
 
 
-def _message_bytes(algorithm: Algorithm, parameter: Tensor) -> int:
-    if algorithm.compressor is not None:
+def message_bytes(algorithm: Algorithm) -> int:
+    """Return the bytes that this rank's parameters take in the messages to one neighbor, without headers."""
+    return sum(_bytes_of(algorithm, name, p) for name, p in algorithm.replica.trainable().items() if p.numel())
+
+
+def _bytes_of(algorithm: Algorithm, name: str, parameter: Tensor) -> int:
+    if algorithm.compressor is not None and not any(fnmatchcase(name, pattern) for pattern in algorithm.config.dense):
         return algorithm.compressor.nbytes(Layout.of(parameter.shape), parameter.real.dtype)
     return parameter.nbytes if algorithm.config.message_dtype is None else 2 * parameter.numel()

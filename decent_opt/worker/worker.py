@@ -91,6 +91,7 @@ class Worker:
         local_step: takes the base optimizer's step.
         scaled_steps: scales the learning rate during that step.
         data: tracks whether any worker still has batches.
+        auto_period: fits the period to the link with `period="auto"`.
         elastic: changes the set of workers when some are lost or join; None if the loss of a peer is an error.
 
     Raises:
@@ -176,13 +177,16 @@ class Worker:
         self.local_step = LocalStep(self.algorithm, learner, self.data, self._surviving)
         self.scaled_steps = ScaledSteps(self.local_step)
         self.scaled_steps.attach()
-        self._auto_period = AutoPeriod.of(config)
+        self.auto_period = AutoPeriod()
         self._consensus = Consensus(self.algorithm, self._surviving, self.sharded_state)
 
     def _resolve(self) -> ResolvedMethod:
         """Return the method of the requested options, or that of the optimizer's state if the run continues it."""
         self.replica.check_not_empty()
-        return resolve_method(fit_preset(self.requested, self.replica), saved_method(self.optimizer.param_groups[0]))
+        config = fit_preset(self.requested, self.replica)
+        if isinstance(self.optimizer, LearnsFromAverages):  # Its rules depend on the period, and count periods.
+            config = config.with_fixed_period()
+        return resolve_method(config, saved_method(self.optimizer.param_groups[0]))
 
     def _make_algorithm(self, setup: AlgorithmSetup) -> Algorithm:
         self._default_gamma = setup.gamma
@@ -315,11 +319,11 @@ class Worker:
         """Count the step, complete an overlapped round that is due, and run the next round if one is due."""
         self.replica.take_turn()
         group = self.group
-        step_ended = 0.0 if self._auto_period is None else self._auto_period.end_step(self.replica.device)
         step = group[STEP] + 1
         self.algorithm.set_entry(STEP, step)
 
         if not self.alone:
+            self.auto_period.end_step(self.replica.device)
             if isinstance(self.transport, DistributedTransport):
                 self.transport.progress = step, group[ROUND]
             with self._surviving():
@@ -329,10 +333,9 @@ class Worker:
                     self._end_warmup()
                 due = round_is_due(step, group[PERIOD], group[WARMUP], self.parts)
                 if due and step > self.algorithm.no_exchange_before and self.data.anyone_goes_on():
+                    self.auto_period.before_round(self.algorithm)
                     self.algorithm.run_round()
-                    self._adapt_period(step_ended)
-            if self._auto_period is not None:
-                self._auto_period.count_step(step_ended)
+            self.auto_period.begin_step()
             self.algorithm.last_round.after_step()
             self.algorithm.end_step()
             is_steady = not (self._in_warmup or self.algorithm.will_overlap_later)
@@ -350,11 +353,6 @@ class Worker:
         self.algorithm.restart_outer_momentum()
         self.algorithm.on_synchronized(verified=False)
         self.local_step.end_learning()
-
-    def _adapt_period(self, step_ended: float) -> None:
-        if self._auto_period is not None and (period := self._auto_period.after_round(self.algorithm, step_ended)):
-            self.algorithm.before_repartition()
-            param_groups.write(self.optimizer.param_groups, {"period": period})
 
     def wait_until_read(self) -> None:
         """Wait until the message thread has finished reading the parameters. Call this before changing them."""
@@ -464,8 +462,6 @@ class Worker:
         method = self._resolve()
         if (saved := saved_method(self.optimizer.param_groups[0])) is not None and self.transport.rank == 0:
             saved.warn_of_changes(method.config)
-        if method.config != self.method.config:
-            self._auto_period = AutoPeriod.of(method.config)
         self._continue_as(method)
         self.scaled_steps.attach()
 
@@ -481,6 +477,7 @@ class Worker:
             self._monitor.report.connect(adapted(survey(self.transport, transports.intra_node), self.algorithm))
         self.enter_hyperparameters()
         self.algorithm.on_load()
+        self.auto_period.restart()
 
     def enter_hyperparameters(self) -> None:
         """Write the method, hyperparameters and counters into every parameter group. The first group's values win."""
@@ -533,10 +530,10 @@ class Worker:
         # A new algorithm object puts all workers in the same position as those that have just joined.
         self._replace_algorithm(setup)
         self.enter_hyperparameters()
-        self._auto_period = AutoPeriod.of(self.config)
         self.algorithm.last_round.forget()
         self.algorithm.on_load()
         self.algorithm.regroup(setup)
+        self.auto_period.regroup(self.algorithm)
         network = one_worker_per_host(transport, setup.transports.intra_node)
         self._monitor.report.connect(adapted(network, self.algorithm))
 
@@ -544,6 +541,7 @@ class Worker:
         """Continue with the workers that remain after a loss, keeping gamma. Return their topology."""
         setup = self._setup_for(transport, self.config)
         self.algorithm.regroup(setup)
+        self.auto_period.regroup(self.algorithm)
         return setup.topology
 
     def _setup_for(self, transport: Transport, config: DecentConfig) -> AlgorithmSetup:

@@ -32,19 +32,19 @@ OPTIMIZERS = {
 # The columns are entry points. A method with rounds is shown with its period, and "error" is a `ConfigError`.
 NEW_RUN = """
     options                decentralize  Decentralized
-    none                   allreduce     cpd/8
-    sync_init=false        allreduce     cpd/8
-    overlap_steps=0        allreduce     cpd/8
-    warmup_steps=5         allreduce     cpd/8
+    none                   allreduce     cpd/128
+    sync_init=false        allreduce     cpd/128
+    overlap_steps=0        allreduce     cpd/128
+    warmup_steps=5         allreduce     cpd/128
     bits=3                 allreduce     error
     tau=0.5                error         error
     period=4               error         cpd/4
-    compressor="int8"      error         cpd/8
+    compressor="int8"      error         cpd/128
     overlap_steps=2        error         error
     algorithm="allreduce"  allreduce     allreduce
     algorithm="Sparse"     sparse        sparse
     algorithm="blocks"     blocks        blocks
-    algorithm="CPD"        cpd/8         cpd/8
+    algorithm="CPD"        cpd/128       cpd/128
     algorithm="cpd-paper"  cpd-paper/8   cpd-paper/8
     algorithm="onebit"     onebit/1      onebit/1
     algorithm="pd"         pd/8          pd/8
@@ -58,7 +58,7 @@ RESUMED = """
     timeout=60             pd/4         cpd/4        cpd-paper/4  onebit/1     blocks
     algorithm="allreduce"  error        error        error        error        allreduce
     algorithm="pd"         pd/4         pd/8         pd/8         pd/8         pd/8
-    algorithm="cpd"        cpd/8        cpd/4        cpd-paper/4  cpd/8        cpd/8
+    algorithm="cpd"        cpd/128      cpd/4        cpd-paper/4  cpd/128      cpd/128
     algorithm="cpd-paper"  cpd-paper/8  cpd-paper/8  cpd-paper/4  cpd-paper/8  cpd-paper/8
     algorithm="onebit"     onebit/1     onebit/1     onebit/1     onebit/1     onebit/1
 """
@@ -151,7 +151,10 @@ def test_the_classes_run_the_papers_settings(kind, options, name):
 def test_options_change_only_themselves(name, data):
     names = data.draw(st.sets(st.sampled_from(sorted(OTHER_VALUES.keys() & accepted_options(name)))))
     options = {option: OTHER_VALUES[option] for option in names}
-    assert dict(DecentConfig(algorithm=name, **options)) == dict(DecentConfig(algorithm=name)) | options
+    expected = dict(DecentConfig(algorithm=name))
+    if expected["period"] == "auto" and options.keys() & {"parts", "global_every", "outer_momentum"}:
+        expected["period"] = 8  # They divide or count periods.
+    assert dict(DecentConfig(algorithm=name, **options)) == expected | options
 
 
 @pytest.mark.parametrize("name", PRESETS)
@@ -241,7 +244,7 @@ CPD_OF_0_6 = {"algorithm": "cpd", "compressor": "sign", "gamma": 0.8, "period": 
     [
         (None, {"period": 4}, {"algorithm": "pd", "period": 4}),
         (None, {"algorithm": "cpd", "seed": 1}, {"algorithm": "cpd-paper", "seed": 1}),
-        (CPD_OF_0_6, {"algorithm": "cpd"}, {"algorithm": "cpd", "scale_steps": False}),
+        (CPD_OF_0_6, {"algorithm": "cpd"}, {"algorithm": "cpd", "period": 8, "scale_steps": False}),
         (ADAM_OF_0_6, {"period": "auto"}, ADAM_OF_0_6 | {"algorithm": "onebit", "period": "auto"}),
     ],
     ids=str,
@@ -264,4 +267,5 @@ def test_groups_of_0_6_get_the_name_of_their_method(rule, options, expected):
 )
 def test_recovery_manifests_of_0_6_get_the_name_of_their_method(options, name):
     resumed = resolve_method(DecentConfig(), SavedMethod.read(options)).config
-    assert resumed == DecentConfig(**options | {"algorithm": name} | ({"scale_steps": False} if name == "cpd" else {}))
+    earlier_preset = {"period": 8, "scale_steps": False} if name == "cpd" else {}
+    assert resumed == DecentConfig(**options | {"algorithm": name} | earlier_preset)

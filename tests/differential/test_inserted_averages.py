@@ -30,7 +30,7 @@ def test_barriers_in_plain_loops(tmp_path, method, hosts):
 def test_a_trainer_evaluates_saves_and_recovers(tmp_path, monkeypatch, method, bits_per_step):
     monkeypatch.setenv("SHAPE", json.dumps({"hidden_size": 256, "intermediate_size": 511}))
     monkeypatch.setenv("OPTIONS", json.dumps({"eval_strategy": "steps", "eval_steps": 3, "learning_rate": 1e-4}))
-    jobs = Jobs(tmp_path, ENGINES, {"algorithm": method, "recovery": True})
+    jobs = Jobs(tmp_path, ENGINES, {"algorithm": method, "period": 8 if method == "cpd" else 1, "recovery": True})
     run = jobs.resume({"same": lambda job: None, "lose0": lose(0)})
     for engine, (first, second) in jobs.whole.items():
         assert all(torch.equal(first["saved"][step], second["saved"][step]) for step in (2, 4, 6)), engine

@@ -1,12 +1,15 @@
 """Run `scripts/averaged_loops.py` on two hosts, and check its barriers."""
 
+import json
+
 import torch
 
 from tests.helpers.differential import launch
 
 
 def check_barriers(folder, method, engines, hosts, gpu=False):
-    run = launch("averaged_loops.py", folder, ["train", *engines], ["--config", method], hosts, fork=True, gpu=gpu)
+    config = json.dumps({"algorithm": method, "period": 8}) if method == "cpd" else method
+    run = launch("averaged_loops.py", folder, ["train", *engines], ["--config", config], hosts, fork=True, gpu=gpu)
     assert "averages of the replicas took" in run.output
     for engine, ranks in run.results.items():
         for step in (10, 20):

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.long
 
 def run(rank: int, method: str, folder: Path) -> Run:
     # So short a text is learned by heart: at the default rate what compression holds back and sends late does harm.
-    settings = Settings(method, steps=80, lr=0.01, batch=4, context=16)
+    settings = Settings(method, steps=80, lr=0.01, batch=4, context=16, period=8 if method == "cpd" else None)
     return train(settings, load_corpus([str(folder / "text.txt")], cache=folder))
 
 

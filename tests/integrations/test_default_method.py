@@ -437,7 +437,8 @@ def on_shards(rank, folder, hybrid):
     result = small_fsdp.whole(model)
 
     for algorithm in ("allreduce", "cpd", "onebit"):
-        saved_model, saved = start_shards(optim.AdamW, hybrid, algorithm=algorithm)
+        fixed = {"period": 8} if algorithm == "cpd" else {}
+        saved_model, saved = start_shards(optim.AdamW, hybrid, algorithm=algorithm, **fixed)
         train_shards(saved_model, saved, rank, range(2))
         checkpoint.save(folder / algorithm, model=saved_model, optimizer=saved)
         weights, state = copy.deepcopy((saved_model.state_dict(), saved.state_dict()))

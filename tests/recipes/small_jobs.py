@@ -47,6 +47,8 @@ def copy_small_job(name: str, folder: Path) -> dict[str, Any]:
         job["dataset_num_proc"] = 2
     job["learning_rate"] = 3e-3  # A narrow model needs a higher rate to learn anything in these few steps.
     job["attn_implementation"] = "sdpa"
+    if job.get("decent_opt", {}).get("algorithm") == "cpd":
+        job["decent_opt"]["period"] = 8  # Only a fixed period resumes bit-exactly.
     if name.startswith("dpo"):
         # For the reference model, "auto" means 100,000 elements, so that none of these matrices would be sharded.
         config = folder / job["deepspeed"]

@@ -14,7 +14,7 @@ from decent_opt import Decentralized
 from decent_opt.state.optimizer_state import COPY, REMAINDER
 from decent_opt.testing import run_ranks, seeded
 
-CPD = {"algorithm": "cpd"}
+CPD = {"algorithm": "cpd", "period": 8}
 PAPER = {"algorithm": "cpd-paper"}
 ONEBIT = {"algorithm": "onebit", "waiting_rounds": 2}
 SHAPE = (400, 200)

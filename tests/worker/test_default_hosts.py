@@ -73,6 +73,7 @@ OPTIONS = [
 
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 def test_hosts_are_the_workers_with_any_option(ranks, options):
+    options = {"period": 8, **options}
     expected = run_ranks(as_host, 2, "loopback", (options,))
     for resumes in (False, True):
         for rank, (weights, workers) in enumerate(ranks.run(as_rank, 4, (options, resumes))):

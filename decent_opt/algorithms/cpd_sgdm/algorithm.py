@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
+from decent_opt.algorithms.cpd_sgdm.codec_time import seconds_per_element
 from decent_opt.algorithms.cpd_sgdm.gamma import GammaTuner
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
 from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma, spread_of
@@ -37,17 +38,17 @@ from decent_opt.algorithms.reference_copies import (
 from decent_opt.algorithms.step_scale import StepScale
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.stats import RoundStats
-from decent_opt.communication import Transport
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
-from decent_opt.config.values import parts_for
 from decent_opt.monitoring import Monitor
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
 from decent_opt.state.param_groups import GAMMA, OUTER, period_now
+from decent_opt.state.period_fit import fit_in_force
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
+from decent_opt.theory import stale_gamma
 from decent_opt.topology import Peers, Topology
 
 
@@ -84,6 +85,7 @@ class CPDSGDMAlgorithm(Algorithm):
         transport = transport_for_deltas(self.transports)
         self.gossip = CompressedGossip(transport, topology, self.bucket_bytes, self.config.seed)
         self.spread = spread_of(topology)
+        self._stale_gamma = stale_gamma(topology)
 
     # -- one round -----------------------------------------------------------------------------------------------
 
@@ -117,12 +119,12 @@ class CPDSGDMAlgorithm(Algorithm):
             self._tuner.tune_if_due(self.transport)
 
     def _mix(self, buckets: list[BucketState], tensors: dict[str, Tensor], round: int) -> None:
-        self.gossip.mix(buckets, self.group[GAMMA])
+        self.gossip.mix(buckets, self.gamma)
         if self.fragment_of(round).ends_pass:
             self.outer_step(list(tensors.values()))
 
     def _mix_and_send(self, buckets: list[BucketState], round: int, draws: str) -> None:
-        gamma = self.group[GAMMA]
+        gamma = self.gamma
         # Tuning gamma needs this round's norms at once, so it cannot leave the encoding to the message thread.
         if self.config.gamma == "auto" or not self.gossip.can_run_in_thread(buckets):
             self._send(buckets, round, draws, gamma)
@@ -198,15 +200,17 @@ class CPDSGDMAlgorithm(Algorithm):
         return self._copies.missing(tensors)
 
     @property
-    def parts(self) -> int:
-        """`parts=None` follows the period, also if the script changes it."""
-        if self.config.parts is None and not isinstance(self.config.period, str):
-            return parts_for(period_now(self.group))
-        return super().parts
+    def gamma(self) -> float:
+        """The default has the same limit as with a fixed period, if `period="auto"` gives a round several steps."""
+        gamma: float = self.group[GAMMA]
+        fit = fit_in_force(self.optimizer)
+        if fit is None or fit.parts == fit.period or self.config.gamma is not None or self.config.order == "fresh":
+            return gamma
+        return min(gamma, self._stale_gamma)
 
     def neighbors(self, round: int) -> Peers:
         return self.gossip.peers
 
-    @property
-    def message_transport(self) -> Transport:
-        return self.gossip.transport
+    def codec_seconds_per_element(self) -> float:
+        numel = sum(p.numel() for p in self.replica.trainable().values())
+        return seconds_per_element(self.compressor, numel, len(self.gossip.peers.receive), self.replica.device)

@@ -74,7 +74,6 @@ from decent_opt.buckets.delta import can_encode_in_thread
 from decent_opt.buckets.fused_ops import EARLY_ROUNDS
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.stats import RoundStats
-from decent_opt.communication import Transport
 from decent_opt.compression import Compressor, Sign
 from decent_opt.config import DecentConfig
 from decent_opt.config.presets import waiting_rounds
@@ -515,10 +514,6 @@ class OneBitSync(Algorithm):
 
     def neighbors(self, round: int) -> None:
         return None
-
-    @property
-    def message_transport(self) -> Transport:
-        return self.messages.transport
 
     def shared_momentum(self, workers: int) -> SharedMomentum | None:
         if self.first_moment is not None:

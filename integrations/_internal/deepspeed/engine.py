@@ -92,6 +92,8 @@ class DecentEngine(EngineExtension):
             self._buffers,
         )
         self.rounds.replica.weights = lambda: [(local_part(p), p.requires_grad) for p in engine.module.parameters()]
+        if masters.shares:
+            self.rounds.auto_period.max_over_shards = self._max_over_shards
         # Rounds mix the master weights, but DeepSpeed would send gradients, which usually have 16 bits.
         weights = self._trained_masters()
         if nbytes := sum(weight.nbytes for weight in weights):
@@ -192,6 +194,11 @@ class DecentEngine(EngineExtension):
             gradients = self.masters.gradients()
             sent, _ = average_(self.rounds.transport, gradients, self.rounds.bucket_bytes)
             self.rounds.record_gradient_average(sent, start_time, self._trained_masters())
+
+    def _max_over_shards(self, values: list[float]) -> list[float]:
+        maximum = torch.tensor(values, dtype=torch.float64, device=self.engine.device)
+        dist.all_reduce(maximum, dist.ReduceOp.MAX, group=self.engine.mpu.intra_node)
+        return maximum.tolist()
 
     def _trained_masters(self) -> list[Tensor]:
         return [weight for weight in self.rounds.replica.parameters().values() if weight.requires_grad]

@@ -35,7 +35,7 @@ def settle_token_average(args: TrainingArguments, config: DecentConfig, resumed_
     """Disable `average_tokens_across_devices` with a warning if this run cannot use it. This is a collective call."""
     if not args.average_tokens_across_devices or args.world_size == 1:
         return
-    if config.period != 1 and not isinstance(config.period, str):
+    if config.period != 1:
         reason = f"workers with period={config.period} do not wait for each other at every step"
     elif config.on_peer_loss == "continue":
         reason = "the Trainer cannot gather token counts after the loss of a peer"

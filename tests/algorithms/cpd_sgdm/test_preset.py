@@ -47,7 +47,7 @@ def replicas(make, resume_with=None, periods=()):
 
 
 def test_each_name_has_its_documented_settings():
-    preset = replicas(wrapped(algorithm="cpd"))
+    preset = replicas(wrapped(algorithm="cpd", period=8))
     paper = replicas(by_class)
     assert not torch.equal(preset, paper)
     assert torch.equal(replicas(wrapped(algorithm="cpd-paper", **PRESET)), preset)
@@ -55,7 +55,7 @@ def test_each_name_has_its_documented_settings():
     assert torch.equal(replicas(wrapped(algorithm="cpd-paper")), paper)
 
 
-@pytest.mark.parametrize("make", [by_class, wrapped(algorithm="cpd")], ids=["paper", "preset"])
+@pytest.mark.parametrize("make", [by_class, wrapped(algorithm="cpd", period=8)], ids=["paper", "preset"])
 def test_a_saved_run_keeps_its_method(make):
     for resume_with in (wrapped(algorithm="cpd"), wrapped(), make):
         assert torch.equal(replicas(make, resume_with), replicas(make))

@@ -293,11 +293,12 @@ def test_cpd_makes_hosts_the_workers_if_it_can(
     assert found[0]["workers"] == workers and same(found, found[:1] * 4, "average")
 
 
+FIXED = {**CPD, "period": 8}
 # "cpd-paper" has one worker per rank. Programs of earlier releases call it "cpd".
 RESUMES = [
     (train, *case)
     for train in (with_own_checkpoint, accelerated, trained)
-    for case in [({"algorithm": "cpd-paper", "period": 2}, CPD, 4), (CPD, None, 2), (CPD, CPD, 2)]
+    for case in [({"algorithm": "cpd-paper", "period": 2}, CPD, 4), (FIXED, None, 2), (FIXED, CPD, 2)]
 ]
 
 

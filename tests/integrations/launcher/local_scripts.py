@@ -22,7 +22,7 @@ METHODS = {
     "pd": {"algorithm": "pd", "period": 2},
     "overlapped pd": {"algorithm": "pd", "period": 2, "overlap_steps": 1},
     "cpd": {"algorithm": "cpd-paper", "period": 2},
-    "bare cpd": {"algorithm": "cpd"},
+    "bare cpd": {"algorithm": "cpd", "period": 8},
     "saved": {},
 }
 

@@ -1,0 +1,98 @@
+"""Measure the link to a rank's peers with messages of its own, and fit a power of two to the result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from typing import NamedTuple, TypeAlias
+
+import torch
+
+from decent_opt.communication.bandwidth_test import synchronize
+from decent_opt.communication.transport import Transport, send_and_receive
+
+MaxOverRanks: TypeAlias = Callable[[list[float]], list[float]]
+"""Returns the elementwise maximum over all ranks that measure together. Collective."""
+
+_SMALLEST_BYTES = 8
+_LARGEST_BYTES = 2**25
+_FIRST_SHARE = 1 / 128  # of the bytes in question, so that the first message is harmless on any usable link
+_MAX_GROWTH = 16
+_MIN_SECONDS = 0.02  # Shorter transfers mostly measure the scheduler, and the bursts that a shaped link allows.
+_MAX_SECONDS = 0.25
+
+# A rung is kept while the need is within these multiples of it. Each rung is chosen for a need from 1/2 to 1.
+_KEEP_FROM = 1 / 3
+_KEEP_UP_TO = 1.25
+
+
+class LinkTimes(NamedTuple):
+    """The seconds of an exchange with the peers on the slowest rank: without a payload, and in addition for it."""
+
+    latency: float
+    transfer: float
+
+
+class LinkProbe:
+    """Times messages that grow until they take long enough. The next measurement starts from that size.
+
+    Attributes:
+        sent_bytes: what the last measurement has sent.
+    """
+
+    def __init__(self) -> None:
+        self.sent_bytes = 0
+        self._nbytes = 0.0
+
+    def measure(
+        self,
+        transport: Transport,
+        receivers: Collection[int],
+        senders: Collection[int],
+        nbytes: int,
+        seconds: float,
+        device: torch.device,
+        max_over_ranks: MaxOverRanks,
+    ) -> LinkTimes:
+        """Return the times of sending `nbytes` to each receiver. Collective, and the link must be idle.
+
+        Args:
+            nbytes: the same on all ranks.
+            seconds: about how long a message may take, the same on all ranks.
+            device: where the messages are.
+        """
+
+        def time_exchanges(size: int, count: int) -> float:
+            """Return the mean time of consecutive exchanges, in the faster of two attempts."""
+            sends = dict.fromkeys(receivers, torch.zeros(size, dtype=torch.uint8, device=device))
+            receives = {peer: torch.empty(size, dtype=torch.uint8, device=device) for peer in senders}
+            attempts = []
+            for _ in range(2):
+                began = time.perf_counter()
+                for _ in range(count):
+                    self.sent_bytes += sum(send_and_receive(transport, sends, receives).sent.values())
+                synchronize(device)
+                attempts.append(time.perf_counter() - began)
+            return min(attempts) / count
+
+        self.sent_bytes = 0
+        largest = max(_SMALLEST_BYTES, min(nbytes, _LARGEST_BYTES))
+        latency = time_exchanges(_SMALLEST_BYTES, 2)  # a round trip, since a peer's earlier message arrives at once
+        while True:
+            size = min(largest, max(_SMALLEST_BYTES, round(self._nbytes or nbytes * _FIRST_SHARE)))
+            latency, total = max_over_ranks([latency, time_exchanges(size, 1)])
+            transfer = max(total - latency, 1e-9)
+            enough = max(latency, _MIN_SECONDS, min(seconds, _MAX_SECONDS))
+            self._nbytes = size * min(_MAX_GROWTH, 1.5 * enough / transfer)
+            if transfer >= enough or size == largest:
+                return LinkTimes(latency, transfer * nbytes / size)
+
+
+def rung(need: float, highest: int, current: int | None = None) -> int:
+    """Return the smallest power of two that covers the need, up to `highest`, or `current` if that is close enough."""
+    if current is not None and _KEEP_FROM * current < need <= _KEEP_UP_TO * current:
+        return current
+    chosen = 1
+    while chosen < min(need, highest):
+        chosen *= 2
+    return chosen
