@@ -11,6 +11,9 @@ The limit in step 3 leaves a rate alone that is already large for the weights, b
 harm. A worker that hears from only some of the others gets M from the mean inner product C of their samples, as
 M = P / n + (1 - 1 / n) C. On a complete graph, that is exact.
 
+SGD needs no factor, except for what clipping by the worker's own norm takes from it. So its `max_norm` gets the factor
+instead, with the size of a clipped step as the rate.
+
 The samples have their own v, so this works whatever state the optimizer keeps. A result is adopted two rounds after
 its samples were sent: the host then never waits for a GPU, and saving between two steps cannot change the run.
 `worker/scaled_steps.py` applies the factor.
@@ -56,9 +59,9 @@ class Measured(NamedTuple):
     rms: float = 0.0
     device_rate: float = 0.0
 
-    def factor(self, rate: float | Tensor) -> float:
-        """Return a for a parameter group's learning rate."""
-        rate = self.device_rate if _is_on_device(rate) else float(rate)
+    def factor(self, rate: float | Tensor, update_rms: float = 1.0) -> float:
+        """Return a for a parameter group's learning rate, and the size of the update that this rate multiplies."""
+        rate = update_rms * (self.device_rate if _is_on_device(rate) else float(rate))
         return max(1.0, min(LIMIT * self.rms / rate, self.ratio)) if rate > 0 else 1.0
 
 
@@ -66,12 +69,12 @@ class StepScale:
     """Samples one worker's gradients, and compares them with those of its neighbors.
 
     Attributes:
-        optimizers: those of the replica's optimizers whose steps are scaled.
+        normalizes: for each optimizer that steps the replica, whether it normalizes its update.
         measured: the values in force. Only `sample` and `load` change them.
     """
 
-    def __init__(self, replica: Replica, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        self.optimizers = optimizers
+    def __init__(self, replica: Replica) -> None:
+        self.normalizes = {one: normalizes_update(one) for one in map(stepping_optimizer, replica.stepping)}
         self._replica = replica
         self._trainable: dict[str, Tensor] = {}
         self._slices: dict[Tensor, range] = {}  # the sampled elements of each parameter
@@ -79,11 +82,9 @@ class StepScale:
 
     @classmethod
     def of(cls, replica: Replica, config: DecentConfig) -> StepScale | None:
-        """Return an instance if the options ask for it, and an optimizer divides by the size of its own gradient."""
-        if not config.scale_steps or config.averaged_moment or isinstance(replica.optimizer, LearnsFromAverages):
-            return None
-        optimizers = list(filter(normalizes_update, map(stepping_optimizer, replica.stepping)))
-        return cls(replica, optimizers) if optimizers else None
+        """Return an instance if the options ask for it, unless Adam already divides by the mean gradient's size."""
+        has_mean_moment = config.averaged_moment or isinstance(replica.optimizer, LearnsFromAverages)
+        return cls(replica) if config.scale_steps and not has_mean_moment else None
 
     def _reset(self) -> None:
         self.measured = Measured()

@@ -132,7 +132,7 @@ class OptionSchema(BaseModel):
     scale_steps: bool = False
     """For "cpd", whether local steps are lengthened, by at most sqrt(n), so that their mean is as long as DDP's step.
 
-    The preset sets it. It has no effect with SGD, with `averaged_moment`, or on a rate that is large for the weights.
+    The preset sets it. It has no effect with unclipped SGD, with `averaged_moment`, or on a large rate.
     """
 
     momentum_pull: float = Field(default=0.0, ge=0, le=0.6)

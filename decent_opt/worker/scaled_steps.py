@@ -2,13 +2,16 @@
 
 The last of the optimizer's step pre-hooks scales the rate, and the first of its post-hooks restores it. So schedulers,
 logs, closures and other hooks see only the script's values, in every engine, and the optimizer's state is not touched.
-Decoupled weight decay is proportional to the rate, and is therefore divided by the factor.
+Decoupled weight decay is proportional to the rate, and is therefore divided by the factor. With SGD, the factor
+raises the threshold of gradient clipping instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 from weakref import ref
 
@@ -19,6 +22,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import SCALED_STEPS
+from decent_opt.algorithms.step_scale import StepScale
 from decent_opt.worker.local_step import LocalStep, Scaling, called, closure_in, with_closure
 
 # These add weight decay to the gradient, and have no option that says so.
@@ -26,6 +30,7 @@ _WITH_L2_PENALTY = (torch.optim.Adadelta, torch.optim.Adagrad, torch.optim.Adama
 
 # The hooks outlast a worker. If an optimizer is wrapped again, they serve the new one.
 _owners: WeakIdKeyDictionary = WeakIdKeyDictionary()
+_is_clipping = ContextVar("is_clipping", default=False)
 
 
 class _Change(NamedTuple):
@@ -43,26 +48,25 @@ class ScaledSteps:
     def __init__(self, local_step: LocalStep) -> None:
         self._local_step = local_step
         self._changes: list[_Change] = []
-        self._largest_factor = 1.0
+        self._largest_factor: float | None = None
+        self._is_released = False
 
     def attach(self) -> None:
         """Register the hooks, or move them inside any that were added since. Do not call this from a step hook."""
         step_scale = self._local_step.algorithm.step_scale
-        for optimizer in [] if step_scale is None else step_scale.optimizers:
+        for optimizer in [] if step_scale is None else step_scale.normalizes:
             if _runs_hooks(optimizer):
                 SCALED_STEPS.check()
                 if optimizer not in _owners:
                     optimizer.register_step_pre_hook(_before_update)
                     handle = optimizer.register_step_post_hook(_after_update)
-                    optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)  # type: ignore[attr-defined]
+                    optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)
                 _owners[optimizer] = ref(self)
                 _move_hook_last(optimizer)
 
     def release(self) -> None:
         """Leave all further steps of the optimizers as they are."""
-        for optimizer, owner in list(_owners.items()):
-            if owner() is self:
-                _owners[optimizer] = lambda: None
+        self._is_released = True
 
     @contextmanager
     def around(self, optimizer: Optimizer, scaling: Scaling) -> Iterator[None]:
@@ -78,7 +82,8 @@ class ScaledSteps:
     def is_active(self) -> bool:
         """Whether the next step is a local one, and the algorithm has a factor for it."""
         step = self._local_step
-        return step.algorithm.step_scale is not None and step.workers() > 1 and not step.averages_gradients
+        has_factor = step.algorithm.step_scale is not None and not self._is_released
+        return has_factor and step.workers() > 1 and not step.averages_gradients
 
     @untraced
     def scale(self, optimizer: Optimizer, scaling: Scaling) -> None:
@@ -86,20 +91,37 @@ class ScaledSteps:
         algorithm = self._local_step.algorithm
         if not self.is_active or self._changes:  # A subclass that calls its parent's `step` runs the hooks twice.
             return
-        if algorithm.step_scale is None or optimizer not in algorithm.step_scale.optimizers:
+        if algorithm.step_scale is None or optimizer not in algorithm.step_scale.normalizes:
             return
         if algorithm.transport.size > 1:  # Otherwise rank 0 of this island measures.
             gradients = ((p, p.grad) for group in optimizer.param_groups for p in group["params"])
             algorithm.step_scale.observe(gradients, scaling.grad_scale)
         for group in optimizer.param_groups:
-            if (rate := group.get("lr")) is None:
+            if group.get("lr") is None or not algorithm.step_scale.normalizes[optimizer]:
                 continue
-            factor = min(algorithm.step_scale.measured.factor(rate), self._local_step.workers() ** 0.5)
-            self._largest_factor = max(self._largest_factor, factor)
+            factor = self._factor(algorithm.step_scale, group["lr"])
+            self._largest_factor = max(self._largest_factor or 1.0, factor)
             if factor > 1:
                 self._change(group, "lr", factor)
                 if _has_decoupled_decay(optimizer, group):
                     self._change(group, "weight_decay", 1 / factor)
+
+    def clipping_factor(self, parameters: list[Tensor], max_norm: float) -> float:
+        """Return the factor on `max_norm` if an optimizer like SGD steps any of these parameters, and otherwise 1."""
+        step_scale = self._local_step.algorithm.step_scale
+        if step_scale is None or all(step_scale.normalizes.values()) or not self.is_active:
+            return 1.0
+        clipped = {id(p): p.numel() for p in parameters if p.requires_grad}
+        update_rms = float(max_norm) / max(1, sum(clipped.values())) ** 0.5
+        groups = [
+            group for one, normalizes in step_scale.normalizes.items() if not normalizes for group in one.param_groups
+        ]
+        # Under FSDP2, the script clips DTensors, and the optimizer steps their shards.
+        groups = [g for g in groups if "lr" in g and any(id(getattr(p, "whole", p)) in clipped for p in g["params"])]
+        return min((self._factor(step_scale, group["lr"], update_rms) for group in groups), default=1.0)
+
+    def _factor(self, step_scale: StepScale, rate: float | Tensor, update_rms: float = 1.0) -> float:
+        return min(step_scale.measured.factor(rate, update_rms), math.sqrt(self._local_step.workers()))
 
     def _change(self, group: dict[str, Any], key: str, factor: float) -> None:
         value = group[key]
@@ -122,10 +144,31 @@ class ScaledSteps:
                 group[key] = original
 
     def take_factor(self) -> float | None:
-        """Return the largest factor since the last call, or None if the algorithm has none."""
+        """Return the largest factor on a rate since the last call, or None if no rate could have one."""
         factor = self._largest_factor
-        self._largest_factor = 1.0
-        return None if self._local_step.algorithm.step_scale is None else factor
+        self._largest_factor = None
+        return factor
+
+
+@untraced
+def clip_for_mean(
+    clip: Callable[..., Tensor],
+    workers: Iterable[ScaledSteps],
+    parameters: Tensor | Iterable[Tensor],
+    max_norm: float,
+    norm_type: float = 2.0,
+    *args: Any,
+    **kwargs: Any,
+) -> Tensor:
+    """Call a `clip_grad_norm_` so that it shortens the mean of the workers' SGD steps as it would DDP's step."""
+    parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    if norm_type == 2 and not _is_clipping.get():  # Accelerate's function calls torch's.
+        max_norm = max_norm * max((one.clipping_factor(parameters, max_norm) for one in workers), default=1.0)
+    token = _is_clipping.set(True)
+    try:
+        return clip(parameters, max_norm, norm_type, *args, **kwargs)
+    finally:
+        _is_clipping.reset(token)
 
 
 @untraced

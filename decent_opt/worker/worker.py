@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -60,7 +61,7 @@ from decent_opt.worker.description import adapted, method_of
 from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_options
 from decent_opt.worker.local_step import Closure, LocalStep, Scaling, called, is_state_probe
 from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
-from decent_opt.worker.scaled_steps import ScaledSteps
+from decent_opt.worker.scaled_steps import ScaledSteps, clip_for_mean
 
 logger = logging.getLogger(__name__)
 
@@ -263,7 +264,7 @@ class Worker:
 
     def clip_grad_norm_(self, parameters: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Clip by the estimated norm of the mean gradient; see `clip_grad.py`."""
-        return clip_grad_norm_(self, parameters, *args, **kwargs)
+        return clip_for_mean(partial(clip_grad_norm_, self), [self.scaled_steps], parameters, *args, **kwargs)
 
     @untraced
     def before_step(self) -> None:

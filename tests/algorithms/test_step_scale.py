@@ -146,6 +146,26 @@ def test_only_optimizers_that_normalize_get_the_factor_once(name: str) -> None:
     assert 1.4 < scaled / plain < 2.05 if OPTIMIZERS[name][1] else scaled == plain
 
 
+def clipped_norm(rank: int, base: Any, lr: float) -> float:
+    x = nn.Parameter(torch.full((SIZE,), 0.5))
+    optimizer = Decentralized(base([x], lr), **CPD)
+    for step in range(STEPS):
+        x.grad = gradient(rank, step, signal=0.0)
+        optimizer.clip_grad_norm_([x], 1.0)
+        optimizer.step()
+    optimizer.close()
+    return float(x.grad.norm())
+
+
+# The limit is 0.003 * 0.5 = lr * norm / sqrt(200), and pure noise on four workers has r = 2.
+@pytest.mark.parametrize(
+    ("base", "lr", "expected"),
+    [(torch.optim.SGD, 1e-4, 2), (torch.optim.SGD, 0.01 * 2**0.5, 1.5), (Plain, 0.1, 1), (torch.optim.AdamW, 1e-4, 1)],
+)
+def test_sgd_is_clipped_by_the_norm_of_the_mean(base: Any, lr: float, expected: float) -> None:
+    assert run_ranks(clipped_norm, 4, "loopback", (base, lr)) == pytest.approx([expected] * 4, rel=0.05)
+
+
 def seen_by_script(rank: int) -> None:
     x = nn.Parameter(torch.ones(SIZE))
     base = RecordingAdamW([x], 1e-4)
