@@ -214,7 +214,6 @@ class Rank:
             )
             self._allreduce.monitor.report.enabled = False
             return self.optimizer  # The all-reduce adds nothing to its step.
-        options.setdefault("period", 8)
         if setup.layout == "ddp":
             return Decentralized(self.optimizer, model=model, transport=self._transport, **options)
         model = ShardedModel(model)

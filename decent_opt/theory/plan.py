@@ -12,7 +12,9 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
+from decent_opt.communication.link_probe import rung
 from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in_flight, transfer_bytes
+from decent_opt.config.values import LONGEST_AUTO_PERIOD, share_of_pace
 from decent_opt.theory import host_memory, memory, message_sizes, overhead
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
 from decent_opt.theory.methods import (
@@ -28,16 +30,23 @@ from decent_opt.theory.methods import (
 )
 from decent_opt.theory.overhead import gpu_cost
 from decent_opt.theory.recommendation import Row, better, default_row, recommended
-from decent_opt.theory.time import BFLOAT16, CPU_COPIES, FORWARD, Exchange, Job, Link, Processor, seconds_per_step
+from decent_opt.theory.time import (
+    BFLOAT16,
+    CPU_COPIES,
+    FORWARD,
+    HEADROOM,
+    Exchange,
+    Job,
+    Link,
+    Processor,
+    seconds_per_step,
+)
 from decent_opt.theory.whole_job import outside_steps
 
 MOST_GPUS = 2**14  # that `_changed_to_fit` considers
 
 # The all-gathers of metrics per micro-batch in TRL 1.16: `SFTTrainer.compute_loss` and `DPOTrainer._compute_loss`.
 TRL_GATHERS = {None: 0, "sft": 4, "dpo": 15}
-
-LONGEST_PERIOD = 128
-EXCHANGE_SHARE = 0.05  # of the training time
 
 
 def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CODEC) -> list[Row]:
@@ -155,12 +164,14 @@ def row_of(job: Job, link: Link, processor: Processor, method: Method) -> Row:
 
 
 def _with_fitted_period(job: Job, link: Link, processor: Processor, method: Method, group_hosts: int) -> Method:
-    """Return `cpd` with the period that its preset would choose on this link."""
-    for period in range(1, LONGEST_PERIOD):
-        seconds = _with_exchange(job, link, processor, method.with_period(period), group_hosts)
-        if seconds - job.step <= EXCHANGE_SHARE * seconds:
-            return method.with_period(period)
-    return method.with_period(LONGEST_PERIOD)
+    """Return `cpd` with the period that its preset would choose on this link, if the latency is short."""
+    share = share_of_pace("auto")
+    assert share is not None
+    allowed = job.step * share / (1 - share)
+    sending = method.exchange.sent / group_hosts / link.rate
+    codec = method.exchange.codec * job.nbytes / processor.copies
+    need = max(sending / (HEADROOM * (job.step + allowed)), codec / allowed)
+    return method.with_period(rung(need, LONGEST_AUTO_PERIOD))
 
 
 def _measured_bits_per_gpu(job: Job, link: Link, processor: Processor) -> float:
@@ -237,8 +248,8 @@ def _wait_for_weights(job: Job, sent: float, rate: float, latency: float) -> flo
 
 def _wait_for_metrics(job: Job, method: Method, latency: float, is_gpu: bool) -> float:
     """Return the seconds per step of the Trainer's and TRL's small all-gathers, which overlap with nothing."""
-    # The Trainer gathers the number of labels once per step. DPO has none, and longer periods turn it off.
-    gathers = job.accumulation * TRL_GATHERS[job.trl] + (job.trainer and job.trl != "dpo" and method.period == 1)
+    # The Trainer gathers the number of labels once per step. DPO has none, and local steps turn it off.
+    gathers = job.accumulation * TRL_GATHERS[job.trl] + (job.trainer and job.trl != "dpo" and not method.local_steps)
     # NCCL's ring passes a value on to every other rank. Each of gloo's steps takes a round trip.
     hops = min(job.hosts, job.workers - 1) if is_gpu else 2 * (job.workers - 1)
     return gathers * hops * latency

@@ -39,6 +39,8 @@ SOCKETS = 2.9e9
 BUCKET = 25 * 2**20
 FORWARD = 1 / 3
 
+HEADROOM = 0.8  # the share of a step that an overlapped transfer is planned to take, since steps and links vary
+
 # Copy throughput in bytes per second. CPU: measured on one core, 5.0 million float32 values in 3.8 ms. GPU: not
 # measured; half of the 600 GB/s memory bandwidth in an A10's data sheet, because a copy reads and writes.
 CPU_COPIES, GPU_COPIES = 5.3e9, 300e9

@@ -30,6 +30,7 @@ from decent_opt.monitoring.wording import format_seconds
 from decent_opt.state.consistency import ask_everyone
 from decent_opt.state.param_groups import ROUND, STEP
 from decent_opt.state.period_fit import Fit, fit_in_force, write_fit
+from decent_opt.theory.time import HEADROOM
 from decent_opt.worker.description import message_bytes
 
 # The steps from the first round to the first measurement, to the second, and between later ones. The first step is not
@@ -39,7 +40,6 @@ SECOND_GAP = 16
 GAP = 200
 TIMED_STEPS = 7  # before a measurement. Their median ignores evaluations and saves.
 
-_HEADROOM = 0.8  # the share of a step that an overlapped transfer is planned to take, since steps and links vary
 _MAX_LATENCY_SHARE = 0.75  # of the time that a round has
 _MIN_LATENCY = 0.005  # A shorter one is mostly CPU time, which is too noisy to act on.
 _MAX_STEPS_PER_ROUND = 8
@@ -61,7 +61,7 @@ def fit_period(times: Times, config: DecentConfig, current: Fit) -> Fit:
     assert share is not None
     overlaps = config.algorithm != "pd" and config.order == "paper"
     allowed = times.step * share / (1 - share)
-    budget = _HEADROOM * (times.step + allowed) if overlaps else allowed  # the link's seconds per step
+    budget = HEADROOM * (times.step + allowed) if overlaps else allowed  # the link's seconds per step
 
     latency = times.latency if times.latency > _MIN_LATENCY else 0.0
     steps_before = current.period // current.parts if current.is_measured else None

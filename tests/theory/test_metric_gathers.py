@@ -32,7 +32,7 @@ def test_every_method_waits_for_trls_metrics(trl, per_micro_batch, cluster, proc
     job = replace(JOB, **cluster)
     for method in methods(job, SIGN_CODEC):
         without, with_trl = (row_of(one, LINK, processor, method) for one in (job, replace(job, trl=trl)))
-        gathers = 16 * per_micro_batch - (trl == "dpo" and without.method.period == 1)  # DPO has no labels to count.
+        gathers = 16 * per_micro_batch - (trl == "dpo" and not method.local_steps)  # DPO has no labels to count.
         assert with_trl.seconds - without.seconds == pytest.approx(gathers * hops * LATENCY), method.name
 
 

@@ -10,6 +10,8 @@ import torch
 
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, tiles_of
+from decent_opt.config import DecentConfig
+from decent_opt.state.period_fit import Fit
 from decent_opt.theory import overhead
 from decent_opt.theory.evidence import FAR, estimate, studies
 from decent_opt.theory.methods import (
@@ -27,6 +29,7 @@ from decent_opt.theory.overhead import LAUNCH_SECONDS, counted
 from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import FORWARD, Job, Link, Processor, seconds_per_step
 from decent_opt.topology import make_topology
+from decent_opt.worker.auto_period import Times, fit_period
 
 SMALL = Job(4, 5e6, 0.275, optimizer="sgd")
 LARGE = Job(64, 7e9, 8.0, gpus_per_host=8)  # 4M tokens a step, at 50 % of what 64 H100 can do
@@ -184,12 +187,22 @@ def test_the_slower_of_gpu_and_host_is_added_to_its_own_method(
 
 
 def test_cpd_gets_the_shortest_period_that_hides_its_messages() -> None:
-    """Two workers send 1 bit for each of 1B parameters, which takes 11.5 steps at 100 Mbit/s. 5% may be lost."""
+    """Two workers send 1 bit for each of 1B parameters, which takes 11.5 steps at 100 Mbit/s."""
     job = Job(2, 1e9, 1.0, pretrained=True)
     rows = [next(row for row in plan(job, cluster(gbit), GPU) if row.method.key == "cpd") for gbit in (25, 0.1, 0.001)]
-    assert [row.method.period for row in rows] == [2, 11, 128]
+    assert [row.method.period for row in rows] == [2, 16, 128]
     assert [row.trains >= 0.95 for row in rows] == [True, True, False]
     assert all(row.estimate is not None and row.method.options == {"algorithm": "cpd"} for row in rows)
+
+
+@pytest.mark.parametrize("step", [0.3, 2.0, 9.0])
+@pytest.mark.parametrize("gbit", [0.02, 0.3, 1, 10])
+def test_the_planned_period_is_the_one_that_a_run_chooses(step: float, gbit: float) -> None:
+    job = Job(4, 1e9, step)
+    link = cluster(gbit)
+    method = next(row.method for row in plan(job, link, GPU) if row.method.key == "cpd")
+    times = Times(step, link.latency, method.exchange.sent / link.rate, method.exchange.codec * job.nbytes / GPU.copies)
+    assert method.period == fit_period(times, DecentConfig(algorithm="cpd"), Fit()).period
 
 
 def quantized_row(job: Job, link: Link) -> Row:
