@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
-
-import hjson
 
 from decent_opt.config import DecentConfig
 from decent_opt.config.accelerate_file import layer_in, read_settings
@@ -310,7 +307,9 @@ def _deepspeed_job(settings: dict[str, Any], sources: Layers) -> Job | PlainJob:
 
 def _read_deepspeed(file: str) -> dict[str, Any]:
     """Return the settings in DeepSpeed's file, after validating its block by itself."""
-    settings = _parse_deepspeed(file)
+    settings = dict(read_mapping("DeepSpeed's config", Path(file), is_json=True))
+    if b"\0" in Path(file).read_bytes():
+        raise ConfigError(f"DeepSpeed's config must be in UTF-8, got UTF-16 or UTF-32 in {file}")
     if misplaced := sorted(settings.keys() & DecentConfig.model_fields.keys() - _SCRIPTS_OWN):
         raise ConfigError(f'{misplaced[0]} must be inside the "{BLOCK}" block, got it beside DeepSpeed\'s own keys')
     if has_block(settings) and settings.get(BLOCK) is not None:
@@ -322,23 +321,3 @@ def _read_deepspeed(file: str) -> dict[str, Any]:
         if isinstance(zero, dict) and isinstance(zero.get(name), dict) and zero[name].get("device") == "auto":
             zero[name]["device"] = None
     return settings
-
-
-def _parse_deepspeed(file: str) -> dict[str, Any]:
-    """Parse the file as DeepSpeed does. Its parser, hjson, accepts comments and trailing commas."""
-    try:
-        settings = hjson.loads(Path(file).read_text("utf-8"), object_pairs_hook=_without_duplicates)
-    except OSError as error:
-        raise ConfigError(f"DeepSpeed's config must be a readable file, got {file}: {error.strerror}") from None
-    except (ValueError, IndexError, RecursionError) as error:  # hjson raises IndexError in an open comment.
-        raise ConfigError(f"DeepSpeed's config must be valid JSON, got {file}: {error}") from None
-    if not isinstance(settings, dict):
-        raise ConfigError(f"DeepSpeed's config must be a mapping, got {short_repr(settings)} in {file}")
-    return settings
-
-
-def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    for key, count in Counter(key for key, _ in pairs).items():
-        if count > 1:
-            raise ValueError(f"the key {short_repr(key)} appears {count} times")
-    return dict(pairs)

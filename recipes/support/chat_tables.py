@@ -2,7 +2,6 @@
 
 import ast
 import csv
-import io
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -17,7 +16,7 @@ from decent_opt.recipes.support.chat_formats import ANSWERS, CONVERSATIONS, PROM
 from decent_opt.recipes.support.chat_messages import ROLES
 from decent_opt.recipes.support.files import ending, find, stream_text
 from decent_opt.recipes.support.preferences import SIDES
-from decent_opt.recipes.support.rows import HEADER_WITHIN, Row, SpelledFloat, csv_lines
+from decent_opt.recipes.support.rows import Row, SpelledFloat, csv_lines, first_rows
 from decent_opt.recipes.support.tables import each_object
 
 CSV = (".csv", ".tsv", ".tab")
@@ -61,10 +60,7 @@ def csv_objects(file: Path, encoding: str = "") -> Iterator[Row]:
 def _column_names(lines: Iterator[str]) -> list[str]:
     """Return the header, which is the first row with the most known names, under any delimiter."""
     top = "".join(islice(chain.from_iterable(lines), min(csv.field_size_limit(), 2**20)))
-    candidates: list[list[str]] = []
-    for delimiter in ",;\t|":
-        reader = csv.reader(io.StringIO(top, newline=""), delimiter=delimiter, skipinitialspace=True)
-        candidates += islice(reader, HEADER_WITHIN)
+    candidates = (cells for delimiter in ",;\t|" for _, _, cells in first_rows(top, delimiter))
     header = max(candidates, key=lambda row: len(KNOWN_COLUMNS & {name.strip().lower() for name in row}), default=[])
     names = list(filter(str.strip, header))  # The index that pandas writes has no name.
     if not names:

@@ -43,7 +43,7 @@ def csv_lines(read: Callable[[], Iterator[str]], columns: Sequence[str]) -> Iter
     begin = "".join(islice(chain.from_iterable(read()), 2**20))
     separators = ",;\t|" + "".join(re.findall(r"\Asep=(.)", begin))
     csv.field_size_limit(2**31 - 1)  # a text may be long
-    heads = [head for mark in separators for head in _top(begin, mark)]
+    heads = [head for mark in separators for head in first_rows(begin, mark)]
     mark, header_line, header = _header(heads, columns)
     lines = read()
     *_, header_text = islice(lines, header_line)
@@ -187,7 +187,7 @@ def same(name: str) -> str:
     return _WHOLE.sub(r"\1", plain.rstrip(" .") or plain)
 
 
-def _top(text: str, mark: str) -> Iterator[tuple[str, int, list[str]]]:
+def first_rows(text: str, mark: str) -> Iterator[tuple[str, int, list[str]]]:
     """Parse the first rows with this delimiter, and yield (delimiter, line number, cells) for each."""
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=mark, skipinitialspace=True)
     for cells in islice(reader, HEADER_WITHIN):

@@ -147,7 +147,7 @@ def test_deepspeed_files_are_read_as_deepspeed_does(rest: str, option: tuple, to
         ('"decent_opt": true}', "decent_opt must be"),
         ('"decent-opt": {}}', 'key must be "decent_opt"'),
         ('"bits": 2}', 'bits must be inside the "decent_opt" block'),
-        ('"decent_opt": {"bits": 2, "bits": 3}}', "'bits' appears 2 times"),
+        ('"decent_opt": {"bits": 2, "bits": 3}}', "'bits' 2 times"),
         ('"decent_opt_blocks": {}, "zero_optimization": {"stage": 2}}', "stage must be 0"),
         ('"decent_opt": {"bits": 2}', "must be valid JSON"),
         (
@@ -163,6 +163,12 @@ def test_mistakes_in_deepspeed_files_are_named(rest: str, sentence: str, tmp_pat
     assert result.exit_code == 2 and not result.stdout
     (line,) = result.stderr.splitlines()
     assert sentence in line and "ds.json" in line
+
+
+def test_a_deepspeed_file_must_be_in_utf_8(tmp_path: Path) -> None:
+    (tmp_path / "ds.json").write_text('{"train_batch_size": 8}', "utf-16")
+    result = runner.invoke(app, ["config", "check", str(tmp_path / "ds.json")])
+    assert result.exit_code == 2 and "must be in UTF-8" in result.stderr
 
 
 @pytest.mark.parametrize("name", ["allreduce", "lossless", "sparse", "onebit", "pd", "cpd", "blocks"])
@@ -195,7 +201,7 @@ FSDP2 = "FSDP\nfsdp_config: {fsdp_version: 2}"
         ("DEEPSPEED\ndeepspeed_config: {gradient_accumulation_steps: 4}", "{micro_batches: 2}", 2, "steps (4)"),
         ("DEEPSPEED\ndeepspeed_config: {deepspeed_config_file: ds.json}", "", 0, "Method: CPD-SGDM"),
         ("DEEPSPEED\ndeepspeed_config: {deepspeed_config_file: ds.json}", "sparse", 0, "ZeRO-3, sharded as"),
-        ("DEEPSPEED\ndeepspeed_config: {deepspeed_config_file: no.json}", "pd", 2, "readable file, got no.json"),
+        ("DEEPSPEED\ndeepspeed_config: {deepspeed_config_file: no.json}", "pd", 2, "readable file, got 'no.json'"),
     ],
 )
 def test_accelerate_files(

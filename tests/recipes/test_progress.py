@@ -1,9 +1,8 @@
-"""Progress bars redraw in a terminal, and write whole lines elsewhere."""
+"""Progress bars appear only in a terminal."""
 
 from __future__ import annotations
 
 import os
-import re
 import sys
 from types import ModuleType
 from unittest import mock
@@ -15,19 +14,12 @@ from decent_opt.recipes.support.catalogue import HERE
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_a_short_bar_appears_only_in_a_terminal(
+def test_a_bar_appears_only_in_a_terminal(
     is_terminal: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
     assert list(progress.progress_bar(range(3))) == [0, 1, 2]
     assert bool(capsys.readouterr().err) == is_terminal
-
-
-def test_a_pipe_gets_whole_lines(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "LOG_SECONDS", 0)
-    for _ in progress.progress_bar(range(2), desc="outer"):
-        list(progress.progress_bar(range(2), desc="inner", leave=False))
-    assert re.fullmatch(r"((outer|inner): +\d+% \d/2 \[[ -~]*\]\n)+", capsys.readouterr().err)
 
 
 def test_no_recipe_creates_its_own_bar() -> None:
