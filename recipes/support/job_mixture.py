@@ -1,8 +1,10 @@
 """Load the `datasets` of a job file, and select their rows as TRL's `get_dataset` does.
 
-CSV files are read like those of `--data`. In the `datasets` package, pandas would turn 007 into 7 and NA into null.
+The `datasets` package guesses the type of a column, and so turns 007 into 7 and NA into null. A user's CSV files are
+therefore read like those of `--data`, and so are JSON files in which it takes a text for anything else.
 """
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from textwrap import shorten
@@ -11,11 +13,16 @@ from typing import Any
 import numpy as np
 from datasets import DownloadManager, ReadInstruction, load_dataset, load_dataset_builder
 from datasets.packaged_modules.csv.csv import Csv
+from datasets.packaged_modules.json.json import Json
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.support.chat_tables import csv_objects
+from decent_opt.recipes.support.chat_tables import KNOWN_COLUMNS, csv_objects
 from decent_opt.recipes.support.job_options import DatasetEntry
 from decent_opt.recipes.support.rows import Row, columns_of
+from decent_opt.recipes.support.tables import each_object
+
+_TEXT_COLUMNS = KNOWN_COLUMNS | {"input", "context", "system"}
+_CHANGES_TEXT = re.compile(r"'(float|timestamp)|(?<!List\()Json")  # In a list, Json holds whole messages.
 
 
 def mixture_reader(entries: list[DatasetEntry]) -> Callable[[], Iterator[Row]]:
@@ -58,13 +65,17 @@ def _sample(entry: DatasetEntry, size: int) -> Any:
 
 
 def _load(entry: DatasetEntry) -> Any:
-    """Return an entry's split and columns as a `Dataset`, or as a list of rows if it consists of CSV files."""
+    """Return an entry's split and columns as a `Dataset`, or as a list of rows."""
     source = {"path": entry.path, "name": entry.name, "data_dir": entry.data_dir, "data_files": entry.data_files}
     try:
-        is_own = entry.path == "csv" or Path(entry.path).is_dir()  # The card of one on the Hub says how to read it.
-        if is_own and isinstance(builder := load_dataset_builder(**source), Csv):
-            return _csv_rows(entry, builder.config.data_files)
+        is_own = entry.path in ("csv", "json") or Path(entry.path).is_dir()  # On the Hub, a card says how to read it.
+        builder = load_dataset_builder(**source) if is_own else None
+        if isinstance(builder, Csv):
+            return _own_rows(entry, builder.config.data_files, lambda file: csv_objects(Path(file)))
         table = load_dataset(**source, split=entry.split)
+        types = [kind for name, kind in table.features.items() if name.strip().lower() in _TEXT_COLUMNS]
+        if isinstance(builder, Json) and _CHANGES_TEXT.search(str(types)):
+            return _own_rows(entry, builder.config.data_files, each_object)
         return table if entry.columns is None else table.select_columns(entry.columns)
     except Exception as error:  # many types: no network, an unknown name, subset or split, a malformed file
         reason = shorten(str(error.__cause__ or error), 250)
@@ -75,24 +86,21 @@ def _load(entry: DatasetEntry) -> Any:
         ) from None
 
 
-def _csv_rows(entry: DatasetEntry, files: dict[str, list[str]]) -> list[Row]:
+def _own_rows(entry: DatasetEntry, files: dict[str, list[str]], read: Callable[[str], Iterator[Row]]) -> list[Row]:
     """Return the rows of an entry's split, such as train[:10%]+test, given the files of each split."""
     spec = "+".join(map(str, files)) if entry.split == "all" else entry.split
     used = {part.partition("[")[0].strip() for part in spec.split("+")}
     splits: dict[str, list[Row]] = {str(name): [] for name in files}
     for name in used & splits.keys():
         for file in DownloadManager().download(list(files[name])):
-            splits[name] += csv_objects(Path(file))
+            splits[name] += read(file)
     parts = ReadInstruction.from_spec(spec).to_absolute({name: len(rows) for name, rows in splits.items()})
     rows = [row for part in parts for row in splits[part.splitname][part.from_ : part.to]]
-    return [(place, _selected(cells, entry.columns)) for place, cells in rows]
-
-
-def _selected(cells: dict[str, Any], columns: str | list[str] | None) -> dict[str, Any]:
-    if columns is None:
-        return cells
-    wanted = [columns] if isinstance(columns, str) else columns
-    names = columns_of(list(cells), wanted)
-    if len(names) < len(wanted):
-        raise ValueError(f"columns must be among {list(cells)}, got {wanted}")
-    return {column: cells[name] for column, name in names.items()}
+    if entry.columns is None:
+        return rows
+    wanted = np.atleast_1d(entry.columns).tolist()  # A job may name one without a list.
+    present = list(dict.fromkeys(name for _, cells in rows for name in cells))
+    names = columns_of(present, wanted)
+    if rows and len(names) < len(wanted):
+        raise ValueError(f"columns must be among {present}, got {wanted}")
+    return [(place, {column: cells.get(name) for column, name in names.items()}) for place, cells in rows]

@@ -1,4 +1,4 @@
-"""The `datasets` of a job file have TRL's rows, and the cells of their CSV files stay as written."""
+"""The `datasets` of a job file have TRL's rows, and the texts in their CSV and JSON files stay as written."""
 
 from pathlib import Path
 
@@ -39,6 +39,15 @@ def rows_of(*entries):
 def test_cells_stay_as_written(text):
     Path("own/train.csv").write_text(text, "utf-8")
     assert rows_of(DatasetEntry("csv", data_files="own/train.csv")) == rows_of(DatasetEntry("own")) == ROWS
+
+
+@pytest.mark.parametrize("values", [["1.50", "7"], ['"007"', "8", '"null"'], ['"2027-01-01"'], ["1" * 23]])
+@pytest.mark.parametrize("row", ['{"completion": %s}', '{"completion": [{"content": %s}]}'])
+def test_json_values_stay_as_written(values, row):
+    Path("b.jsonl").write_text("".join(f"{row % value}\n" for value in values), "utf-8")
+    cells = [one["completion"] for one in rows_of(DatasetEntry("json", data_files="b.jsonl", columns=["completion"]))]
+    texts = [str(cell[0]["content"] if isinstance(cell, list) else cell) for cell in cells]
+    assert texts == [value.strip('"') for value in values]
 
 
 @pytest.mark.parametrize("split", ["train", "test[2:-1]", "train[:30%]+test", "all"])
