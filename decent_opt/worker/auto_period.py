@@ -41,7 +41,9 @@ GAP = 200
 TIMED_STEPS = 7  # before a measurement. Their median ignores evaluations and saves.
 
 _MAX_LATENCY_SHARE = 0.75  # of the time that a round has
-_MIN_LATENCY = 0.005  # A shorter one is mostly CPU time, which is too noisy to act on.
+# Shorter times are mostly the scheduler's, and too noisy to act on.
+_MIN_LATENCY = 0.005
+_MIN_TRANSFER = 0.001
 _MAX_STEPS_PER_ROUND = 8
 _LONGEST_UNCOMPRESSED = 1024
 
@@ -64,13 +66,14 @@ def fit_period(times: Times, config: DecentConfig, current: Fit) -> Fit:
     budget = HEADROOM * (times.step + allowed) if overlaps else allowed  # the link's seconds per step
 
     latency = times.latency if times.latency > _MIN_LATENCY else 0.0
+    transfer = times.transfer if times.transfer > _MIN_TRANSFER else 0.0
     steps_before = current.period // current.parts if current.is_measured else None
     steps_per_round = rung(latency / (_MAX_LATENCY_SHARE * budget), _MAX_STEPS_PER_ROUND, steps_before)
 
     # The payload has what latency leaves. If that is nothing, fragments that take a fraction of it are small enough.
     latency /= steps_per_round
     room = max(budget - latency, latency * (1 / _MAX_LATENCY_SHARE - 1))
-    need = max(times.transfer / room, times.codec / allowed) if overlaps else (times.transfer + times.codec) / room
+    need = max(transfer / room, times.codec / allowed) if overlaps else (transfer + times.codec) / room
     longest = _LONGEST_UNCOMPRESSED if config.algorithm == "pd" else LONGEST_AUTO_PERIOD
     period = max(steps_per_round, rung(need, longest, current.period if steps_per_round == steps_before else None))
     return Fit(period, period // steps_per_round, is_measured=True)

@@ -70,6 +70,11 @@ def test_survivors_continue(deaths: dict[int, int], options: dict[str, Any], wor
     assert all("average" in one["kinds"] for one in left)
 
 
+@pytest.mark.parametrize("step", [2, pytest.param(10, marks=pytest.mark.long)], ids=["while choosing", "afterward"])
+def test_survivors_continue_with_an_automatic_period(step: int, tmp_path: Path) -> None:
+    survive(tmp_path / "one dies", 4, {2: step}, {"algorithm": "cpd", "period": "auto"})
+
+
 @pytest.mark.long
 def test_two_consecutive_failures(tmp_path: Path) -> None:
     options = {"topology": "one-peer-exponential"}

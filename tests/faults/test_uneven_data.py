@@ -23,6 +23,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "warm-up": {"warmup_steps": 7},
     "all warm-up": {"warmup_steps": 100},
     "cpd": CPD,
+    "automatic period": {"algorithm": "cpd", "period": "auto"},
     "cpd fresh": {**CPD, "order": "fresh"},
 }
 

@@ -18,6 +18,7 @@ from decent_opt import CPDSGDM, PDSGDM, ConfigError, Decentralized
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations import horovod
 from decent_opt.integrations.horovod import HorovodTransport, decentralize
+from decent_opt.state.period_fit import Fit, fit_in_force
 from decent_opt.testing import run_ranks
 from tests.helpers.ports import reserve_port
 from tests.horovod.gossip_checks import Worlds, check_cpd_matches_reference, check_pd_matches_reference
@@ -47,6 +48,19 @@ def test_pd_matches_reference(worlds: Worlds, n: int, rule: str, topology: str, 
 )
 def test_cpd_matches_reference(worlds: Worlds, n: int, spec: str, options: dict[str, Any]) -> None:
     check_cpd_matches_reference(worlds, n, spec, options)
+
+
+def fitted_period(rank: int) -> Fit | None:
+    model = net()
+    optimizer = decentralize(model, sgd(model), algorithm="cpd")
+    train(model, optimizer, rank, range(24))
+    optimizer.close()
+    return fit_in_force(optimizer)
+
+
+def test_cpd_fits_its_period(worlds: Worlds) -> None:
+    (fit,) = set(worlds[4].run(fitted_period))
+    assert fit is not None and fit.is_measured
 
 
 def counted_round(rank: int, spec: str) -> tuple[list[list[int]], list[list[int]], dict[int, int], int]:

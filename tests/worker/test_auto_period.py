@@ -113,7 +113,7 @@ def changes(periods):
         ({}, Times(1, 0, 1e6, 0), (128, 128)),
         ({}, Times(1, 0.5, 0.1, 0), (1, 1)),  # Smaller fragments have the same latency.
         ({}, Times(1, 0.5, 3, 0), (16, 16)),
-        ({}, Times(1e-4, 0.004, 1e-5, 0), (1, 1)),  # the overhead of a tiny model on one machine
+        ({}, Times(1e-4, 0.004, 5e-4, 0), (1, 1)),  # the overhead of a tiny model on one machine
         ({}, Times(1, 2, 0.1, 0), (4, 1)),
         ({}, Times(1, 2, 10, 0), (32, 8)),
         ({}, Times(1, 100, 10, 0), (8, 1)),

@@ -61,3 +61,12 @@ def test_longer_period_disables_token_averaging_with_warning(ranks: RankPool, tm
     assert first["divisors"] == first["own"]
     assert first["warnings"] == ["workers with period=2 do not wait for each other at every step"]
     assert second["warnings"] == []
+
+
+def train_with_cpd(rank: int, folder: Path) -> dict[str, Any]:
+    return train(folder, decent_opt="cpd")
+
+
+def test_automatic_period_disables_token_averaging(ranks: RankPool, tmp_path: Path) -> None:
+    first, _ = ranks.run(train_with_cpd, 2, (tmp_path,))
+    assert first["divisors"] == first["own"]
