@@ -71,3 +71,24 @@ def test_without_local_steps_the_same_ranks_raise_as_in_plain_accelerate(ranks, 
     plain = ranks.run(fail_saves, 2, (tmp_path / "plain", None, [*failures, failures[0]]))
     ours = ranks.run(fail_saves, 2, (tmp_path / "ours", {"algorithm": algorithm}, [*failures, (0, RUN_FILE)]))
     assert ours == plain == [[True, False, True], [False, True, False]]
+
+
+def fail_numbered_save(rank, folder):
+    from accelerate import Accelerator
+    from accelerate.utils import ProjectConfiguration
+
+    from decent_opt.integrations.accelerate import prepare
+
+    with launched():
+        accelerator = Accelerator(project_config=ProjectConfiguration(str(folder), automatic_checkpoint_naming=True))
+        model = net()
+        prepare(accelerator, model, torch.optim.SGD(model.parameters(), 0.01), config={"algorithm": "pd"})
+        accelerator.save_state()
+        full = mock.patch(PART, side_effect=FULL) if rank == 1 else nullcontext()
+        with full, pytest.raises(OSError, match=r"No space left on device \(rank 1\)"):
+            accelerator.save_state()
+        accelerator.load_state(folder / "checkpoints/checkpoint_0")
+
+
+def test_every_rank_raises_if_accelerate_names_the_folder(ranks, tmp_path):
+    ranks.run(fail_numbered_save, 2, (tmp_path,))
