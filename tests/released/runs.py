@@ -176,7 +176,7 @@ def on_two_hosts(run: Callable[[Stored], Any]) -> Callable[[Stored], Any]:
 
 def cpd_preset(stored: Stored) -> list[float]:
     """The preset of `cpd`. The run resumes without options, and so has to find the preset in its checkpoint."""
-    return around_adamw(**({"algorithm": "cpd"} if stored.writes else {}))(stored)
+    return around_adamw(**({"algorithm": "cpd", "period": 8} if stored.writes else {}))(stored)
 
 
 def pickled_quantized_hook(stored: Stored, **options: Any) -> list[float]:
@@ -769,10 +769,10 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "api_initialize_zero3_groups": api_initialize("zero3", {}, with_groups=True),
     "api_initialize_zero1_allreduce": api_initialize("zero1", LOSSLESS),
     "pickled_ddp_allreduce": pickled_ddp(decentralized(algorithm="allreduce")),
-    "pickled_ddp_cpd": pickled_ddp(decentralized(algorithm="cpd")),
+    "pickled_ddp_cpd": pickled_ddp(decentralized(algorithm="cpd", period=8)),
     "pickled_ddp_blocks_hook": pickled_ddp(hooked(blocks)),
     "pickled_ddp_signs_hook": pickled_ddp(hooked(signs)),
-    "pickled_cpd_preset": pickled(lambda m: Decentralized(adamw(m), model=m, algorithm="cpd")),
+    "pickled_cpd_preset": pickled(lambda m: Decentralized(adamw(m), model=m, algorithm="cpd", period=8)),
     "pickled_blocks": pickled(lambda m: Decentralized(sgd(m), model=m, algorithm="blocks")),
 }
 # `sparse` saves neither its carry nor its residual, and FSDP2's own files hold only the average of the replicas.
