@@ -56,9 +56,11 @@ def update_of(run, script):
 
 def errors_of(rank, driver, method):
     errors = {}
+    # With a period of 1, the message thread may post a round while `play` watches for gradients' messages.
+    options = {"period": 8} if method == "cpd" else {}
     for name, script in SCRIPTS.items():
         expected = update_of(driver.start(), script)
-        with launched(driver, algorithm=method) as (run, _):
+        with launched(driver, algorithm=method, **options) as (run, _):
             errors[name] = float((update_of(run, script) - expected).norm() / expected.norm())
     return errors
 
