@@ -97,7 +97,11 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("os", "execvp", "Keep the launcher on PYTHONPATH, only in the process that becomes a Ray worker."),
     ],
     "Under the launcher, with local steps": [
-        ("torch.nn.utils", "clip_grad_norm_", "Clip as DDP would, also in modules that have imported it by name."),
+        (
+            "torch.nn.utils",
+            "clip_grad_norm_",
+            "Clip as DDP would, also in modules that have imported it by name.",
+        ),
         ("torch.nn.Module", "train state_dict", "Average the replicas before evaluation and saving."),
         ("torch.distributed", "barrier", "Average the replicas at barriers."),
         ("torch.distributed.checkpoint", "save async_save", "Average FSDP2's replicas before their shards are saved."),

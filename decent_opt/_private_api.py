@@ -139,7 +139,7 @@ LOCAL_STEPS = PrivateApi(
     "methods with local steps",
     {
         "torch": (
-            *_foreach("abs abs_ add add_ addcdiv_ addcmul_ clamp_max_ clamp_min_ copy_ div_ lerp_ maximum_ minimum_"),
+            *_foreach("add add_ addcdiv_ addcmul_ clamp_min_ copy_ lerp_ maximum_"),
             *_foreach("mul mul_ neg_ norm pow reciprocal_ sqrt_ sub_ zero_"),
             "_fused_sgd_",
             "Tensor._version",

@@ -7,7 +7,9 @@ When you move or delete one of those, add it to `_PICKLED`.
 
 from __future__ import annotations
 
+import hashlib
 import json
+import struct
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -20,9 +22,6 @@ from typing import Any
 from decent_opt._patching import after_import
 
 # -- checkpoints ------------------------------------------------------------------------------------------------------
-
-# Adam's second moment was computed from these keys of a parameter's state. It is saved too, and is enough to resume.
-RETIRED_KEYS = frozenset({"decent_squares", "decent_own_squares", "decent_heard"})
 
 _EARLIER_NAMES = {
     "MasterWeightOptimizer": "Carrier",
@@ -71,7 +70,11 @@ _PD_ONLY = {"global_every", "message_dtype", "momentum_sync", "outer_momentum", 
 
 
 def upgrade_options(options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the stored options of a method that averages gradients, under that method's own name."""
+    """Return a method's stored name and options as this release has them."""
+    if _has_global_model(options):
+        options = {name: value for name, value in options.items() if not _is_for_global_model(name, value)}
+        options["algorithm"] = "onebit"
+    options = {name: value for name, value in options.items() if name not in RETIRED_OPTIONS}
     is_cyclic = (options.get("algorithm"), options.get("estimator")) == ("blocks", "cyclic")
     is_sparse = is_cyclic and {"tau", "bits", "weight_share"} <= options.keys()
     return {**options, "algorithm": "sparse"} if is_sparse else options
@@ -99,6 +102,8 @@ def method_in_group(group: Mapping[str, Any]) -> dict[str, Any]:
     if "name" in preset:
         return preset
     options = json.loads(next(iter(group.get(OPTIONS_KEY, ())), "{}"))
+    if _workers_hash(group):  # torch.distributed.checkpoint may have dropped the options.
+        options["topology"] = _GLOBAL_MODEL
     defaults = _DEFAULTS if options or preset else {}  # Otherwise the program has to repeat its options.
     has_copies = options.pop("algorithm", None) == "cpd" or (group.get("decent_matrix") and group.get("decent_gamma"))
     if not preset:
@@ -112,14 +117,23 @@ def method_in_group(group: Mapping[str, Any]) -> dict[str, Any]:
     del preset["algorithm"]
     if options.get("compressor") == "sign":  # It stood for the preset's.
         del options["compressor"]
-    return {"name": "onebit", "preset": defaults | preset, "options": options}
+    return {"name": "onebit", "preset": defaults | preset | {"scale_steps": False}, "options": options}
 
 
-def upgrade_method(entry: Mapping[str, Any]) -> Mapping[str, Any]:
+def upgrade_method(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return a method in the form of `method_to_save`. Recovery manifests used to have only the given options."""
-    if "name" in entry:
-        return entry
-    options = dict(entry)
+    if "name" not in entry:
+        entry = _named_method(entry)
+    name, preset, options = entry["name"], entry["preset"], entry["options"]
+    if _has_global_model(preset | options):
+        name = "onebit"
+        preset = {option: value for option, value in preset.items() if option in _SCHEDULE}
+        options = {option: value for option, value in options.items() if not _is_for_global_model(option, value)}
+    return {"name": name, "preset": upgrade_options(preset), "options": upgrade_options(options)}
+
+
+def _named_method(given: Mapping[str, Any]) -> dict[str, Any]:
+    options = dict(given)
     has_period = not isinstance(options.get("period", "auto"), str)
     name = options.pop("algorithm", "pd" if has_period or options.keys() & _PD_ONLY else "onebit")
     name = "cpd-paper" if name == "cpd" and options else name
@@ -127,15 +141,144 @@ def upgrade_method(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     return {"name": name, "preset": preset, "options": options}
 
 
-def names_in_programs(name: str, options: Mapping[str, Any]) -> set[str]:
+def names_in_programs(name: str) -> set[str]:
     """Return the names with which a program may have saved a run of this method, and so continues it."""
-    if name != "cpd-paper":
-        return {name}
-    has_outer_step = options.get("owner_momentum") or options.get("outer_rate", 1) != 1
-    return {name, "cpd", "onebit"} if has_outer_step else {name, "cpd"}
+    return {name, "cpd"} if name == "cpd-paper" else {name}
+
+
+# -- the global model -------------------------------------------------------------------------------------------------
+# Up to 0.6.0, `onebit` with Adam or momentum SGD kept one global model in place of the public copies, which reducers
+# updated. Its runs continue with today's `onebit`, whose first round then averages the replicas exactly.
+
+RETIRED_OPTIONS = frozenset({"momentum_pull", "outer_rate", "owner_momentum", "waiting_rounds"})
+RETIRED_KEYS = frozenset(
+    f"decent_{key}"
+    for key in (
+        *("drift", "gradient_norm", "heard", "idle", "jumped", "owed", "owed_places", "own_squares"),
+        *("owner_momentum", "second_moments", "squares"),
+    )
+)
+RETIRED_GROUP_KEYS = ("decent_first_lr", "decent_max_buckets", "decent_own_moment", "decent_ramp", "decent_rare_rows")
+
+_GLOBAL_MODEL = "common"  # the value of `topology` that selected it
+_SCHEDULE = {"global_every", "outer_momentum", "period", "warmup_steps"}
+_MAX_WORKERS = 1024
+
+
+def removal_of(name: object, value: object) -> str | None:
+    """Return the error message for an option of the global model, or None for any other option."""
+    if name in RETIRED_OPTIONS or _has_global_model({name: value}):
+        return f'{name}={value!r} no longer exists; remove it and use algorithm="onebit", or "cpd" on a slower link'
+    return None
+
+
+def upgrade_state(replica: Any, averaged_moment: bool) -> bool:
+    """Upgrade the state that a `Replica`'s optimizer has loaded, and return whether it had a global model.
+
+    The last round's corrections and the reducers' residuals are dropped. Together, they are the error of one message.
+
+    Args:
+        averaged_moment: Whether the run continues with that option.
+    """
+    optimizer = replica.optimizer
+    first = dict(optimizer.param_groups[0])
+    had_global_model = False
+    for index, group in enumerate(optimizer.param_groups):
+        if "decent_step" not in group:
+            continue
+        method = method_in_group(group)
+        saved = method["preset"] | method["options"]
+        if _workers_hash(group):
+            had_global_model = True
+            if saved.get("averaged_moment") and not averaged_moment:
+                _restore_second_moments(replica, index, first)
+            _drop_global_model(group, optimizer.state)
+            group["decent_rule"] = json.dumps(upgrade_method(method))
+        elif method["name"] == "onebit" and '"name"' not in group["decent_rule"]:
+            group.setdefault("decent_per_rank", "the run began so")  # With other optimizers, it gossiped by rank.
+    return had_global_model
+
+
+def _has_global_model(options: Mapping[Any, Any]) -> bool:
+    topology = options.get("topology")
+    return isinstance(topology, str) and topology.strip().lower() == _GLOBAL_MODEL
+
+
+def _is_for_global_model(name: str, value: object) -> bool:
+    """Return whether a given option would not suit CPD-SGDM. Signs had a gain that only reducers could apply."""
+    is_sign = name == "compressor" and str(getattr(value, "name", value)).partition(":")[0] == "sign"
+    return is_sign or name in ("averaged_moment", "gamma", "topology")
+
+
+def _workers_hash(group: Mapping[str, Any]) -> str | None:
+    """Return the hash of the matrix of all workers if a parameter group had a global model, and otherwise None."""
+    name, _, digest = (group.get("decent_matrix") or "").partition(" (matrices ")
+    return digest.removesuffix(")") if name == _GLOBAL_MODEL else None
+
+
+def _saved_workers(group: Mapping[str, Any]) -> int:
+    """Return the number of workers of a global model. Of all stored values, only the hash is in every kind of save."""
+    for n in range(1, _MAX_WORKERS):
+        if hashlib.sha256(struct.pack("d", 1 / n) * n**2).hexdigest()[:6] == _workers_hash(group):
+            return n
+    return _MAX_WORKERS
+
+
+def _drop_global_model(group: dict[str, Any], state: Mapping[Any, dict[str, Any]]) -> None:
+    """Keep the global model as every worker's public copy, with a consensus term of 0."""
+    for entries in (state.get(parameter, {}) for parameter in group["params"]):
+        for key in RETIRED_KEYS:
+            entries.pop(key, None)
+        if (copy := entries.get("decent_public_copy")) is not None:
+            entries["decent_pull"] = copy.clone().zero_()
+    for key in (*RETIRED_GROUP_KEYS, OPTIONS_KEY):
+        group.pop(key, None)
+    group.update(decent_matrix=None, decent_gamma=None)  # Copies without a matrix restart from an exact average.
+
+
+def _restore_second_moments(replica: Any, index: int, first: Mapping[str, Any]) -> None:
+    """Scale Adam's second moments in one group from the mean gradient's to those of one worker's gradient.
+
+    Of n workers, each had weighted its squared gradient by n^-1.125, after a ramp. Without the inverse of that, its
+    steps would be about sqrt(n) times too long for 1 / (1 - beta2) steps.
+    """
+    optimizer = replica.optimizer
+    stepping = getattr(optimizer, "stands_for", optimizer)
+    group, options = optimizer.param_groups[index], stepping.param_groups[index]
+    is_decoupled = options.get("decoupled_weight_decay", getattr(stepping, "adam_w_mode", True))
+    is_adam = "betas" in options and "eps" in options and (is_decoupled or not options.get("weight_decay"))
+    if not is_adam or "decent_own_moment" in group or group["decent_step"] <= group.get("decent_warmup_steps", 0):
+        return
+    workers = _saved_workers(group)
+    ramp = first.get("decent_ramp", 24 if "decent_first_lr" in first else 8)
+    mixed = set(map(id, replica.parameters().values()))
+    for parameter in (p for p in group["params"] if id(p) in mixed):
+        entries = optimizer.state.get(parameter, {})
+        shaped = (key for key, value in entries.items() if getattr(value, "shape", None) == parameter.shape)
+        names = [key for key in shaped if key != "step" and not str(key).startswith("decent_")]
+        if len(names) < 2:
+            continue
+        v = entries[names[1]]
+        local = v.to_local() if hasattr(v, "to_local") else v
+        if local.is_floating_point() and not hasattr(local, "__tensor_flatten__"):  # 8-bit moments were left alone.
+            steps = float(entries.get("step") or group["decent_step"])
+            factor = workers ** (1.125 * min(1, (steps - 1) / ramp))
+            # DeepSpeed holds its moments too, whereas torch may share them with the loaded dict.
+            entries[names[1]] = v * factor if stepping is optimizer else v.mul_(factor)
 
 
 # -- pickles ----------------------------------------------------------------------------------------------------------
+
+
+def upgrade_config(state: dict[str, Any], defaults: Mapping[str, Any]) -> None:
+    """Upgrade the state of a pickled `DecentConfig` in place."""
+    values, names = state["__dict__"], state["__pydantic_fields_set__"]
+    if _has_global_model(values):
+        reset = {name for name, value in values.items() if _is_for_global_model(name, value)}
+        values.update({name: defaults[name] for name in reset}, algorithm="onebit", topology="auto")
+        names = names - reset
+    state["__dict__"] = {name: value for name, value in values.items() if name not in RETIRED_OPTIONS}
+    state["__pydantic_fields_set__"] = names - RETIRED_OPTIONS
 
 
 class Retired:

@@ -56,7 +56,7 @@ INTEGRATION_LAYERS: list[set[str]] = [
     {"hugging_face", "dispatch"},
     {"launcher"},
 ]
-ALGORITHMS = ("pd_sgdm", "cpd_sgdm", "onebit")
+ALGORITHMS = ("pd_sgdm", "cpd_sgdm")
 NO_DISTRIBUTED = {"topology", "compression", "errors", "config", "native"}
 
 
@@ -180,9 +180,9 @@ def test_the_default_path_does_not_depend_on_local_steps() -> None:
 def test_algorithms_derive_from_the_interface_alone_and_nothing_asks_for_their_type() -> None:
     import_module("decent_opt.algorithms.setup")  # imports every algorithm
     classes = Algorithm.__subclasses__()
-    assert len(classes) == 3
+    assert len(classes) == 2
     assert all(cls.__bases__ == (Algorithm,) and not cls.__subclasses__() for cls in classes)
-    names = "|".join([*(cls.__name__ for cls in classes), r"\w+Gossip", "OneBitExchange"])
+    names = "|".join([*(cls.__name__ for cls in classes), r"\w+Gossip"])
     asks = re.compile(rf"(isinstance|issubclass)\(.*\b({names})\b")
     assert [module for module, path in sources().items() if asks.search(path.read_text("utf-8"))] == []
 

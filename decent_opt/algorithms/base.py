@@ -2,8 +2,6 @@
 
 The worker (`worker/worker.py`) decides when something happens, and the algorithm decides what is sent:
 
-    begin_step, end_step       around each optimizer step, including its round
-    before_step, after_step    around each local step of the base optimizer
     run_round                  when a round is due; it calls `exchange`, or takes an exact average instead
     finish_round               before anything that needs the result of an overlapped round
     flush_state, on_load       before the optimizer's state is saved, and after it was loaded
@@ -17,8 +15,7 @@ Every algorithm follows these rules:
 * State is stored where torch expects it, under keys that start with `decent_`: options and counters in `param_groups`,
   and tensors in `optimizer.state[param]`.
 * State tensors are created no earlier than the first step. `torch.distributed.checkpoint` initializes an optimizer only
-  if its state is empty, so it would otherwise drop the base optimizer's moments. Reducer state and SGD's momentum
-  correction appear only with the first round, which keeps CPD-SGDM checkpoints loadable.
+  if its state is empty, so it would otherwise drop the base optimizer's moments.
 * Messages in flight are never lost. `state_dict`, copying and closing wait for them and keep the pending correction, so
   one rank can save on its own.
 """
@@ -29,12 +26,11 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
 from decent_opt.algorithms.identical_workers import IdenticalWorkersCheck
 from decent_opt.algorithms.records import exact_average_stats, record_of
 from decent_opt.algorithms.step_scale import StepScale
@@ -80,13 +76,6 @@ class AlgorithmSetup:
     gamma: float | None
 
 
-class SharedMomentum(NamedTuple):
-    """A momentum that the algorithm keeps close to the workers' mean: its key in the state, and its groups."""
-
-    key: str
-    groups: list[dict[str, Any]]
-
-
 class Algorithm(ABC):
     """Base class of the algorithms that exchange parameters; one instance runs the rounds of one worker.
 
@@ -98,7 +87,6 @@ class Algorithm(ABC):
 
     Attributes:
         state_keys: the per-parameter entries that the algorithm keeps in the optimizer's state.
-        uses_reducers: whether messages go to all workers through reducers, rather than to neighbors.
         spread: how far the workers' estimates of their average may differ; see `CompressedAverage`.
         step_scale: measures the factor on the local steps; None if they are not scaled.
         matrix: a digest of the mixing matrices in force.
@@ -108,8 +96,7 @@ class Algorithm(ABC):
     """
 
     state_keys: ClassVar[tuple[str, ...]] = ()
-    uses_reducers: ClassVar[bool] = False
-    spread: float | None = None
+    spread: float = 0.0
     step_scale: StepScale | None = None
 
     def __init__(
@@ -170,41 +157,13 @@ class Algorithm(ABC):
         """
 
     @abstractmethod
-    def neighbors(self, round: int) -> Peers | None:
-        """Return the peers that this worker exchanges with in a round; None if it uses reducers."""
+    def neighbors(self, round: int) -> Peers:
+        """Return the peers that this worker exchanges with in a round."""
 
     # -- what an algorithm may override --------------------------------------------------------------------------
 
-    def begin_step(self) -> None:  # noqa: B027
-        """Take over the parameters from the program, which may have changed them since `end_step`."""
-
-    def end_step(self) -> None:  # noqa: B027
-        """Hand the parameters back to the program, after the step and its round."""
-
-    def before_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> str | None:
-        """Prepare a step of Adam on this worker's own gradients. Called only with the option `averaged_moment`.
-
-        Args:
-            workers: the number of workers that take steps of their own.
-            found_inf: nonzero if the gradients have overflowed; None without a GradScaler.
-
-        Returns:
-            The reason why some second moments cannot be corrected, or None.
-        """
-        return note_before_step(optimizer)
-
-    def after_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> None:
-        """Complete the step that `before_step` prepared. By default, correct Adam's second moment locally."""
-        correct_second_moment_(optimizer, workers, found_inf)
-
-    def abort_step(self) -> None:  # noqa: B027
-        """Leave a valid optimizer state after the step that `before_step` prepared has raised."""
-
     def wait_until_read(self) -> None:  # noqa: B027
         """Wait until the message thread has finished reading the parameters, so that they may change."""
-
-    def apply_pending(self, round: int) -> None:  # noqa: B027
-        """Before an exact average, add to the parameters whatever the last round left out of the workers' mean."""
 
     def on_load(self, fresh: bool = False) -> None:
         """Adopt the optimizer's state after it was loaded, or at the start of a new run (`fresh`)."""
@@ -238,26 +197,9 @@ class Algorithm(ABC):
         """Whether messages can travel while the workers compute their next steps."""
         return True
 
-    @property
-    def will_overlap_later(self) -> bool:
-        """Whether the last round was one of the initial ones, which block although later rounds will not."""
-        return False
-
     def codec_seconds_per_element(self) -> float:
         """Measure what an element adds to the arithmetic of a round; 0 if that is small beside its transfer."""
         return 0.0
-
-    def shared_momentum(self, workers: int) -> SharedMomentum | None:
-        """Return the momentum from which clipping can estimate the mean gradient; None to clip by the local norm."""
-        return None
-
-    @property
-    def estimates_second_moment(self) -> bool:
-        """Whether Adam's second moment is an estimate for the mean gradient."""
-        return False
-
-    def before_repartition(self) -> None:  # noqa: B027
-        """Move all per-bucket state into the parameters, because the bucket layout is about to change."""
 
     # -- rounds --------------------------------------------------------------------------------------------------
 
@@ -283,7 +225,6 @@ class Algorithm(ABC):
         self.last_round.record()
 
     def _run_exact_round(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
-        self.apply_pending(round - 1)
         stats = self.average_(tensors, round)
         self.compare_non_optimized(checksums)
         self.non_optimized.make_equal_(self.transport, self.bucket_bytes)

@@ -1,7 +1,6 @@
-"""Reference copies: the state that CPD-SGDM and 1-bit sync compute their compressed differences against.
+"""Reference copies: the public copies that CPD-SGDM computes its compressed differences against.
 
-Each trainable parameter has a copy xhat in the optimizer's state: the worker's public copy in CPD-SGDM, the global
-model in 1-bit sync. Both algorithms hold the three objects of this file:
+Each trainable parameter has a copy xhat in the optimizer's state. The algorithm holds the three objects of this file:
 
     ReferenceCopies    decides whether the copies are valid, restarts them, and restores parameters from them
     ModelBuckets       splits the parameters and their copies into buckets
@@ -31,7 +30,6 @@ from decent_opt.compression import PHILOX, Compressor, Identity, Key, Layout, Si
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.state.consistency import ask_everyone
-from decent_opt.state.last_round import are_same
 from decent_opt.state.nonfinite import restore_from_copies_
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
 from decent_opt.state.param_groups import DRAWS, GAMMA, MATRIX, in_force
@@ -42,7 +40,7 @@ from decent_opt.theory.step_size import GrowthGuard
 logger = logging.getLogger(__name__)
 
 ROUNDS_BETWEEN_WARNINGS = 200  # a growing error lasts for many rounds and would otherwise flood the log
-MIN_LARGE_BUCKET_BYTES = 100_000_000  # see `ModelBuckets.aim_for`; saved runs depend on this value
+_KEYS = (COPY, CONSENSUS_TERM, REMAINDER)
 
 
 class CopyReport(NamedTuple):
@@ -89,13 +87,15 @@ class ReferenceCopies:
     def restart(self, buckets: ModelBuckets, verified: bool) -> None:
         """Set the copies to the parameters, which are equal on all workers. See `Algorithm.on_synchronized`."""
         state = self._optimizer.state
-        restart(buckets.mixables([name for name, p in self._replica.trainable().items() if COPY in state.get(p, {})]))
+        restart(
+            buckets.mixables({name: p for name, p in self._replica.trainable().items() if COPY in state.get(p, {})})
+        )
         self._valid = True
         self._fresh = True
         self._confirmed = verified
         self._first_checksum = None
 
-    def are_usable(self, transport: Transport, has_consensus_terms: bool = False) -> bool:
+    def are_usable(self, transport: Transport) -> bool:
         """Return whether all ranks can keep their copies. Collective in the first two rounds after a start or load."""
         if not self._confirmed:
             # All ranks must decide alike, even if only one of them has loaded a state that does not fit.
@@ -108,7 +108,7 @@ class ReferenceCopies:
             self._confirmed = True
             if self._valid and any(report.fresh for report in reports):
                 self._first_checksum = HostCopy(self._checksum())
-            elif self._valid and has_consensus_terms and transport.size > 1:
+            elif self._valid and transport.size > 1:
                 self._valid = not self._have_loaded_one_state(transport)
         elif self._first_checksum is not None:
             checksums = transport.gather(int(self._first_checksum.read()))
@@ -168,45 +168,23 @@ class ModelBuckets:
     Args:
         dense: name patterns of the parameters whose differences are sent uncompressed.
         bucket_bytes: the maximum size of the parameters in one bucket.
-        keys: the algorithm's per-parameter state, see `Algorithm.state_keys`.
-        reducers: if not 0, the bucket size is chosen so that each of this many reducers gets equally many buckets.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        compressor: Compressor,
-        dense: Collection[str],
-        bucket_bytes: int,
-        keys: Collection[str] = (COPY, CONSENSUS_TERM),
-        reducers: int = 0,
-    ) -> None:
+    def __init__(self, replica: Replica, compressor: Compressor, dense: Collection[str], bucket_bytes: int) -> None:
         self._replica = replica
         self._compressor = compressor
         self._dense = dense
         self._bucket_bytes = bucket_bytes
-        self._keys = (*keys, REMAINDER)
-        self._reducers = reducers
-        self._max_buckets = 0
         self._trainable: dict[str, Tensor] = {}
         self._signature: list[object] = []
         self._entries: list[Tensor | None] = []
         self._cache: dict[Fragment, list[BucketState]] = {}
 
-    def aim_for(self, max_buckets: int) -> None:
-        """Let the bucket size grow with the model, so that there are at most about this many; 0 for a fixed size.
-
-        The number is rounded up so that every reducer gets equally many buckets in every fragment.
-        """
-        if max_buckets != self._max_buckets:
-            self._max_buckets = max_buckets
-            self._cache = {}
-
     def of(self, fragment: Fragment) -> list[BucketState]:
         """Return the buckets of one fragment of the model."""
         trainable = self._replica.trainable()
         states = [self._replica.optimizer.state[p] for p in trainable.values()]
-        entries = [state.get(key) for state in states for key in self._keys]
+        entries = [state.get(key) for state in states for key in _KEYS]
         if trainable is not self._trainable:
             # A parameter that was frozen and unfrozen again since the last call leaves the buckets as they are.
             signature: list[object] = [
@@ -222,12 +200,12 @@ class ModelBuckets:
             self._entries = entries
             self._cache = {}
         if fragment not in self._cache:
-            self._cache[fragment] = self._cut(trainable, fragment)
+            self._cache[fragment] = cut(self.mixables(trainable), self._bucket_bytes, fragment)
         return self._cache[fragment]
 
     def restore_entries(self) -> None:
         """Put the tensors that a round has just updated back into the state, if the script has offloaded it since."""
-        for (parameter, key), entry in zip(product(self._trainable.values(), self._keys), self._entries, strict=True):
+        for (parameter, key), entry in zip(product(self._trainable.values(), _KEYS), self._entries, strict=True):
             state = self._replica.optimizer.state.get(parameter, {})
             copy = state.get(key)
             if entry is None or copy is None or copy is entry or entry.device != parameter.device:
@@ -235,57 +213,24 @@ class ModelBuckets:
             if (copy.shape, copy.stride(), copy.dtype) == (entry.shape, entry.stride(), entry.dtype):
                 state[key] = entry
 
-    def of_parameters(self, parameters: dict[str, Tensor], fragment: Fragment) -> list[BucketState]:
-        """Return the buckets that a fragment has while exactly these parameters are trainable."""
-        if are_same(parameters, self._replica.trainable()):
-            return self.of(fragment)
-        return self._cut(parameters, fragment._replace(graph=0))
-
-    def mixables(self, names: Collection[str] | None = None) -> list[Mixable]:
-        """Return the named parameters with their state; by default all trainable ones."""
-        trainable = self._replica.trainable()
-        return self._with_state({name: p for name, p in trainable.items() if names is None or name in names})
-
-    def _cut(self, parameters: dict[str, Tensor], fragment: Fragment) -> list[BucketState]:
-        mixables = self._with_state(parameters)
-        return cut(mixables, self._limit(mixables, fragment.parts), fragment)
-
-    def _with_state(self, parameters: dict[str, Tensor]) -> list[Mixable]:
+    def mixables(self, parameters: dict[str, Tensor]) -> list[Mixable]:
+        """Return these parameters with their state."""
         state = self._replica.optimizer.state
         return [
-            Mixable(
-                p,
-                state[p][COPY],
-                state[p][CONSENSUS_TERM] if CONSENSUS_TERM in self._keys else None,
-                self._compressor_of(name),
-                state[p].get(REMAINDER),
-            )
+            Mixable(p, state[p][COPY], state[p][CONSENSUS_TERM], self._compressor_of(name), state[p].get(REMAINDER))
             for name, p in parameters.items()
         ]
-
-    def _limit(self, mixables: list[Mixable], parts: int) -> int:
-        total = sum(m.x.nbytes for m in mixables)
-        if not self._reducers or not total:
-            return self._bucket_bytes
-        largest = self._bucket_bytes
-        if self._max_buckets:
-            largest = max(MIN_LARGE_BUCKET_BYTES, -(-total // self._max_buckets))
-        shares = parts * self._reducers
-        buckets_per_share = -(-total // (shares * largest))
-        return -(-total // (shares * buckets_per_share))
 
     def _compressor_of(self, name: str) -> Compressor:
         return Identity() if any(fnmatchcase(name, pattern) for pattern in self._dense) else self._compressor
 
 
 class ErrorMonitor:
-    """Watches ||x - xhat|| relative to ||x||, and warns if it grows. `has_gamma` says whether gamma can be lowered."""
+    """Watches ||x - xhat|| relative to ||x||, and warns if it grows."""
 
-    def __init__(self, replica: Replica, config: DecentConfig, compressor: Compressor, *, has_gamma: bool) -> None:
+    def __init__(self, replica: Replica, compressor: Compressor) -> None:
         self._optimizer = replica.optimizer
-        self._config = config
         self._compressor = compressor
-        self._has_gamma = has_gamma
         self._guard = GrowthGuard()
         self._quiet_until = 0
         self._norms: Tensor | None = None  # ||x - xhat||^2 and ||x||^2, summed over the current pass so far
@@ -307,7 +252,7 @@ class ErrorMonitor:
         return self._norms
 
     def warn_if_growing(self, round: int, transport: Transport) -> None:
-        """Check the last complete pass, and name the option to reduce if the error grows."""
+        """Check the last complete pass, and warn if the error grows."""
         if self._last_pass is None:
             return
         norms, rate = self._last_pass
@@ -322,20 +267,8 @@ class ErrorMonitor:
         )
 
     def _advice(self) -> str:
-        """Return the remedy, which starts with the option that most likely causes the growth."""
-        config = self._config
-        if config.outer_rate > 1:
-            name, value, smaller = "outer_rate", config.outer_rate, (1 + config.outer_rate) / 2
-        elif config.owner_momentum:
-            name, value, smaller = "owner_momentum", config.owner_momentum, config.owner_momentum / 2
-        elif config.momentum_pull:
-            name, value, smaller = "momentum_pull", config.momentum_pull, 0.0
-        elif self._has_gamma:
-            gamma = in_force(self._optimizer)[GAMMA]
-            name, value, smaller = "gamma", gamma, gamma / 3
-        else:
-            return f"Compress less than {self._compressor.spec}"
-        return f"Reduce {name} (it is {value:g}, try {smaller:g}), or compress less than {self._compressor.spec}"
+        gamma = in_force(self._optimizer)[GAMMA]
+        return f"Reduce gamma (it is {gamma:g}, try {gamma / 3:g}), or compress less than {self._compressor.spec}"
 
 
 def found_nonfinite(stats: RoundStats) -> bool:

@@ -5,14 +5,12 @@ from __future__ import annotations
 from decent_opt._private_api import LOCAL_STEPS
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
 from decent_opt.algorithms.cpd_sgdm.algorithm import CPDSGDMAlgorithm
-from decent_opt.algorithms.onebit.algorithm import OneBitSync
 from decent_opt.algorithms.pd_sgdm.algorithm import PDSGDMAlgorithm
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
-from decent_opt.topology import Topology, make_topology
-from decent_opt.topology.factory import COMMON
+from decent_opt.topology import make_topology
 
 
 def make_setup(replica: Replica, config: DecentConfig, transports: Transports) -> AlgorithmSetup:
@@ -29,7 +27,7 @@ def make_setup(replica: Replica, config: DecentConfig, transports: Transports) -
     LOCAL_STEPS.check()
     _check_weight_like_state(replica, config)
     topology = make_topology(config.topology, transports.inter_node.size)
-    algorithm = _algorithm_class(config, topology)
+    algorithm: type[Algorithm] = PDSGDMAlgorithm if config.algorithm == "pd" else CPDSGDMAlgorithm
     compressor, gamma = algorithm.configure(config, topology, replica, transports)
     return AlgorithmSetup(algorithm, config, transports, topology, compressor, gamma)
 
@@ -40,12 +38,6 @@ def make_setup_after_regrouping(replica: Replica, config: DecentConfig, transpor
         return make_setup(replica, config, transports)
     except ConfigError:  # for example, a hypercube of seven workers
         return make_setup(replica, DecentConfig.load(config, topology="ring"), transports)
-
-
-def _algorithm_class(config: DecentConfig, topology: Topology) -> type[Algorithm]:
-    if config.algorithm == "pd":
-        return PDSGDMAlgorithm
-    return OneBitSync if topology.name == COMMON else CPDSGDMAlgorithm
 
 
 def _check_weight_like_state(replica: Replica, config: DecentConfig) -> None:

@@ -252,13 +252,6 @@ def bytes_of(tensor: Tensor) -> Tensor:
     return flatten(tensor.detach().contiguous())[0].view(torch.uint8)
 
 
-def piece_of(tensor: Tensor, start: int, stop: int) -> Tensor:
-    """Return `flatten(tensor)[0][start:stop]` for a tensor that needs no gradient, usually with a single torch op."""
-    if tensor.is_contiguous() and not tensor.is_complex() and stop <= tensor.numel():
-        return tensor.as_strided((stop - start,), (1,), tensor.storage_offset() + start)
-    return flatten(tensor)[0][start:stop]
-
-
 def not_finite(tensors: Sequence[Tensor]) -> Tensor:
     """Return one boolean per tensor that is true if it contains an inf or NaN, without syncing with an accelerator."""
     if tensors[0].device.type != "cpu" and len({(t.dtype, t.device) for t in tensors}) == 1:

@@ -10,7 +10,6 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import ALL, Bucket, Fragment, flatten
 from decent_opt.buckets.fused_ops import CpuSignOps, TritonOps, TritonSignOps
-from decent_opt.buckets.message import payload
 from decent_opt.compression import Compressor, Layout, row_of
 from decent_opt.errors import ConfigError
 
@@ -22,14 +21,14 @@ class Mixable:
     Attributes:
         x: the parameter.
         copy: its public copy xhat, in at least float32.
-        pull: the consensus term z, in the dtype of `copy`. None with 1-bit sync, which derives it from the messages.
+        pull: the consensus term z, in the dtype of `copy`.
         compressor: the compressor Q.
         remainder: the difference between a 16-bit x and its float32 value, or None.
     """
 
     x: Tensor
     copy: Tensor
-    pull: Tensor | None
+    pull: Tensor
     compressor: Compressor
     remainder: Tensor | None = None
 
@@ -50,14 +49,6 @@ class BucketState:
         """An ID derived from where the bucket starts. It is unique within a round and the same on all ranks."""
         index, start, _ = self.bucket.spans[0]
         return (index << 40) + start
-
-    def encoded(self, message: Tensor) -> Tensor:
-        """Return the part of a message that the compressor writes. 1-bit sync may append more data after it."""
-        return payload(message)[: self.compressor.nbytes(self.layout, self.bucket.compute_dtype)]
-
-    def appended(self, message: Tensor) -> Tensor:
-        """Return the part of a message that follows the compressor's output."""
-        return payload(message)[self.compressor.nbytes(self.layout, self.bucket.compute_dtype) :]
 
 
 def cut(mixables: Sequence[Mixable], bucket_bytes: int, fragment: Fragment = ALL) -> list[BucketState]:
@@ -93,13 +84,9 @@ def cut(mixables: Sequence[Mixable], bucket_bytes: int, fragment: Fragment = ALL
     return states
 
 
-def cut_alike(bucket: Bucket, tensors: Sequence[Tensor | None]) -> list[Tensor]:
-    """Split other tensors into the same pieces as the bucket.
-
-    `tensors` is indexed like the bucket's own tensors. Entries that are None are skipped.
-    """
-    spans = [(tensors[i], start, stop) for i, start, stop in bucket.spans]
-    return [flatten(tensor)[0][start:stop] for tensor, start, stop in spans if tensor is not None]
+def cut_alike(bucket: Bucket, tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Split other tensors, which are indexed like the bucket's own, into the same pieces as the bucket."""
+    return [flatten(tensors[i])[0][start:stop] for i, start, stop in bucket.spans]
 
 
 class Scratch:
@@ -133,8 +120,7 @@ def restart(mixables: Iterable[Mixable]) -> None:
         m.copy.copy_(m.x.detach())
         if m.remainder is not None:
             m.copy.add_(m.remainder)
-        if m.pull is not None:
-            m.pull.zero_()
+        m.pull.zero_()
 
 
 def memory_row(tensor: Tensor) -> int:

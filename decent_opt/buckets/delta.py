@@ -1,8 +1,7 @@
-"""Messages that carry a compressed difference Q(x - xhat) between parameters and a reference copy.
+"""Messages that carry a compressed difference Q(x - xhat) between parameters and their public copy.
 
-CPD-SGDM and 1-bit sync both send such messages. The reference copy xhat is the worker's public copy in the first, and
-the global model in the second. `DeltaCodec` does the arithmetic on one bucket, with a fused kernel where there is one
-(`fused_ops.py`) and in torch otherwise. `BackgroundRound` hands the rest of a round to the message thread.
+`DeltaCodec` does the arithmetic on one bucket, with a fused kernel where there is one (`fused_ops.py`) and in torch
+otherwise. `BackgroundRound` hands the rest of a round to the message thread.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from torch import Tensor
 from decent_opt.buckets.compressed import BucketState, Scratch
 from decent_opt.buckets.fused_ops import CpuSignOps, TritonSignOps, mix_but_zeros_
 from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.buckets.message import HEADER_BYTES, flag_empty, seal
+from decent_opt.buckets.message import HEADER_BYTES, flag_empty, payload, seal
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import PHILOX, Key, Sign
@@ -31,7 +30,7 @@ Norms = Tensor | tuple[float, float]
 
 
 class Term(NamedTuple):
-    """A message and its weight in a sum. With n workers, sender n stands for a reducer."""
+    """A message and its weight in a sum."""
 
     sender: int
     message: Tensor
@@ -71,17 +70,13 @@ class DeltaCodec:
         """Allocate scratch memory for the largest of these buckets. Triton's kernels for signs need none."""
         self._scratch.reserve([state for state in states if not isinstance(state.ops, TritonSignOps)])
 
-    def zeros(self, state: BucketState) -> Tensor:
-        """Return zeroed scratch memory of the bucket's length, which the next call of any method overwrites."""
-        return self._scratch.of(state).zero_()
-
     def key(self, sender: int, state: BucketState) -> Key:
         """Return the key from which a random compressor draws for this sender and bucket."""
         return Key(self._seed, self._round, sender, state.bucket_id, self._draws)
 
     def buffers(self, state: BucketState, count: int, trailer_bytes: int = 0) -> list[Tensor]:
         """Return `count` message buffers for a bucket, with room for a trailer after the compressed difference."""
-        nbytes = HEADER_BYTES + encoded_bytes(state) + trailer_bytes
+        nbytes = HEADER_BYTES + state.compressor.nbytes(state.layout, state.bucket.compute_dtype) + trailer_bytes
         device = state.bucket.device
         kept = self._buffers.get(state.bucket_id)
         if not kept or (kept[0].numel(), kept[0].device) != (nbytes, device):
@@ -89,67 +84,46 @@ class DeltaCodec:
             self._buffers[state.bucket_id] = kept
         return kept
 
-    def encode(self, state: BucketState, message: Tensor) -> Norms:
-        """Write q = Q(x - xhat) into the message and seal it. The reference copy does not change."""
-        if state.ops is not None:
-            key = self.key(self._rank, state)
-            norms = state.ops.encode(state.bucket.pieces, [], 0.0, state.copies, message, key, update_copies=False)
-            if norms is not None:
-                seal(message)
-                return norms
-        return self.encode_in_torch(state, message)
-
     def encode_in_torch(self, state: BucketState, message: Tensor) -> Tensor:
-        """Do what `encode` does, without a fused kernel. This path also handles non-finite parameters."""
+        """Write q = Q(x - xhat) into the message and seal it, without a fused kernel. x need not be finite."""
         difference = self._scratch.of(state)
         state.bucket.read(difference)
         scale = torch.dot(difference, difference)
         torch._foreach_sub_(state.bucket.split(difference), state.copies)
         error = torch.dot(difference, difference)
-        # Non-finite values must never reach a peer or a reference copy, so the message is marked as empty instead.
+        # Non-finite values must never reach a peer or a public copy, so the message is marked as empty instead.
         empty = (error < math.inf).logical_not()
         if difference.device.type != "cpu" or empty:
             difference.masked_fill_(empty, 0)
             flag_empty(message, empty)
-        state.compressor.encode(difference, state.layout, state.encoded(message), self.key(self._rank, state))
+        state.compressor.encode(difference, state.layout, payload(message), self.key(self._rank, state))
         seal(message)
         return torch.stack([error, scale])
 
     def decode(self, state: BucketState, terms: Sequence[Term]) -> Tensor:
         """Return sum_j w_j q_j in scratch memory, computed in torch."""
-        total = self.zeros(state)
+        total = self._scratch.of(state).zero_()
         damping = state.compressor.damping(state.layout)
         for sender, message, weight in terms:
             key = self.key(sender, state)
-            state.compressor.decode_add_(total, state.layout, state.encoded(message), weight * damping, key)
+            state.compressor.decode_add_(total, state.layout, payload(message), weight * damping, key)
         return total
 
-    def accumulate(self, state: BucketState, total: list[Tensor], terms: Sequence[Term]) -> None:
-        """Add sum_j w_j q_j to `total`, which is split into pieces like the bucket."""
-        messages = [term.message for term in terms]
-        weights = [term.weight for term in terms]
-        if state.ops is None:
-            torch._foreach_add_(total, state.bucket.split(self.decode(state, terms)))
-        elif isinstance(state.ops, CpuSignOps):
-            state.ops.accumulate(total, messages, weights)
-        else:
-            state.ops.add(total, messages, weights)
-
-    def add_correction(self, state: BucketState, gamma: float, self_weight: float, zero_slack: float = 1.0) -> bool:
+    def add_correction(self, state: BucketState, gamma: float, self_weight: float) -> bool:
         """Add gamma times `state.corrections` to the parameters.
 
         With sign compression, elements that are 0 on all workers stay 0. `fused_ops.py` explains how, and the role of
-        `self_weight` and `zero_slack`.
+        `self_weight`.
 
         Returns:
             False if the parameters are not finite. Only the fused CPU kernel detects this.
         """
         bucket = state.bucket
         if isinstance(state.ops, (CpuSignOps, TritonSignOps)):
-            return state.ops.mix(bucket.pieces, state.corrections, gamma, state.copies, self_weight, zero_slack)
+            return state.ops.mix(bucket.pieces, state.corrections, gamma, state.copies, self_weight)
         scratch = self._scratch.of(state)
         if isinstance(state.compressor, Sign):
-            mix_but_zeros_(bucket, scratch, state.copies, state.corrections, gamma, self_weight, zero_slack)
+            mix_but_zeros_(bucket, scratch, state.copies, state.corrections, gamma, self_weight)
         elif bucket.dtype == bucket.compute_dtype and not bucket.scattered:
             torch._foreach_add_(bucket.pieces, state.corrections, alpha=gamma)
         else:
@@ -202,11 +176,6 @@ class BackgroundRound:
         with phase("wait"):
             future.result()
         return time.perf_counter() - began
-
-
-def encoded_bytes(state: BucketState) -> int:
-    """Return the size of a bucket's compressed difference, in bytes."""
-    return state.compressor.nbytes(state.layout, state.bucket.compute_dtype)
 
 
 def can_encode_in_thread(transport: object, states: Sequence[BucketState]) -> bool:

@@ -16,17 +16,11 @@ An element that is 0 on this worker stays 0 as long as this mean is at most `FEW
 surrounding elements, which measures the error of the public copies. If the neighbors train the element, the mean soon
 exceeds that threshold and the element follows. The rule needs no communication and no state, so a resumed run makes the
 same decisions. Other compressors encode 0 as 0.
-
-With 1-bit sync, an outer learning rate or momentum on the reducers amplifies the oscillation of the global model, so
-the threshold is multiplied by `slack`. Adam's first updates all have the same magnitude, so sign compression loses
-little, and the public copies of zeros have a far larger error than the others. In round t < EARLY_ROUNDS the slack is
-therefore multiplied by EARLY_ROUNDS / t.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import compress
 
 import torch
 from torch import Tensor
@@ -40,7 +34,6 @@ from decent_opt.native import cpu, gpu
 
 # Threshold for keeping zeros. With 2 to 8 workers whose steps varied by a factor of 4, the ratio never exceeded 1.5.
 FEW = 2.0
-EARLY_ROUNDS = 24  # rounds with extra slack, because Adam's first updates all have the same magnitude
 _LARGEST = torch.finfo(torch.float32).max
 
 
@@ -72,26 +65,9 @@ class CpuSignOps:
         gamma: float,
         copies: Sequence[Tensor],
         self_weight: float,
-        slack: float = 1.0,
     ) -> bool:
         """Apply x <- x + gamma z and return whether x is finite."""
-        return cpu.mix_(x, corrections, gamma, copies, FEW * slack, _reach(self_weight))
-
-    def mix_messages(
-        self,
-        x: Sequence[Tensor],
-        messages: Sequence[Tensor],
-        weights: Sequence[float],
-        copies: Sequence[Tensor],
-        moments: Sequence[cpu.Moments | cpu.Drift | None] = (),
-        slack: float = 1.0,
-    ) -> bool:
-        """Apply `mix` with z = sum_j w_j q_j, without materializing z.
-
-        Also applies the momentum correction to `moments` (see `algorithms/onebit/first_moment.py`).
-        """
-        cuts = [self._cut(message) for message in messages]
-        return cpu.signs_mix_(self._stretches, x, cuts, weights, copies, FEW * slack, moments)
+        return cpu.mix_(x, corrections, gamma, copies, FEW, _reach(self_weight))
 
     def encode(
         self,
@@ -101,20 +77,18 @@ class CpuSignOps:
         copies: Sequence[Tensor],
         message: Tensor,
         key: Key,
-        update_copies: bool = True,
     ) -> tuple[float, float] | None:
-        """Encode x - xhat into the message and, if `update_copies` is set, update the public copies.
+        """Encode x - xhat into the message, and update the public copies.
 
         Returns:
             ||x - xhat||^2 and ||x||^2, or None if x is not finite. In that case the public copies are unchanged up to
             rounding, and the message must not be used.
         """
         assert not gamma, "call `mix` first"
-        norms = cpu.signs_encode(self._stretches, x, copies, *self._cut(message), self._sign.gain, update_copies)
+        norms = cpu.signs_encode(self._stretches, x, copies, *self._cut(message), self._sign.gain)
         if norms[0] <= _LARGEST:
             return norms
-        if update_copies:
-            self.accumulate(copies, [message], [-1.0])  # undo the updates made before the first non-finite value
+        self.accumulate(copies, [message], [-1.0])  # undo the updates made before the first non-finite value
         return None
 
     def accumulate(self, corrections: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> float:
@@ -163,24 +137,9 @@ class TritonSignOps:
         gamma: float,
         copies: Sequence[Tensor],
         self_weight: float,
-        slack: float = 1.0,
     ) -> bool:
         """Apply x <- x + gamma z. Always returns True, because x is not checked for non-finite values."""
-        gpu.correct_(x, self._remainders, corrections, gamma, (), copies, FEW * slack, _reach(self_weight))
-        return True
-
-    def mix_messages(
-        self,
-        x: Sequence[Tensor],
-        messages: Sequence[Tensor],
-        weights: Sequence[float],
-        copies: Sequence[Tensor],
-        moments: Sequence[cpu.Moments | cpu.Drift | None] = (),
-        slack: float = 1.0,
-    ) -> bool:
-        """Apply `mix` with z = sum_j w_j q_j and the momentum correction of `moments`, without materializing z."""
-        z = self._kernels.sum_of(list(map(payload, messages)), weights)
-        gpu.correct_(x, self._remainders, z, 1.0, moments, copies, FEW * slack)
+        gpu.correct_(x, self._remainders, corrections, gamma, copies, FEW, _reach(self_weight))
         return True
 
     def encode(
@@ -191,43 +150,18 @@ class TritonSignOps:
         copies: Sequence[Tensor],
         message: Tensor,
         key: Key,
-        update_copies: bool = True,
     ) -> Tensor:
         """Encode x - xhat into the message, as `TritonOps.encode` does."""
         assert not gamma, "call `mix` first"
         scales, codes = self._cut(message)
         norms = self._kernels.signs(x, scales, codes, copies, self._remainders).sum(0)
         _empty_unless_finite_(message, scales, norms[0])
-        if update_copies:
-            self.add(copies, [message], [1.0])
+        self._kernels.add(copies, [payload(message)], [1.0])
         return norms
-
-    def add(self, total: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-        """Apply total <- total + sum_j w_j q_j in one launch, and return partial sums of ||total||^2."""
-        return self._kernels.add(total, list(map(payload, messages)), weights)
 
     def accumulate(self, corrections: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
         """Apply z <- z + sum_j w_j q_j and return ||z||."""
-        return self.add(corrections, messages, weights).sum().sqrt()
-
-    def reduce(
-        self,
-        messages: Sequence[Tensor],
-        weight: float,
-        residual: Tensor,
-        out: Tensor,
-        gain: float,
-        lookahead: bool = False,
-        velocity: tuple[Tensor, float] | None = None,
-    ) -> None:
-        """Run the arithmetic of a reducer (`compressed_allreduce.py`) in two launches, and write b into `out`.
-
-        d = weight sum_k q_k;    u <- mu u + d;    s <- s + d + mu u;    b = Q(s);    s <- s - b
-
-        `velocity` is (u, mu), if there is momentum. With `lookahead`, b encodes s as if it had grown twice.
-        """
-        d = self._kernels.sum_of(list(map(payload, messages)), [weight] * len(messages))
-        self._kernels.reduce_signs(d, residual, velocity, float(lookahead), gain, *self._cut(out))
+        return self._kernels.add(corrections, list(map(payload, messages)), weights).sum().sqrt()
 
     def _cut(self, message: Tensor) -> tuple[Tensor, Tensor]:
         return self._sign.cut(payload(message), self._layout, torch.float32)
@@ -269,9 +203,8 @@ class TritonOps:
         copies: Sequence[Tensor],
         message: Tensor,
         key: Key,
-        update_copies: bool = True,
     ) -> Tensor:
-        """Encode x - xhat into the message and, if `update_copies` is set, update the public copies.
+        """Encode x - xhat into the message, and update the public copies.
 
         If x is not finite, the public copies are unchanged and the message is marked as an empty update of zeros.
 
@@ -281,18 +214,15 @@ class TritonOps:
         scales, codes = self._compressor.cut(payload(message), self._layout, torch.float32)
         norms = self._kernels.measure(x, scales, copies, corrections, gamma).sum(0)
         _empty_unless_finite_(message, scales, norms[0])
-        self._kernels.encode(x, scales, codes, key, copies, self._damping if update_copies else 0.0)
+        self._kernels.encode(x, scales, codes, key, copies, self._damping)
         if gamma:
             torch.autograd.graph.increment_version(x)
         return norms
 
-    def add(self, total: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-        """Apply total <- total + sum_j w_j q_j in one launch, and return partial sums of ||total||^2."""
-        return self._kernels.add(total, list(map(payload, messages)), [self._damping * w for w in weights])
-
     def accumulate(self, corrections: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
         """Apply z <- z + sum_j w_j q_j and return ||z||."""
-        return self.add(corrections, messages, weights).sum().sqrt()
+        damped = [self._damping * weight for weight in weights]
+        return self._kernels.add(corrections, list(map(payload, messages)), damped).sum().sqrt()
 
 
 def suits_triton(bucket: Bucket) -> bool:
@@ -333,7 +263,6 @@ def mix_but_zeros_(
     corrections: list[Tensor],
     gamma: float,
     self_weight: float,
-    slack: float = 1.0,
 ) -> None:
     """Apply x <- x + gamma z with torch operations, skipping the elements that stay 0.
 
@@ -345,22 +274,14 @@ def mix_but_zeros_(
     # On the CPU, work piece by piece like the C kernel. On an accelerator, use the whole bucket to save launches.
     vectors = map(bucket.split, (scratch, copy, pull)) if scratch.device.type == "cpu" else ([scratch], [copy], [pull])
     for x, xhat, z in zip(*vectors, strict=True):
-        moves_(x, xhat, z, self_weight, slack)
+        moves_(x, xhat, z, self_weight)
     if bucket.dtype == bucket.compute_dtype and not bucket.scattered:
         torch._foreach_addcmul_(bucket.pieces, corrections, bucket.split(scratch), value=gamma)
     else:
         bucket.add(scratch.mul_(pull).mul_(gamma))
 
 
-def add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) -> None:
-    """Add `moves` to the nonzero elements of x. `moves` has one tensor for each piece whose `moved` flag is set."""
-    x = values_of(bucket)
-    zeros = x == 0
-    torch._foreach_add_(list(compress(bucket.split(x), moved)), moves)
-    bucket.write(x.masked_fill_(zeros, 0))
-
-
-def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float, slack: float = 1.0) -> None:
+def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float) -> None:
     """Overwrite x with a mask that is 0 where an element stays 0, and 1 elsewhere.
 
     x, `copy` (xhat) and `pull` (z) have shape (n,). The mask takes only a few kernel launches. `native/mix.c` and
@@ -373,7 +294,7 @@ def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float, slack: flo
     for start, stop, row in ((0, whole, gpu.AROUND), (whole, len(x), len(x) - whole)):
         if start < stop:
             sums = torch.linalg.vector_norm(error[start:stop].view(-1, row), 1, dim=1, keepdim=True)
-            mean[start:stop].view(-1, row).gt_(sums.mul_(FEW * slack / row))
+            mean[start:stop].view(-1, row).gt_(sums.mul_(FEW / row))
     torch.logical_or(x, mean, out=x)
 
 
@@ -390,10 +311,10 @@ def _empty_unless_finite_(message: Tensor, scales: Tensor, error: Tensor) -> Non
 
 
 def _alike(device: torch.device) -> bool:
-    """Return whether `TritonSignOps` encodes, mixes and reduces sample data as torch does, in every dtype."""
+    """Return whether `TritonSignOps` encodes and mixes sample data as torch does, in every dtype."""
     sign = Sign(1000)
     key = Key()
-    _, copies, residuals, velocities = gpu.samples(4, device)
+    _, copies = gpu.samples(2, device)
     layout = Layout(((sum(map(len, copies)), 1),))
     kernels = Kernels(sign, layout, device)
     message = torch.zeros(HEADER_BYTES + sign.nbytes(layout, torch.float32), dtype=torch.uint8, device=device)
@@ -412,21 +333,14 @@ def _alike(device: torch.device) -> bool:
         ops = TritonSignOps(sign, layout, kernels, bucket.remainders)
         x = values_of(bucket)
         q = compressed(x - torch.cat(copies))
-        ops.encode(bucket.pieces, [], 0.0, copies, message, key, update_copies=False)
-        ops.mix_messages(bucket.pieces, [message, message], [0.75, -0.25], copies, slack=0.5)
+        xhat = [copy.clone() for copy in copies]
+        z = [torch.zeros_like(copy) for copy in copies]
+        ops.encode(bucket.pieces, [], 0.0, xhat, message, key)
+        ops.accumulate(z, [message, message], [0.75, -0.25])
+        ops.mix(bucket.pieces, z, 0.5, copies, self_weight=0.75)
         mask = x.clone()
         for parts in zip(bucket.split(mask), copies, bucket.split(0.5 * q), strict=True):
-            moves_(*parts, self_weight=0.0, slack=0.5)
-        found.append(values_of(bucket))
-        expected.append(x + 0.5 * q * mask)
-
-    s = torch.cat(residuals)
-    u = torch.cat(velocities)
-    step = q + 0.5 * (0.5 * u + q)
-    b = 0.8 * compressed(s + 2 * step)
-    expected += [0.5 * u + q, s + step - b, b]
-    answer = torch.empty_like(message)
-    ops.reduce([message, message], 0.5, s, answer, 0.8, lookahead=True, velocity=(u, 0.5))
-    decoded = torch.zeros_like(s)
-    ops.add([decoded], [answer], [1.0])
-    return gpu.are_close([*found, u, s, decoded], expected)
+            moves_(*parts, self_weight=0.75)
+        found += [values_of(bucket), torch.cat(xhat)]
+        expected += [x + 0.25 * q * mask, torch.cat(copies) + q]
+    return gpu.are_close(found, expected)

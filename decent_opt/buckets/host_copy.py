@@ -17,20 +17,14 @@ _HIGH_PRIORITY = -1
 
 
 class HostCopy:
-    """An asynchronous copy of a tensor's current values, which the host reads later.
+    """An asynchronous copy of a tensor's current values, which the host reads later. A CPU tensor is not copied."""
 
-    A CPU tensor is not copied.
-
-    Args:
-        out: the host memory to copy into, pinned for CUDA. By default it is allocated.
-    """
-
-    def __init__(self, tensor: Tensor, out: Tensor | None = None) -> None:
+    def __init__(self, tensor: Tensor) -> None:
         self._ready: torch.cuda.Event | None = None
         if tensor.device.type != "cuda":
-            self._tensor = tensor.to("cpu") if out is None else out.copy_(tensor)
+            self._tensor = tensor.to("cpu")
             return
-        self._tensor = host_buffer(tensor) if out is None else out
+        self._tensor = host_buffer(tensor)
         stream = copies(tensor.device)
         stream.wait_stream(torch.cuda.current_stream(tensor.device))
         with torch.cuda.stream(stream):
@@ -70,23 +64,6 @@ def host_buffer(like: Tensor) -> Tensor:
     return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=like.device.type == "cuda")
 
 
-def release_pinned_memory() -> None:
-    """Return the unused blocks of torch's cache of pinned memory to the system, if this version of torch can."""
-    empty_cache = getattr(torch.accelerator, "empty_host_cache", None) or getattr(torch._C, "_host_emptyCache", None)
-    if empty_cache is not None and torch.cuda.is_initialized():
-        empty_cache()
-
-
-def on_device(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return a tensor on the device. One in pinned memory is copied on the current stream, without blocking."""
-    return tensor.to(device, non_blocking=device.type == "cuda")
-
-
-def to_host(source: Tensor, target: Tensor) -> None:
-    """Copy a tensor to pinned memory on the current stream. Wait for that stream before reading the target."""
-    target.copy_(source, non_blocking=source.device.type == "cuda")
-
-
 def to_device(source: Tensor, target: Tensor) -> None:
     """Copy a `host_buffer` to the device. Call `wait_for_copies` before reading the target."""
     if target.device.type != "cuda":
@@ -101,12 +78,6 @@ def wait_for_copies(device: torch.device) -> None:
     """Make the current stream wait for the upload stream, without blocking the host."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).wait_stream(uploads(device))
-
-
-def finish_copying(device: torch.device) -> None:
-    """Block this thread until the upload stream has finished its work."""
-    if device.type == "cuda":
-        _record_event(uploads(device)).synchronize()
 
 
 def _record_event(stream: torch.cuda.Stream) -> torch.cuda.Event:

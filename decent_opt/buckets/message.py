@@ -8,9 +8,6 @@ number identifies the message type:
     _EMPTY       An empty update. The sender had non-finite values and sends zeros, which the receivers ignore.
     _COMPARES    A header without payload. The sender is about to compare its set of parameters (`all_compare`).
 
-1-bit sync also sets the _IDLE bit if a worker had no gradient for a parameter in the bucket, and the _JUMP
-bit if a worker's weights were changed outside a step.
-
 The checksum is computed on the CPU, as the sum of the payload's 8-byte words modulo 2^64. It detects any single flipped
 bit and is cheaper than a copy.
 """
@@ -31,9 +28,6 @@ HEADER_BYTES = 40
 _MAGIC = 0x4445434E54_04  # "DECNT", followed by version 4 of the wire format
 _EMPTY = _MAGIC + (1 << 48)
 _COMPARES = _MAGIC + (2 << 48)
-_IDLE = 4 << 48
-_JUMP = 8 << 48
-_FLAGS = _IDLE | _JUMP
 _Header = ctypes.c_int64 * 5
 
 
@@ -107,27 +101,7 @@ def is_empty(message: Tensor) -> bool:
 
     On an accelerator this always returns False, so the zeros are decoded like any other payload.
     """
-    return message.is_cpu and _header(message)[0] & ~_FLAGS == _EMPTY
-
-
-def flag_idle(message: Tensor) -> None:
-    """Mark a stamped message in host memory to show that some parameters of its bucket were not stepped."""
-    _header(message)[0] |= _IDLE
-
-
-def is_idle(message: Tensor) -> bool:
-    """Return whether a message in host memory was marked by `flag_idle`."""
-    return bool(_header(message)[0] & _IDLE)
-
-
-def flag_jump(message: Tensor) -> None:
-    """Mark a stamped message in host memory to show that the weights were changed outside a step."""
-    _header(message)[0] |= _JUMP
-
-
-def has_jump(message: Tensor) -> bool:
-    """Return whether a message in host memory was marked by `flag_jump`."""
-    return bool(_header(message)[0] & _JUMP)
+    return message.is_cpu and _header(message)[0] == _EMPTY
 
 
 def say_the_same(message: Tensor, other: Tensor) -> Tensor:
@@ -160,7 +134,7 @@ def check(message: Tensor, round: int, sender: int, transport: Transport) -> Non
             f"The trainable parameters or their shapes changed before round {got_round} on rank {peer} but not on "
             f"rank {me}. Change them before the same step on all ranks."
         )
-    if magic & ~_FLAGS not in (_MAGIC, _EMPTY):
+    if magic not in (_MAGIC, _EMPTY):
         problem = "is not a decent-opt message of this version"
     elif got_round != round:
         problem = f"belongs to round {got_round}: the ranks are out of step"

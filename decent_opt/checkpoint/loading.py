@@ -34,6 +34,7 @@ from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.communication.connect import disconnecting_on_error
 from decent_opt.config.method import SavedMethod
+from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
@@ -177,9 +178,9 @@ def _has_its_host(found: Found, here: RankLayout, optimizer: torch.optim.Optimiz
     if saved.options == "{}" and len(saved.replica) == 1:  # plain DDP, or an earlier release without metadata
         return optimizer.rounds.config.host_size in (None, 1)
     options = json.loads(saved.options)
-    # The loaded state decides between hosts and ranks. Only `cpd` may get hosts.
+    # The loaded state decides between hosts and ranks. Only the preset of `cpd` may get hosts.
     may_choose = isinstance(optimizer.rounds, Worker) and optimizer.rounds.hosts.is_possible
-    is_cpd = options.get("algorithm") == "cpd"
+    is_cpd = options.get("algorithm") in CPD_PRESETS
     if may_choose and options.get("host_size") in (None, 1) and (len(saved.replica) == 1 or is_cpd):
         return True
     return here.replica in saved.hosts if saved.hosts else len(saved.replica) == len(here.replica)

@@ -9,17 +9,9 @@ from collections.abc import Collection
 from typing import Any
 
 from decent_opt._upgrades import RETIRED_KEYS
-from decent_opt.state.optimizer_state import (
-    CONSENSUS_TERM,
-    COPY,
-    CORRECTION,
-    DRIFT,
-    NORM,
-    OF_BUCKETS,
-    REMAINDER,
-)
+from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, CORRECTION, REMAINDER
 
-OF_ONE_RUN = RETIRED_KEYS | OF_BUCKETS | {COPY, CONSENSUS_TERM, DRIFT, CORRECTION, NORM}
+OF_ONE_RUN = RETIRED_KEYS | {COPY, CONSENSUS_TERM, CORRECTION}
 """Entries that are valid only together with those of the other workers of the same run."""
 
 OF_ONE_WORKER = OF_ONE_RUN | {REMAINDER}

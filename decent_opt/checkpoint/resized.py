@@ -8,7 +8,7 @@ outer momentum is therefore averaged. Counters come from rank 0. State that is t
 follows:
 
     pending corrections of a round         sum to zero over the workers, so the mean already includes them
-    public copies, momentum corrections    are reset: the next round takes an exact average, then xhat = x
+    public copies                          are reset: the next round takes an exact average, then xhat = x
     error-feedback residuals               every worker gets the mean, which preserves (1/n) sum_k e_k, the
                                            residual of the averaged gradient
     control variates h_i, hbar             every worker gets the mean of the h_i, which is hbar

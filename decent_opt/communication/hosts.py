@@ -24,7 +24,6 @@ from functools import cache
 from inspect import signature
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -164,11 +163,6 @@ class HostTransport:
         self._posted += 1
         own = self.inter_node.post(sends, receives, round) if sender == self.intra_node.rank else None
         return _OnHost(self._host, sender, own, receives, round)
-
-    def any_on_host(self, flag: bool, round: int) -> bool:
-        """Return whether any rank of this host passes True. Like `post`, this may run on the message thread."""
-        received = self._host.gather(torch.tensor([flag], dtype=torch.uint8), round)
-        return flag or any(map(bool, received.values()))
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
         return self.inter_node.average_(tensors)

@@ -34,7 +34,7 @@ def survey(transport: Transport, intra_node: Transport | None) -> Network:
         began = time.perf_counter()
         identities = transport.gather(_network_identity())
         seconds.append(time.perf_counter() - began)
-    # Our gather takes one round trip, and Horovod's a step per peer. An exchange takes one, or two through reducers.
+    # Our gather takes one round trip, and Horovod's a step per peer. An exchange takes one.
     round_trip = min(seconds) / (1 if isinstance(transport, DistributedTransport) else transport.size - 1)
     latency = max(_MIN_LATENCY, round_trip) * min(2, transport.size - 1)
     network = replace(one_worker_per_host(transport, intra_node), hosts=len(set(identities)), latency=latency)

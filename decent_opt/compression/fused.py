@@ -136,7 +136,7 @@ class Kernels:
         self._planes = 8 // compressor.bits_per_element
         self._chunks = count(layout, compressor.chunk)
         self._stride = -(-longest(layout, compressor.chunk) // 8)  # bytes for the signs of one chunk
-        self._segments, self._segment_cuts, rows, room = _segments(layout, compressor.chunk, self._planes, device)
+        self._segments, rows, room = _segments(layout, compressor.chunk, self._planes, device)
         # The grids: a program for each chunk of each segment, or for each block of its bytes.
         self._per_chunk = rows, len(self._segments)
         self._per_byte = -(-room // gpu.BLOCK), len(self._segments)
@@ -157,32 +157,6 @@ class Kernels:
         self._for_chunks("signs", *self._where(x), pieces, gain, scales, bits, self._stride, norms)
         self._for_bytes("pack", bits, self._stride, codes)
         return norms
-
-    def reduce_signs(
-        self, total: gpu.Signs, residual: Tensor, velocity: tuple[Tensor, float] | None, ahead: float, gain: float,
-        scales: Tensor, codes: Tensor,
-    ) -> None:  # fmt: skip
-        """Add `total` to a flat residual, encode it and subtract what was encoded. The kernel has the equations."""
-        bits = codes.new_empty(self._chunks, self._stride)
-        terms = total.messages, total.units, total.terms, total.chunks
-        u, momentum = velocity or (residual, -1.0)
-        outputs = scales, bits, self._stride
-        self._for_chunks("reduce_signs", *terms, residual, u, float(momentum), float(ahead), float(gain), *outputs)
-        self._for_bytes("pack", bits, self._stride, codes)
-
-    def sum_of(self, messages: Sequence[Tensor], weights: Sequence[float]) -> gpu.Signs:
-        """Describe sum_j weight_j q_j for a kernel, without decoding it."""
-        addresses = tuple(message.data_ptr() for message in messages)
-        units = tuple(weight / max(1, self._levels) for weight in weights)
-        return gpu.Signs(
-            self._segments,
-            self._segment_cuts,
-            self._per_chunk[1],
-            gpu.table(addresses or (0,), torch.int64, self._device),
-            gpu.table(units or (0,), torch.float32, self._device),
-            len(messages),
-            self._chunks,
-        )
 
     def measure(
         self, x: Sequence[Tensor], scales: Tensor, copies: Sequence[Tensor] = (), pulls: Sequence[Tensor] = (),
@@ -208,9 +182,10 @@ class Kernels:
 
     def add(self, total: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
         """Apply total <- total + sum_j weight_j q_j. Return partial sums of ||total||^2."""
-        added = self.sum_of(messages, weights)
-        terms = added.messages, added.units, added.terms, added.chunks
-        squares = added.units.new_empty(self._per_byte)
+        addresses = gpu.table(tuple(message.data_ptr() for message in messages) or (0,), torch.int64, self._device)
+        units = gpu.table(tuple(w / max(1, self._levels) for w in weights) or (0,), torch.float32, self._device)
+        terms = addresses, units, len(messages), self._chunks
+        squares = units.new_empty(self._per_byte)
         self._for_bytes(
             "add", *self._where(total), _addresses(total), *terms, squares, LEVELS=self._levels, PLANES=self._planes
         )
@@ -234,8 +209,8 @@ def _kernels(compressor: Fused, layout: Layout, device: torch.device) -> Kernels
 
 
 @lru_cache(maxsize=4096)
-def _segments(layout: Layout, chunk: int, planes: int, device: torch.device) -> tuple[Tensor, Tensor, int, int]:
-    """Return the kernels' tables `segments` and `cuts`, and the most chunks and the most bytes of a segment."""
+def _segments(layout: Layout, chunk: int, planes: int, device: torch.device) -> tuple[Tensor, int, int]:
+    """Return the kernels' table `segments`, and the most chunks and the most bytes of a segment."""
     rows, chunks, room, byte = list[tuple[int, ...]](), 0, 0, 0
     for stretch in stretches(layout, chunk):
         length = -(-stretch.size // planes)
@@ -244,8 +219,7 @@ def _segments(layout: Layout, chunk: int, planes: int, device: torch.device) -> 
             start, first = stretch.start + i * stretch.size, stretch.chunk + i * stretch.rows
             rows.append((start, stretch.size, stretch.width, first, byte))
             byte += length
-    cuts = _cuts(tuple(size for _, size, *_ in rows), device)
-    return torch.tensor(rows).to(device, non_blocking=True), cuts, chunks, room
+    return torch.tensor(rows).to(device, non_blocking=True), chunks, room
 
 
 @gpu.cached_per_stream

@@ -38,9 +38,7 @@ class Sign(Fused):
     zeros come back as zeros.
 
     A gain above 1 increases the error of a single message but helps over a sequence of them. With error feedback, an
-    element moves by one scale per round, and elements that keep moving in one direction must not fall behind. In the
-    1-bit sync, only the reducers apply the gain. They cap it at 1.35, or at 1.25 with Adam's momentum correction and
-    more than 4 workers.
+    element moves by one scale per round, and elements that keep moving in one direction must not fall behind.
 
     Wire format: one scale per chunk in float32 (float64 for float64), then the bytes of all segments. That is 1 bit per
     element plus 32 bits per chunk.

@@ -3,7 +3,6 @@
 from decent_opt.config.fields import DecentConfig, Source
 from decent_opt.config.merge import resolve as resolve
 from decent_opt.config.options import share, whole
-from decent_opt.config.presets import slow_exchange
 from decent_opt.config.schema import BufferRule as BufferRule
 from decent_opt.config.schema import Period as Period
 from decent_opt.config.sources import VARIABLE as VARIABLE
@@ -11,4 +10,4 @@ from decent_opt.config.sources import drop_none as drop_none
 from decent_opt.config.sources import short_repr as short_repr
 from decent_opt.errors import ConfigError
 
-__all__ = ["ConfigError", "DecentConfig", "Source", "share", "slow_exchange", "whole"]
+__all__ = ["ConfigError", "DecentConfig", "Source", "share", "whole"]

@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from pydantic import ValidationError
 
+from decent_opt._upgrades import removal_of
 from decent_opt.config.layers import Layers
 from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, accepted_options, check_method, undoes
 from decent_opt.config.presets import PRESETS
@@ -62,8 +63,6 @@ class DecentConfig(OptionSchema):
         values = {name: value for name, value in preset.items() if not undoes(name, value, options)} | options
         if preset.get("period") == "auto" and "period" not in options and any(map(options.get, _NEED_FIXED_PERIOD)):
             del values["period"]
-        if values.get("compressor") == "sign" and str(preset.get("compressor")).startswith("sign:"):
-            values["compressor"] = preset["compressor"]  # The preset has the chunk size and gain for it.
         super().__init__(**values | {"algorithm": algorithm})
         object.__setattr__(self, "__pydantic_fields_set__", set(options))
         check_method(self)
@@ -203,6 +202,8 @@ def checked(options: Mapping[str, Any]) -> dict[str, Any]:
         ConfigError: If an option is unknown or its value is invalid.
     """
     for name in options:
+        if (removal := removal_of(name, options[name])) is not None:
+            raise ConfigError(removal)
         if name not in OptionSchema.model_fields:
             raise ConfigError(unknown(name, options[name], OptionSchema.model_fields))
     try:

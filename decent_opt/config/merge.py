@@ -2,7 +2,7 @@
 
 1. The method is the one that the source with the highest `Priority` names, or else the entry point's default.
 2. The sources below that one lose the options that the method does not have. One that names another method loses all
-   of that method's options, because a period that suits PD-SGDM need not suit the 1-bit sync.
+   of that method's options, because a period that suits PD-SGDM need not suit CPD-SGDM.
 3. Each remaining option comes from the highest source that sets it.
 
 Rank 0 warns about every option that is lost. The result is marked, so that an integration can pass it on as `config=`

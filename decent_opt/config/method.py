@@ -133,7 +133,7 @@ def _continued(config: DecentConfig, saved: SavedMethod) -> DecentConfig | None:
     given = config.given()
     name = saved.name or (config.algorithm if config.has_rounds else "cpd")
     if "algorithm" in given:
-        if given["algorithm"] not in names_in_programs(name, {**saved.preset, **saved.options}):
+        if given["algorithm"] not in names_in_programs(name):
             return None
         given["algorithm"] = name
     options = {

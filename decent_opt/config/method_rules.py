@@ -33,8 +33,7 @@ JOB_OPTIONS = GENERAL_OPTIONS | SHARDING_OPTIONS | _JOB_WITH_ROUNDS
 _QUANTIZED = SHARDING_OPTIONS | {"bits", "warmup_steps", "weight_share"}
 _ROUNDS = _JOB_WITH_ROUNDS | {"averaged_moment", "gamma", "global_every", "outer_momentum", "parts", "period"}
 _ROUNDS |= {"topology", "warmup_steps"}
-_GLOBAL_MODEL = frozenset({"momentum_pull", "outer_rate", "owner_momentum", "waiting_rounds"})
-_COMPRESSED_ROUNDS = _ROUNDS | _GLOBAL_MODEL | {"compressor", "dense", "order", "scale_steps", "seed"}
+_COMPRESSED_ROUNDS = _ROUNDS | {"compressor", "dense", "order", "scale_steps", "seed"}
 _OWN_OPTIONS: dict[str, Set[str]] = {
     "allreduce": _QUANTIZED | {"lossless"},
     "cpd": _COMPRESSED_ROUNDS,
@@ -83,7 +82,6 @@ def check_method(config: OptionSchema) -> None:
         _check_gradient_options(config)
     else:
         _check_rounds(config)
-        _check_reducer_options(config)
 
 
 def _describe_foreign(config: OptionSchema, foreign: Mapping[str, Any]) -> str:
@@ -139,25 +137,7 @@ def _check_rounds(config: OptionSchema) -> None:
             raise ConfigError(f"momentum_sync must be \"local\" with {conflict}, got 'average'")
     if config.shard_state and not config.exact_checkpoints:
         raise ConfigError("exact_checkpoints must be True with shard_state, got False")
-    if config.algorithm == "onebit" and not config.sync_init:
-        raise ConfigError('sync_init must be True with algorithm="onebit", got False. Remove it, or use "pd".')
     if config.algorithm == "pd" and config.gamma is not None and not config.overlap_steps:
         raise ConfigError(f'gamma must be unset with algorithm="pd" and no overlap_steps, got {config.gamma!r}')
     if config.overlap_steps and isinstance(config.gamma, str):
         raise ConfigError(f"gamma must be None or a number > 0 and <= 1 with overlap_steps, got {config.gamma!r}")
-
-
-def _check_reducer_options(config: OptionSchema) -> None:
-    """Validate the options of the reducers' step, `outer_rate` and `owner_momentum`.
-
-    They require a global model, and exclude options that would feed their extra movement back into the next steps.
-    """
-    for name, plain, words in (("outer_rate", 1, "an outer_rate above 1"), ("owner_momentum", 0, "owner_momentum")):
-        if (value := getattr(config, name)) != plain and str(config.topology).strip() != "common":
-            raise ConfigError(
-                f'{name} must be {plain} unless topology="common", got {value}. Set algorithm="onebit" and no topology.'
-            )
-        if value > plain:
-            for other in ("momentum_pull", "outer_momentum"):
-                if getattr(config, other):
-                    raise ConfigError(f"{other} must be 0 with {words}, got {getattr(config, other)}")

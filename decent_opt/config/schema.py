@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator
 
+from decent_opt._upgrades import upgrade_config
 from decent_opt.config.values import (
     COMPRESSOR_SCHEMA,
     MAX_INTEGER,
@@ -31,13 +32,9 @@ ALLOWED = {
     "warmup_steps": f"an integer {_COUNT.format(0)}",
     "global_every": f"None or an integer {_COUNT.format(1)}",
     "outer_momentum": "a number >= 0 and < 1",
-    "outer_rate": "a number > 0 and <= 4",
-    "owner_momentum": "a number from 0 to 0.8",
     "momentum_sync": '"local" or "average"',
     "averaged_moment": "True or False",
     "scale_steps": "True or False",
-    "momentum_pull": "a number from 0 to 0.6",
-    "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
     "algorithm": '"allreduce", "cpd", "sparse", "onebit", "pd", "cpd-paper" or "blocks"',
     "bits": "2, 3 or 4",
     "lossless": "True or False",
@@ -107,19 +104,6 @@ class OptionSchema(BaseModel):
     outer_momentum: float = Field(default=0.0, ge=0.0, lt=1.0, allow_inf_nan=False)
     """The coefficient 0 <= beta < 1 of slow momentum over gossip. It adds two state tensors and no traffic."""
 
-    outer_rate: float = Field(default=1.0, gt=0, le=4)
-    """The factor by which the workers' mean update is scaled before it is applied to the global model.
-
-    With `algorithm="onebit"`, a value other than 1 turns off the default `averaged_moment` and `momentum_pull`.
-    """
-
-    owner_momentum: float = Field(default=0.0, ge=0, le=0.8)
-    """Nesterov momentum of the global model's updates.
-
-    It reaches this value after 256 steps. Each of the n workers keeps 1/n of a state tensor for it. With
-    `algorithm="onebit"`, a value above 0 turns off the default `averaged_moment` and `momentum_pull`.
-    """
-
     momentum_sync: Literal["local", "average"] = "local"
     """Whether rounds also mix the optimizer's momentum.
 
@@ -130,23 +114,9 @@ class OptionSchema(BaseModel):
     """For Adam and AdamW, whether local steps use the second moment of the workers' mean gradient, as under DDP."""
 
     scale_steps: bool = False
-    """For "cpd", whether local steps are lengthened, by at most sqrt(n), so that their mean is as long as DDP's step.
+    """Whether local steps are lengthened, by at most sqrt(n), so that their mean is as long as DDP's step.
 
-    The preset sets it. It has no effect with unclipped SGD, with `averaged_moment`, or on a large rate.
-    """
-
-    momentum_pull: float = Field(default=0.0, ge=0, le=0.6)
-    """The strength of the momentum correction, which requires a global model and adds no traffic.
-
-    In each round, the first moment of Adam or AdamW (with `averaged_moment`) moves this fraction of the way to the
-    workers' mean. SGD with momentum steps as if its momentum had moved in that way.
-    """
-
-    waiting_rounds: int | None = Field(default=None, ge=0, le=MAX_INTEGER)
-    """With a global model, the number of initial rounds that block instead of overlapping with compute.
-
-    None means 64. With Adam, `momentum_pull` and more than 8 workers, it means the square of the number of workers, up
-    to 256. The preset for SGD with momentum sets it to 0.
+    "cpd" and "onebit" set it. It has no effect with unclipped SGD, with `averaged_moment`, or on a large rate.
     """
 
     algorithm: Literal["allreduce", "cpd", "sparse", "onebit", "pd", "cpd-paper", "blocks"] = "allreduce"
@@ -154,8 +124,8 @@ class OptionSchema(BaseModel):
 
     "allreduce" averages quantized gradients at every step, so replicas stay bit-identical. "sparse" sends half of each
     gradient at 2 bits, and "blocks" a random fraction (m/n blocks). The others take local steps: "cpd" sends compressed
-    differences from public copies (CPD-SGDM), "cpd-paper" does so with the paper's settings, "onebit" sends them at
-    every step, and "pd" sends parameters (PD-SGDM). `Decentralized` and `GossipState` default to "cpd".
+    differences from public copies (CPD-SGDM), "cpd-paper" does so with the paper's settings, "onebit" is "cpd" with
+    a period of 1, and "pd" sends parameters (PD-SGDM). `Decentralized` and `GossipState` default to "cpd".
     """
 
     bits: int = Field(default=4, ge=2, le=4)
@@ -268,10 +238,7 @@ class OptionSchema(BaseModel):
     """How parameters on an accelerator are sent: over gloo with "host" and "auto", over NCCL with "device"."""
 
     bucket_mb: float | None = Field(default=None, gt=0.0, le=1e6, allow_inf_nan=False)
-    """The maximum size of a bucket before compression, in MB (10^6 bytes).
-
-    None means 25, but for the 1-bit sync on an accelerator a sixteenth of the model, and at least 100.
-    """
+    """The maximum size of a bucket before compression, in MB (10^6 bytes). None means 25."""
 
     timeout: float | None = Field(default=None, gt=0.0, lt=1e9, allow_inf_nan=False)
     """The number of seconds to wait for a peer. None means the timeout of the framework's process group, or 300."""
@@ -332,6 +299,7 @@ class OptionSchema(BaseModel):
         return {name: getattr(self, name) for name in type(self).model_fields if name in self.model_fields_set}
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
+        upgrade_config(state, {name: option.default for name, option in type(self).model_fields.items()})
         super().__setstate__(state)
         for name, option in type(self).model_fields.items():
             self.__dict__.setdefault(name, option.default)  # the field may be newer than the pickle

@@ -1,8 +1,7 @@
 """Launchers for the Triton kernels in `triton_kernels.py`, their self-test, and the tables that they read.
 
-The kernels for the moments and the corrections of 1-bit sync each take one pass over memory, where torch operations
-would take many. All lists hold dense tensors of `DTYPES` on one GPU, and tensors at the same index have the same length
-and memory order. No launcher syncs with the device. Callers also implement the same steps in torch, and compare the two
+All lists hold dense tensors of `DTYPES` on one GPU, and tensors at the same index have the same length and memory
+order. No launcher syncs with the device. Callers also implement the same steps in torch, and compare the two
 implementations before first use (`usable`).
 
 Triton compiles another variant when an argument changes its type, so launchers convert all coefficients to float.
@@ -11,18 +10,17 @@ Triton compiles another variant when an argument changes its type, so launchers 
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, lru_cache, wraps
 from importlib.util import find_spec
 from itertools import accumulate
-from typing import Any, NamedTuple, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar, cast
 
 import torch
 from torch import Tensor
 
-from decent_opt.native.cpu import Drift, Moments, check_lengths
+from decent_opt.native.cpu import check_lengths
 
 logger = logging.getLogger(__name__)
 
@@ -41,26 +39,6 @@ REQUIREMENTS = "Triton needs a C compiler and Python.h (on Debian and Ubuntu, `a
 P = ParamSpec("P")
 T = TypeVar("T")
 Operand = Sequence[Tensor]  # one tensor for each piece, or an empty list if the operand is absent
-
-
-class Signs(NamedTuple):
-    """A weighted sum of sign-compressed messages, as the tables that `triton_kernels.py` describes."""
-
-    segments: Tensor
-    cuts: Tensor
-    segment_count: int
-    messages: Tensor
-    units: Tensor
-    terms: int
-    chunks: int
-
-
-class Slice(NamedTuple):
-    """A flat second moment, its offset in a payload, and the factor that is applied to it or to its change."""
-
-    v: Tensor
-    offset: int
-    factor: float
 
 
 @cache
@@ -103,12 +81,12 @@ def current_stream(device: torch.device) -> object:
 def cached_per_stream(function: Callable[P, T]) -> Callable[P, T]:
     """Cache a function that uploads a table to the device that is its last argument.
 
-    An upload is ordered only with the stream that was current. A reducer's stream waits for single buckets, so it
+    An upload is ordered only with the stream that was current. Another stream that waits for single buckets
     could overtake the upload of a table that the training stream has needed first.
     """
     plain: Callable[..., T] = function
 
-    @lru_cache(maxsize=16384)  # each bucket needs about ten tables, and a few for each part of the second moment
+    @lru_cache(maxsize=16384)  # each bucket needs about ten tables
     def cached(stream: object, *arguments: object) -> T:
         return plain(*arguments)
 
@@ -155,103 +133,21 @@ def uniform_(seed: int, out: Tensor) -> None:
         kernel("uniform")[(-(-len(out) // BLOCK),)](seed, len(out), out, BLOCK=BLOCK, **FUSED)
 
 
-def products(g: Sequence[Tensor], m: Sequence[Tensor]) -> Tensor:
-    """Return <g, m>, ||g||^2 and ||m||^2 for each tensor in float32, with shape (tensors, 3).
-
-    The summation order is fixed, so ranks with equal inputs get bit-identical results.
-    """
-    stretches, firsts = _stretches(tuple(map(Tensor.numel, g)), g[0].device)
-    partial = g[0].new_empty(len(stretches), 3, dtype=torch.float32)
-    sums = partial.new_empty(len(g), 3)
-    _launch("products", [g, m], partial)
-    with on(sums.device):
-        kernel("totals")[(len(g),)](firsts, partial, sums, BLOCK=BLOCK, **FUSED)
-    return sums
-
-
-def add_squares_(
-    v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], of_v: float, of_m: float, of_g: float, least: float,
-    skipped: Tensor | None,
-) -> None:  # fmt: skip
-    """Apply v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless the float32 scalar `skipped` is nonzero."""
-    if skipped is None:
-        skipped = table((0.0,), torch.float32, v[0].device)
-    _launch("add_squares", [v, m, g], *map(float, (of_v, of_m, of_g, least)), skipped)
-
-
-def guard_squares_(operands: Sequence[Sequence[Tensor]], coefficients: Sequence[float], completes: bool) -> None:
-    """Run the first or the second half of `guarded_estimate.py`.
-
-    Args:
-        operands: v, m, g, and the memory for the old v.
-        coefficients: of_v, of_m, of_g, beta2, and the share of v that the second half keeps at least.
-    """
-    _launch("guard_squares", operands, *map(float, coefficients), int(completes))
-
-
 def correct_(
-    x: Sequence[Tensor],
-    remainders: Sequence[Tensor],
-    z: Sequence[Tensor] | Signs,
-    gamma: float,
-    momenta: Sequence[Moments | Drift | None] = (),
-    copies: Sequence[Tensor] = (),
-    few: float = 0.0,
-    reach: float = 1.0,
+    x: Operand, remainders: Operand, z: Operand, gamma: float, copies: Operand, few: float, reach: float
 ) -> None:
-    """Apply x <- x + gamma z and the momentum correction by z (see `Moments` and `Drift`) in one pass.
+    """Apply x <- x + gamma z in one launch. Only x may have a 16-bit dtype.
 
-    Pieces with the same coefficients share one launch. Adam's moments have the dtype of x; all else is float32.
-
-    Args:
-        copies: if given, a zero of x stays 0 unless |copy + reach z| exceeds `few` times the surrounding mean of
-            |x - copy| (`buckets/fused_ops.py`). The momentum correction never moves a zero.
+    A zero of x stays 0 unless |copy + reach z| exceeds `few` times the surrounding mean of |x - copy|
+    (`buckets/fused_ops.py`).
     """
-    device = x[0].device
-    one = table((1.0,), torch.float32, device)
-    unused = table((0,), torch.int64, device)
-    signs = z if isinstance(z, Signs) else Signs(unused, unused, 0, unused, one, 0, 0)
-    stored = () if isinstance(z, Signs) else z
-    offsets = list(accumulate(map(Tensor.numel, x), initial=0))
-
-    # Group the pieces by their number of moments, and by factor, rate, ahead, bound, most and decay.
-    groups = defaultdict[tuple[Any, ...], list[tuple[int, tuple[Tensor, ...]]]](list)
-    for i, state in enumerate(momenta or [None] * len(x)):
-        moments: tuple[Tensor, ...] = ()
-        key: tuple[Any, ...] = one, 0, 0, 0, 0, 0
-        if isinstance(state, Moments):
-            moments = state.m, state.v
-            key = one if state.factor is None else state.factor, state.rate, state.ahead, state.bound, state.most, 0
-        elif isinstance(state, Drift):
-            moments = (state.u,)
-            key = one, state.rate, state.ahead, 0, 0, state.decay
-        if moments or gamma:
-            groups[(len(moments), *key)].append((i, moments))
-
-    for (kept, factor, *coefficients), rows in groups.items():
-        operands = [[vector[i] for i, _ in rows] if vector else [] for vector in (x, remainders, copies, stored)]
-        operands += [[moments[j] for _, moments in rows] if j < kept else [] for j in range(2)]
-        arguments = *signs, *map(float, (gamma, few, reach)), factor, *map(float, coefficients)
-        _launch("correct", operands, *arguments, offsets=[offsets[i] for i, _ in rows], block=AROUND)
+    pieces = piece_table([x, remainders, copies, z])
+    stretches = _stretches(tuple(map(Tensor.numel, x)), pieces.device)
+    if gamma and (programs := len(stretches)):
+        numbers = map(float, (gamma, few, reach))
+        with on(pieces.device):  # A thread takes four elements of a block.
+            kernel("correct")[(programs,)](stretches, pieces, *numbers, BLOCK=AROUND, num_warps=AROUND // 128, **FUSED)
     torch.autograd.graph.increment_version(x)
-
-
-def logs_encode(slices: Sequence[Slice], shift: float, out: Tensor) -> None:
-    """Write the header of a payload of `second_moment_sync.py`, and the codes of factor v for these slices."""
-    largest = out.new_zeros((), dtype=torch.float32)
-    _launch_slices("logs_largest", slices, largest)
-    _launch_slices("logs_encode", slices, largest, float(shift), out)
-
-
-def logs_mean(payloads: Sequence[Tensor], out: Tensor) -> None:
-    """Decode the mean of payloads of `second_moment_sync.py` into `out`. There must be at least one."""
-    addresses = table(tuple(payload.data_ptr() for payload in payloads), torch.int64, out.device)
-    _launch("logs_mean", [[out]], addresses, len(payloads))
-
-
-def average_squares_(slices: Sequence[Slice], sent: Tensor, mean: Tensor) -> None:
-    """Apply `second_moment_sync.average_` to these slices, whose factors are the weights."""
-    _launch_slices("average_squares", slices, sent, mean)
 
 
 def samples(count: int, device: torch.device, dtype: torch.dtype = torch.float32) -> list[list[Tensor]]:
@@ -266,44 +162,22 @@ def are_close(found: Sequence[Tensor], expected: Sequence[Tensor]) -> bool:
     return torch.allclose(torch.cat(list(found)).float(), torch.cat(list(expected)).float(), tolerance, tolerance)
 
 
-def piece_table(operands: Sequence[Operand], offsets: Sequence[int] | None = None) -> Tensor:
-    """Return the table `pieces` of `triton_kernels.py`. By default, the pieces follow each other without gaps."""
+def piece_table(operands: Sequence[Operand]) -> Tensor:
+    """Return the table `pieces` of `triton_kernels.py`. The pieces follow each other without gaps."""
     first = operands[0]
     check_lengths(*filter(None, operands))
-    columns = [offsets or accumulate(map(Tensor.numel, first), initial=0), [DTYPES.index(p.dtype) for p in first]]
+    columns = [accumulate(map(Tensor.numel, first), initial=0), [DTYPES.index(p.dtype) for p in first]]
     columns += [[piece.data_ptr() for piece in operand] or [0] * len(first) for operand in operands]
     return table(tuple(number for row in zip(*columns, strict=False) for number in row), torch.int64, first[0].device)
 
 
-def _launch(
-    name: str, operands: Sequence[Operand], *arguments: object, offsets: Sequence[int] | None = None, block: int = BLOCK
-) -> None:
-    """Launch a kernel that has one program per stretch, with four elements of a block per thread."""
-    pieces = piece_table(operands, offsets)
-    stretches, _ = _stretches(tuple(map(Tensor.numel, operands[0])), pieces.device)
-    if programs := stretches.shape[0]:
-        with on(pieces.device):
-            kernel(name)[(programs,)](stretches, pieces, *arguments, BLOCK=block, num_warps=block // 128, **FUSED)
-
-
-def _launch_slices(name: str, slices: Sequence[Slice], *arguments: object) -> None:
-    """Launch a kernel once for each distinct factor. Usually all slices have the same."""
-    for factor in dict.fromkeys(part.factor for part in slices):
-        parts = [part for part in slices if part.factor == factor]
-        _launch(name, [[part.v for part in parts]], float(factor), *arguments, offsets=[part.offset for part in parts])
-
-
 @cached_per_stream
-def _stretches(lengths: tuple[int, ...], device: torch.device, /) -> tuple[Tensor, Tensor]:
-    """Divide pieces of these lengths among Triton programs.
-
-    Returns:
-        The (piece, begin, end) of each program, and the first program of each piece followed by the program count.
-    """
+def _stretches(lengths: tuple[int, ...], device: torch.device, /) -> Tensor:
+    """Divide pieces of these lengths among Triton programs, and return the (piece, begin, end) of each."""
     ends = torch.tensor(lengths)
     counts = (ends + STRETCH - 1) // STRETCH
     firsts = torch.cat([counts.new_zeros(1), counts.cumsum(0)])
     piece = torch.repeat_interleave(counts)
     begin = (torch.arange(len(piece)) - firsts[piece]) * STRETCH
     rows = torch.stack([piece, begin, torch.minimum(begin + STRETCH, ends[piece])], dim=1)
-    return rows.to(device, non_blocking=True), firsts.to(device, non_blocking=True)
+    return rows.to(device, non_blocking=True)

@@ -98,56 +98,6 @@ void choose(int64_t n, int64_t strata, int64_t turn, const float *uniform, int64
     }
 }
 
-/* ---- Adam's second moment with 1-bit sync: algorithms/onebit/second_moment.py ----------------------------------- */
-
-void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, const float *const *first,
-                 const float *const *gradient, float of_v, float of_m, float of_g) {
-    for (int64_t p = 0; p < pieces; p++) {
-        const float *restrict m = first[p], *restrict g = gradient[p];
-        float *restrict v = second[p];
-        for (int64_t k = 0; k < lengths[p]; k++) {
-            float change = of_g * g[k] * g[k] + 1e-37f;
-            uint32_t kept = bits_of(change) & ((change > 0) - 1u); /* a branch would prevent vectorization */
-            v[k] = of_v * v[k] + (float_of(kept) + of_m * m[k] * m[k]);
-        }
-    }
-}
-
-/* ---- second moments as logarithms in 8 bits: algorithms/onebit/second_moment_sync.py ---------------------------- */
-
-/* Fills `codes`, and returns the value of code 255: the largest one times `shift`. */
-float logs_encode(int64_t n, const float *restrict values, float shift, uint8_t *restrict codes) {
-    uint32_t largest = 0; /* as bits, of those that are positive and finite */
-    for (int64_t k = 0; k < n; k++) {
-        uint32_t bits = bits_of(values[k]) & -(uint32_t)(bits_of(values[k]) < 0x7F800000);
-        largest = bits > largest ? bits : largest;
-    }
-    float most = float_of(largest) * shift;
-    int32_t steps[8]; /* the mantissa thresholds for rounding up to the next code */
-    for (int j = 0; j < 8; j++) steps[j] = bits_of(exp2f((j + 0.5f) / 8)) & 0x7FFFFF;
-    for (int64_t k = 0; k < n; k++) {
-        int32_t share = bits_of(values[k] / most), code = 255 + 8 * ((share >> 23) - 127);
-        for (int j = 0; j < 8; j++) code += (share & 0x7FFFFF) > steps[j];
-        code &= -((bits_of(values[k]) - 1 < 0x7F7FFFFF) & (code > 0));
-        codes[k] = code < 255 ? code : 255;
-    }
-    return most;
-}
-
-/* out <- most shares[codes] */
-void logs_decode(int64_t n, const uint8_t *codes, const float *shares, float most, float *restrict out) {
-    for (int64_t k = 0; k < n; k++) out[k] = shares[codes[k]] * most;
-}
-
-/* v <- v + weight (mean - sent) where the mean is not 0, but no less than weight / 2 of the mean by that. */
-void average_squares(int64_t n, float *restrict v, const float *sent, const float *mean, float weight) {
-    for (int64_t k = 0; k < n; k++) {
-        float change = float_of(bits_of(mean[k] - sent[k]) & ((mean[k] == 0) - 1u));
-        float half = mean[k] * (weight / 2), lowest = half < v[k] ? half : v[k], averaged = fmaf(weight, change, v[k]);
-        v[k] = averaged < lowest ? lowest : averaged;
-    }
-}
-
 /* ---- the largest of each column (compression/argmax.py) --------------------------------------------------------- */
 
 #define ROWS 31 /* also the code of an empty column */

@@ -35,24 +35,13 @@ INLINE float from_bfloat16(uint16_t h) { return float_of((uint32_t)h << 16); }
 
 #ifdef __AVX2__
 INLINE Lanes multiply_add(Lanes a, Lanes b, Lanes c) { return _mm256_fmadd_ps(a, b, c); }
-INLINE Lanes root_of(Lanes x) { return _mm256_sqrt_ps(x); }
-INLINE Lanes at_most(Lanes x, Lanes bound) { return _mm256_min_ps(bound, x); } /* NaN stays */
-INLINE Lanes at_least(Lanes x, Lanes bound) { return _mm256_max_ps(bound, x); }
 INLINE Words larger(Words a, Words b) { return (Words)_mm256_max_epi32((__m256i)a, (__m256i)b); }
-INLINE Lanes look_up(Lanes table, const uint8_t *places) {
-    return _mm256_permutevar8x32_ps(table, _mm256_cvtepu8_epi32(_mm_loadl_epi64((const __m128i *)places)));
-}
 #else
 #define EACH(value) ({ Lanes each = {0}; for (int i = 0; i < LANES; i++) each[i] = (value); each; })
 INLINE Lanes multiply_add(Lanes a, Lanes b, Lanes c) { return EACH(fmaf(a[i], b[i], c[i])); }
-INLINE Lanes root_of(Lanes x) { return EACH(sqrtf(x[i])); }
 INLINE Lanes choose_lanes(Words mask, Lanes a, Lanes b) { return (Lanes)((mask & (Words)a) | (~mask & (Words)b)); }
-INLINE Lanes at_most(Lanes x, Lanes bound) { return choose_lanes(bound < x, bound, x); }
-INLINE Lanes at_least(Lanes x, Lanes bound) { return choose_lanes(bound > x, bound, x); }
 INLINE Words larger(Words a, Words b) { return (Words)choose_lanes(a > b, (Lanes)a, (Lanes)b); }
-INLINE Lanes look_up(Lanes table, const uint8_t *places) { return EACH(table[places[i]]); }
 #endif
 
 INLINE Lanes all(float x) { return x - (Lanes){0}; }
 INLINE Lanes size_of(Lanes x) { return (Lanes)((Words)x & INT32_MAX); }
-INLINE Lanes clamp(Lanes x, Lanes bound) { return at_most(at_least(x, -bound), bound); }

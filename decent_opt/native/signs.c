@@ -8,7 +8,7 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
     for (Walk span = walk_through(stretches, stretch, lengths); next_chunk(&span);)
         while (next_span(&span, BLOCK)) {
             float *z = sum[span.piece] + span.at;
-            total += decode_span(z, (Messages){terms, scales, bits, w}, &span, 1, z);
+            total += decode_span(z, (Messages){terms, scales, bits, w}, &span);
         }
     return total;
 }
@@ -49,25 +49,24 @@ INLINE Sums encode_span(const float *x, const float *copy, uint8_t *restrict bit
     return (Sums){size, error, square};
 }
 
-/* Encode q = Q(x - copy) into (scales, bits), and set copy <- copy + q if `moves` is set. `norms` receives the old
-   ||x - copy||^2 and ||x||^2. From the first non-finite chunk on, the message encodes 0 and the copies are unchanged.
-   A NULL `copy` is treated as a constant 0. */
+/* Encode q = Q(x - copy) into (scales, bits), and set copy <- copy + q. `norms` receives the old
+   ||x - copy||^2 and ||x||^2. From the first non-finite chunk on, the message encodes 0 and the copies are unchanged. */
 void signs_encode(int64_t stretches, const Stretch *stretch, const int64_t *lengths, const float *const *x,
-                  float *const *copy, float *scales, uint8_t *bits, float gain, int moves, double *norms) {
-    static float zeros[BLOCK];
+                  float *const *copy, float *scales, uint8_t *bits, float gain, double *norms) {
+    static float zeros[BLOCK]; /* the copy was just read, so nothing is left to prefetch */
     double error = 0, square = 0;
     for (Walk span = walk_through(stretches, stretch, lengths); next_chunk(&span); scales++) {
         Walk again = span;
         double size = 0;
         while (next_span(&span, BLOCK)) {
-            Sums sums = encode_span(x[span.piece] + span.at, copy ? copy[span.piece] + span.at : zeros,
+            Sums sums = encode_span(x[span.piece] + span.at, copy[span.piece] + span.at,
                                     bits + span.first + span.k, span.n, span.plane);
             size += sums.size, error += sums.error, square += sums.square;
         }
         *scales = isfinite(error) ? gain * (float)(size / (double)span.stretch->width) : 0;
-        while (copy && moves && next_span(&again, INT64_MAX)) {
+        while (next_span(&again, INT64_MAX)) {
             Terms own = {{bits + again.first + again.k}, {*scales}};
-            sum_terms(copy[again.piece] + again.at, &own, 1, again.n, again.plane, 1, zeros);
+            sum_terms(copy[again.piece] + again.at, &own, 1, again.n, again.plane, zeros);
         }
     }
     norms[0] = error, norms[1] = square;

@@ -1,6 +1,6 @@
 /* 1-bit (sign) messages. compression/sign.py defines their format, and buckets/fused_ops.py the operations on them.
 
-   signs.c encodes and sums them, and mix.c adds them to x. Each function reads a vector once. */
+   signs.c encodes and sums them. Each function reads a vector once. */
 #include "lanes.h"
 
 #define LINE 16 /* elements of a cache line */
@@ -78,9 +78,8 @@ static inline Lanes lanes_signed_by(const uint8_t *bits, int plane, float value)
 /* Up to four messages at a time: a worker's own and those of three neighbors. */
 typedef struct { const uint8_t *bits[4]; float value[4]; } Terms;
 
-/* sum <- the terms, plus sum if it `adds`; returns ||sum||^2. What follows `read` is prefetched. */
-INLINE float sum_terms(float *restrict sum, const Terms *of, int terms, int64_t n, int plane, int adds,
-                       const float *read) {
+/* sum <- sum + the terms; returns ||sum||^2. What follows `read` is prefetched. */
+INLINE float sum_terms(float *restrict sum, const Terms *of, int terms, int64_t n, int plane, const float *read) {
     float square = 0;
     int64_t done = 0;
 #ifdef __AVX2__
@@ -90,7 +89,7 @@ INLINE float sum_terms(float *restrict sum, const Terms *of, int terms, int64_t 
         for (int i = 0; i < 2; i++) {
             int64_t k = done + i * LANES;
             Lanes total = lanes_signed_by(of->bits[0] + k, plane, of->value[0]);
-            if (adds) total += load(sum + k);
+            total += load(sum + k);
             for (int j = 1; j < terms; j++) total += lanes_signed_by(of->bits[j] + k, plane, of->value[j]);
             store(sum + k, total);
             squares[i] += total * total;
@@ -102,7 +101,7 @@ INLINE float sum_terms(float *restrict sum, const Terms *of, int terms, int64_t 
 #pragma omp simd reduction(+ : square)
     for (int64_t k = done; k < n; k++) {
         float total = signed_by(of->bits[0][k], plane, of->value[0]);
-        if (adds) total += sum[k];
+        total += sum[k];
         for (int j = 1; j < terms; j++) total += signed_by(of->bits[j][k], plane, of->value[j]);
         sum[k] = total;
         square += total * total;
@@ -113,20 +112,19 @@ INLINE float sum_terms(float *restrict sum, const Terms *of, int terms, int64_t 
 typedef struct { int64_t count; const float *const *scales; const uint8_t *const *bits; const float *w; } Messages;
 
 /* The same with sum_j w_j q_j of a span. */
-INLINE float decode_span(float *sum, Messages q, const Walk *span, int adds, const float *read) {
+INLINE float decode_span(float *sum, Messages q, const Walk *span) {
     float square = 0;
-    if (!q.count && !adds) memset(sum, 0, span->n * sizeof(float));
-    for (int64_t j = 0; j < q.count; j += 4, adds = 1) {
+    for (int64_t j = 0; j < q.count; j += 4) {
         Terms of;
         int64_t terms = least(4, q.count - j);
         for (int i = 0; i < 4; i++) {
             int64_t term = j + least(i, terms - 1);
             of.bits[i] = q.bits[term] + span->first + span->k, of.value[i] = q.w[term] * q.scales[term][span->chunk];
         }
-        if (terms == 1) square = sum_terms(sum, &of, 1, span->n, span->plane, adds, read);
-        else if (terms == 2) square = sum_terms(sum, &of, 2, span->n, span->plane, adds, read);
-        else if (terms == 3) square = sum_terms(sum, &of, 3, span->n, span->plane, adds, read);
-        else square = sum_terms(sum, &of, 4, span->n, span->plane, adds, read);
+        if (terms == 1) square = sum_terms(sum, &of, 1, span->n, span->plane, sum);
+        else if (terms == 2) square = sum_terms(sum, &of, 2, span->n, span->plane, sum);
+        else if (terms == 3) square = sum_terms(sum, &of, 3, span->n, span->plane, sum);
+        else square = sum_terms(sum, &of, 4, span->n, span->plane, sum);
     }
     return square;
 }

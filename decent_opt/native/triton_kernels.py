@@ -1,4 +1,4 @@
-"""The Triton kernels of compressed rounds and of Adam's moments. One launch handles any number of tensors.
+"""The Triton kernels of compressed rounds. One launch handles any number of tensors.
 
 `gpu.py` and `compression/fused.py` launch them, after comparing them with the same steps in torch. A vector consists of
 pieces, which a kernel finds through tables of int64:
@@ -6,7 +6,7 @@ pieces, which a kernel finds through tables of int64:
     pieces      for each piece: its offset in the vector, its dtype, and its address in each operand (0 if absent)
     stretches   for each program: its piece, and where it begins and ends in that piece
     segments    for each segment of a message: first element, elements, elements per chunk, first chunk, first byte
-    cuts        where each piece or segment ends; then the ones that hold the elements 0, SPAN, 2 SPAN, ...
+    cuts        where each piece ends; then the ones that hold the elements 0, SPAN, 2 SPAN, ...
 
 A message holds float32 scales and then codes. A code has 8 / PLANES bits: a sign, or an integer from 0 to 2 LEVELS.
 Byte k of a segment of K bytes holds the codes of the elements k, K + k, ... from its low bits up.
@@ -28,9 +28,6 @@ SPAN = tl.constexpr(1024)
 SEGMENT = tl.constexpr(5)  # columns of `segments`
 FLOAT32 = tl.constexpr(0)  # the indices of `gpu.DTYPES`
 BFLOAT16 = tl.constexpr(1)
-LOG_HEADER = tl.constexpr(8)  # these three describe the payload of `second_moment_sync.py`
-LOG_STEPS = tl.constexpr(8)
-LOG_MAX_CODE = tl.constexpr(255)
 
 
 def kernel(function: Callable[..., None]) -> Any:
@@ -97,16 +94,6 @@ def store(address: tl.tensor, element: tl.tensor, value: tl.tensor, inside: tl.t
 
 
 @triton.jit
-def stretch_of(
-    stretches: tl.tensor, pieces: tl.tensor, OPERANDS: tl.constexpr
-) -> tuple[tl.tensor, tl.tensor, tl.tensor, tl.tensor, tl.tensor]:
-    """Return this program's begin and end, and its piece's offset, dtype and pointer to the operands' addresses."""
-    stretch = stretches + 3 * tl.program_id(0)
-    row = pieces + (2 + OPERANDS) * tl.load(stretch)
-    return tl.load(stretch + 1), tl.load(stretch + 2), tl.load(row), tl.load(row + 1), row + 2
-
-
-@triton.jit
 def segment_of(segment: tl.tensor) -> tuple[tl.tensor, tl.tensor, tl.tensor]:
     """Return a segment's first element, its length, and the length of its chunks."""
     return tl.load(segment), tl.load(segment + 1).to(tl.int32), tl.load(segment + 2).to(tl.int32)
@@ -141,27 +128,6 @@ def decoded(code: tl.tensor, LEVELS: tl.constexpr) -> tl.tensor:
 
 
 # -- Sign compression ------------------------------------------------------------------------------------------------
-
-
-@triton.jit
-def add_signs(
-    total: tl.tensor, within: tl.tensor, inside: tl.tensor, segment: tl.tensor,
-    messages: tl.tensor, units: tl.tensor, terms: tl.tensor, chunks: tl.tensor,
-) -> tl.tensor:  # fmt: skip
-    """Return total + sum_j unit_j q_j for the elements at the positions `within` of a segment."""
-    _, size, width = segment_of(segment)
-    within = tl.where(inside, within, 0)
-    room = (size + 7) // 8
-    plane = within // room
-    byte = within - plane * room
-    row = within // width
-    for term in range(terms):
-        scales = tl.load(messages + term).to(tl.pointer_type(tl.float32))
-        codes = (scales + chunks).to(tl.pointer_type(tl.uint8)) + tl.load(segment + 4)
-        negative = tl.load(codes + byte).to(tl.int32) >> plane & 1
-        scale = tl.load(scales + tl.load(segment + 3) + row, inside, 0.0)
-        total += decoded(negative, 0) * (scale * tl.load(units + term))
-    return total
 
 
 @triton.jit
@@ -213,51 +179,6 @@ def signs(
 
 
 @kernel
-def reduce_signs(
-    segments: tl.tensor, messages: tl.tensor, units: tl.tensor, terms: tl.tensor, chunks: tl.tensor,
-    residual: tl.tensor, velocity: tl.tensor, momentum: tl.tensor, ahead: tl.tensor, gain: tl.tensor,
-    scales: tl.tensor, bits: tl.tensor, stride: tl.tensor, BLOCK: tl.constexpr,
-) -> None:  # fmt: skip
-    """Update a reducer's residual s, and write each chunk's scale and signs of b. Programs: (chunk, segment).
-
-    d = sum_j unit_j q_j;    u <- mu u + d;    s <- s + d + mu u;    b = Q(s + ahead (d + mu u));    s <- s - b
-
-    A negative `momentum` means that there is no velocity u.
-    """
-    segment = segments + SEGMENT * tl.program_id(1)
-    start, size, width = segment_of(segment)
-    if tl.program_id(0) < size // width:
-        chunk = tl.load(segment + 3) + tl.program_id(0)
-        sizes = tl.full((BLOCK,), 0.0, tl.float32)
-        for done in range(0, width, BLOCK):
-            inside = done + tl.arange(0, BLOCK) < width
-            within = tl.program_id(0) * width + done + tl.arange(0, BLOCK)
-            value = tl.load(residual + start + within, inside, 0.0)
-            step = tl.full((BLOCK,), 0.0, tl.float32)
-            step = add_signs(step, within, inside, segment, messages, units, terms, chunks)
-            if momentum >= 0:
-                u = momentum * tl.load(velocity + start + within, inside, 0.0) + step
-                tl.store(velocity + start + within, u, inside)
-                step += momentum * u
-            value += step
-            tl.store(residual + start + within, value, inside)
-            value += ahead * step
-            sizes += tl.abs(value)
-            store_signs(bits + chunk * stride, value, done, width, BLOCK)
-        scale = tl.sum(sizes, 0) / width * gain
-        tl.store(scales + chunk, scale)
-
-        # The chunk is still in the cache. The barrier lets threads read what others have stored.
-        tl.debug_barrier()
-        for done in range(0, width, BLOCK):
-            column = done + tl.arange(0, BLOCK)
-            byte = tl.load(bits + chunk * stride + (column >> 3), column < width, 0).to(tl.int32)
-            place = residual + start + tl.program_id(0) * width + column
-            b = decoded(byte >> (column & 7) & 1, 0) * scale
-            tl.store(place, tl.load(place, column < width, 0.0) - b, column < width)
-
-
-@kernel
 def pack(segments: tl.tensor, bits: tl.tensor, stride: tl.tensor, codes: tl.tensor, BLOCK: tl.constexpr) -> None:
     """Rearrange the chunks' signs into the bit planes of a message. Programs: (BLOCK bytes, segment).
 
@@ -281,65 +202,33 @@ def pack(segments: tl.tensor, bits: tl.tensor, stride: tl.tensor, codes: tl.tens
 
 @kernel
 def correct(
-    stretches: tl.tensor, pieces: tl.tensor, segments: tl.tensor, cuts: tl.tensor, count: tl.tensor,
-    messages: tl.tensor, units: tl.tensor, terms: tl.tensor, chunks: tl.tensor,
-    gamma: tl.tensor, few: tl.tensor, reach: tl.tensor,
-    factor: tl.tensor, rate: tl.tensor, ahead: tl.tensor, bound: tl.tensor, most: tl.tensor, decay: tl.tensor,
-    BLOCK: tl.constexpr,
-) -> None:  # fmt: skip
-    """Apply x <- x + gamma z and the momentum correction by z, like `mix.c`. z is stored, or sum_j unit_j q_j of signs.
+    stretches: tl.tensor, pieces: tl.tensor, gamma: tl.tensor, few: tl.tensor, reach: tl.tensor, BLOCK: tl.constexpr
+) -> None:
+    """Apply x <- x + gamma z like `mix.c`, with the rule for zeros of `buckets/fused_ops.py`. Programs: stretches.
 
-    Operands: x, remainder, copy, z, m, v. With a copy, zeros follow the rule of `buckets/fused_ops.py`. With v, the
-    momentum correction is that of `cpu.Moments`; with m alone, that of `cpu.Drift`.
+    Operands: x, remainder, copy, z.
     """
-    begin, end, offset, dtype, operands = stretch_of(stretches, pieces, 6)
-    x = tl.load(operands)
-    remainder = tl.load(operands + 1)
-    copy = tl.load(operands + 2)
-    stored = tl.load(operands + 3)
-    m = tl.load(operands + 4)
-    v = tl.load(operands + 5)
-    inverse = tl.load(factor)
-    rate = rate * inverse
-    ahead = ahead / tl.where(inverse == 0, 1.0, inverse)
-    for first in range(begin, end, BLOCK):
+    stretch = stretches + 3 * tl.program_id(0)
+    row = pieces + 6 * tl.load(stretch)
+    end = tl.load(stretch + 2)
+    dtype = tl.load(row + 1)
+    x = tl.load(row + 2)
+    remainder = tl.load(row + 3)
+    for first in range(tl.load(stretch + 1), end, BLOCK):
         length = tl.minimum(end - first, BLOCK).to(tl.int32)
         lane = tl.arange(0, BLOCK)
         inside = lane < length
         element = first + lane
-        # These loads come first, so that they are in flight together.
-        z = load_if_present(stored, element, inside)
-        moment = load(m, element, if_nonzero(inside, m), tl.where(v != 0, dtype, FLOAT32))
-        second = load(v, element, if_nonzero(inside, v), dtype)
+        z = load_if_present(tl.load(row + 5), element, inside)
         value = load(x, element, inside, dtype)
         if remainder != 0:
             value += load_if_present(remainder, element, inside)
 
-        if terms > 0:
-            low, high = candidates(offset + first, offset + first + length - 1, cuts, count)
-            for index in range(low, high + 1):
-                segment = segments + SEGMENT * index
-                shift = (offset + first - tl.load(segment)).to(tl.int32)
-                size = tl.load(segment + 1).to(tl.int32)
-                if (shift < size) & (shift + length > 0):
-                    here = inside & (shift + lane >= 0) & (shift + lane < size)
-                    z = add_signs(z, shift + lane, here, segment, messages, units, terms, chunks)
-
         moved = value + gamma * z
-        if (copy != 0) & (tl.max((inside & (value == 0)).to(tl.int32), 0) > 0):  # only then is the copy read
-            reference = load_if_present(copy, element, inside)
+        if tl.max((inside & (value == 0)).to(tl.int32), 0) > 0:  # only then is the copy read
+            reference = load_if_present(tl.load(row + 4), element, inside)
             threshold = few * (tl.sum(tl.abs(value - reference), 0) / length)
             moved = tl.where((value != 0) | (tl.abs(reference + reach * z) > threshold), moved, 0.0)
-
-        if v != 0:
-            move = tl.minimum(tl.maximum(rate * z, -bound), bound)
-            root = tl.sqrt(tl.abs(second))
-            limit = tl.maximum(tl.abs(moment), most * root)
-            store(m, element, tl.minimum(tl.maximum(moment - root * move, -limit), limit), inside, dtype)
-            moved = tl.where(moved == 0, moved, moved + ahead * move)
-        elif m != 0:
-            tl.store(m.to(tl.pointer_type(tl.float32)) + element, decay * moment + z, inside)
-            moved = tl.where(moved == 0, moved, moved + (rate * moment + ahead * z))
 
         store(x, element, moved, inside, dtype)
         if remainder != 0:
@@ -466,157 +355,3 @@ def uniform(seed: tl.uint64, counters: tl.tensor, out: tl.tensor, BLOCK: tl.cons
     tl.store(place + 1, (b.to(tl.uint32, bitcast=True) >> 8).to(tl.float32) * 2**-24, inside)
     tl.store(place + 2, (c.to(tl.uint32, bitcast=True) >> 8).to(tl.float32) * 2**-24, inside)
     tl.store(place + 3, (d.to(tl.uint32, bitcast=True) >> 8).to(tl.float32) * 2**-24, inside)
-
-
-# -- Adam's moments. Each program works on one stretch. ---------------------------------------------------------------
-
-
-@kernel
-def products(stretches: tl.tensor, pieces: tl.tensor, sums: tl.tensor, BLOCK: tl.constexpr) -> None:
-    """Write <g, m>, ||g||^2 and ||m||^2 of each stretch. Operands: g, m."""
-    begin, end, _, dtype, operands = stretch_of(stretches, pieces, 2)
-    both = tl.full((BLOCK,), 0.0, tl.float32)
-    of_g = both
-    of_m = both
-    for first in range(begin, end, BLOCK):
-        element = first + tl.arange(0, BLOCK)
-        gradient = load(tl.load(operands), element, element < end, dtype)
-        moment = load(tl.load(operands + 1), element, element < end, dtype)
-        both += gradient * moment
-        of_g += gradient * gradient
-        of_m += moment * moment
-    row = sums + 3 * tl.program_id(0)
-    tl.store(row, tl.sum(both, 0))
-    tl.store(row + 1, tl.sum(of_g, 0))
-    tl.store(row + 2, tl.sum(of_m, 0))
-
-
-@kernel
-def totals(firsts: tl.tensor, partial: tl.tensor, sums: tl.tensor, BLOCK: tl.constexpr) -> None:
-    """Add up the three sums of `products` over the stretches of each piece. Programs: pieces."""
-    begin = tl.load(firsts + tl.program_id(0))
-    end = tl.load(firsts + tl.program_id(0) + 1)
-    for column in range(3):
-        total = tl.zeros((BLOCK,), tl.float32)
-        for first in range(begin, end, BLOCK):
-            row = first + tl.arange(0, BLOCK)
-            total += tl.load(partial + 3 * row + column, row < end, 0.0)
-        tl.store(sums + 3 * tl.program_id(0) + column, tl.sum(total, 0))
-
-
-@kernel
-def add_squares(
-    stretches: tl.tensor, pieces: tl.tensor,
-    of_v: tl.tensor, of_m: tl.tensor, of_g: tl.tensor, least: tl.tensor, skipped: tl.tensor, BLOCK: tl.constexpr,
-) -> None:  # fmt: skip
-    """Apply v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless `skipped` is nonzero. Operands: v, m, g."""
-    begin, end, _, dtype, operands = stretch_of(stretches, pieces, 3)
-    v = tl.load(operands)
-    end = tl.where(tl.load(skipped) != 0, begin, end)
-    for first in range(begin, end, BLOCK):
-        element = first + tl.arange(0, BLOCK)
-        inside = element < end
-        moment = load(tl.load(operands + 1), element, inside, dtype)
-        gradient = load(tl.load(operands + 2), element, inside, dtype)
-        change = tl.minimum(of_g * gradient * gradient + least, 0.0) + of_m * moment * moment
-        store(v, element, of_v * load(v, element, inside, dtype) + change, inside, dtype)
-
-
-@kernel
-def guard_squares(
-    stretches: tl.tensor, pieces: tl.tensor,
-    of_v: tl.tensor, of_m: tl.tensor, of_g: tl.tensor, beta2: tl.tensor, kept: tl.tensor, completes: tl.tensor,
-    BLOCK: tl.constexpr,
-) -> None:  # fmt: skip
-    """Run either half of `guarded_estimate.py`. Operands: v, m, g, old v.
-
-    The second half must recompute exactly what the first has stored, so the compiler is told which products to fuse.
-    """
-    begin, end, _, dtype, operands = stretch_of(stretches, pieces, 4)
-    v = tl.load(operands)
-    for first in range(begin, end, BLOCK):
-        element = first + tl.arange(0, BLOCK)
-        inside = element < end
-        now = load(v, element, inside, dtype)
-        old = now
-        if completes != 0:
-            old = load(tl.load(operands + 3), element, inside, dtype)
-        else:
-            store(tl.load(operands + 3), element, old, inside, dtype)
-        moment = load(tl.load(operands + 1), element, inside, dtype)
-        gradient = load(tl.load(operands + 2), element, inside, dtype)
-        square = gradient * gradient
-        a = tl.fma(tl.where(square < float("inf"), square, 0.0), of_g, of_v * old)
-        value = rounded(tl.fma(of_m * moment, moment, tl.maximum(a, 0.0)), dtype)
-        if completes != 0:
-            completed = tl.maximum(now + beta2 * tl.minimum(a, 0.0), kept * now, propagate_nan=tl.PropagateNan.ALL)
-            value = tl.where(now == value, old, completed)
-        store(v, element, value, inside, dtype)
-
-
-@kernel
-def logs_largest(
-    stretches: tl.tensor, pieces: tl.tensor, factor: tl.tensor, largest: tl.tensor, BLOCK: tl.constexpr
-) -> None:
-    """Raise `largest` to the largest finite value of factor v. Operand: v."""
-    begin, end, _, dtype, operands = stretch_of(stretches, pieces, 1)
-    most = tl.full((BLOCK,), 0.0, tl.float32)
-    for first in range(begin, end, BLOCK):
-        element = first + tl.arange(0, BLOCK)
-        value = factor * load(tl.load(operands), element, element < end, dtype)
-        most = tl.where((value > most) & (value < float("inf")), value, most)
-    tl.atomic_max(largest, tl.max(most, 0))
-
-
-@kernel
-def logs_encode(
-    stretches: tl.tensor, pieces: tl.tensor, factor: tl.tensor, largest: tl.tensor, shift: tl.tensor, out: tl.tensor,
-    BLOCK: tl.constexpr,
-) -> None:  # fmt: skip
-    """Write factor v as 8-bit logarithms, and the header of the payload. Operand: v."""
-    begin, end, offset, dtype, operands = stretch_of(stretches, pieces, 1)
-    most = tl.load(largest) * shift
-    if tl.program_id(0) == 0:  # byte by byte, because a payload is not aligned
-        byte = tl.arange(0, LOG_HEADER)
-        tl.store(out + byte, (most.to(tl.int32, bitcast=True) >> 8 * (byte % 4) & 255).to(tl.uint8))
-    for first in range(begin, end, BLOCK):
-        element = first + tl.arange(0, BLOCK)
-        value = factor * load(tl.load(operands), element, element < end, dtype)
-        code = tl.log2(tl.math.div_rn(value, most)) * LOG_STEPS + LOG_MAX_CODE + 0.5
-        code = tl.where((code > 0) & (value < float("inf")), tl.minimum(code, LOG_MAX_CODE), 0.0)
-        tl.store(out + LOG_HEADER + offset + element, code.to(tl.int32).to(tl.uint8), element < end)
-
-
-@kernel
-def logs_mean(
-    stretches: tl.tensor, pieces: tl.tensor, payloads: tl.tensor, count: tl.tensor, BLOCK: tl.constexpr
-) -> None:
-    """Decode the mean of `count` payloads of 8-bit logarithms. Operand: the result."""
-    begin, end, _, dtype, operands = stretch_of(stretches, pieces, 1)
-    byte = tl.arange(0, 4)
-    for first in range(begin, end, BLOCK):
-        element = first + tl.arange(0, BLOCK)
-        mean = tl.full((BLOCK,), 0.0, tl.float32)
-        for index in range(count):
-            payload = tl.load(payloads + index).to(tl.pointer_type(tl.uint8))
-            most = tl.sum(tl.load(payload + byte).to(tl.int32) << 8 * byte, 0).to(tl.float32, bitcast=True)
-            code = tl.load(payload + LOG_HEADER + element, element < end, 0).to(tl.float32)
-            mean += tl.where(code == 0, 0.0, tl.exp2((code - LOG_MAX_CODE) / LOG_STEPS)) * (most / count)
-        store(tl.load(operands), element, mean, element < end, dtype)
-
-
-@kernel
-def average_squares(
-    stretches: tl.tensor, pieces: tl.tensor, weight: tl.tensor, sent: tl.tensor, means: tl.tensor, BLOCK: tl.constexpr
-) -> None:
-    """Apply `second_moment_sync.average_`. Operand: v."""
-    begin, end, offset, dtype, operands = stretch_of(stretches, pieces, 1)
-    v = tl.load(operands)
-    for first in range(begin, end, BLOCK):
-        element = first + tl.arange(0, BLOCK)
-        inside = element < end
-        value = load(v, element, inside, dtype)
-        mean = tl.load(means + offset + element, inside, 0.0)
-        averaged = value + weight * tl.where(mean == 0, 0.0, mean - tl.load(sent + offset + element, inside, 0.0))
-        lowest = tl.minimum(value, mean * (weight / 2))
-        store(v, element, tl.where(averaged < lowest, lowest, averaged), inside, dtype)

@@ -235,12 +235,10 @@ class Decentralized(ConnectedOptimizer):
         self.rounds.skip_step(self)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> torch.Tensor:
-        """Clip gradients by the norm of the workers' mean gradient, as `torch.nn.utils.clip_grad_norm_` does under DDP.
+        """Clip gradients like `torch.nn.utils.clip_grad_norm_`, and return their norm.
 
-        With `momentum_pull`, which is enabled by default for AdamW and for SGD with momentum, that norm is estimated
-        without communication and returned. Otherwise this calls torch's function, which uses the norm of the local
-        gradient. With `algorithm="allreduce"`, it equals torch's function, but first averages any gradients that
-        `no_sync` has kept local.
+        With local steps, that is the norm of this worker's own gradient. For SGD, `scale_steps` raises `max_norm` to
+        match. With `algorithm="allreduce"`, this first averages any gradients that `no_sync` has kept local.
         """
         return self.rounds.clip_grad_norm_(parameters, max_norm, *args, **kwargs)
 

@@ -24,10 +24,6 @@ from decent_opt.topology import Peers, Topology
 # The options in every fingerprint.
 COMMON = (
     "averaged_moment",
-    "momentum_pull",
-    "waiting_rounds",
-    "outer_rate",
-    "owner_momentum",
     "message_path",
     "parts",
     "bucket_mb",

@@ -1,8 +1,8 @@
 """Which parameters the last round exchanged, kept in the parameter groups so that a resumed run knows them too.
 
-A round compares them with the trainable parameters. It averages those that were frozen since, initializes those that
-were unfrozen, and finds out which buckets still exist. `requires_grad` cannot tell a resumed run any of this, because a
-script may change it before or after saving, and before or after loading.
+A round compares them with the trainable parameters. It averages those that were frozen since, and initializes those
+that were unfrozen. `requires_grad` cannot tell a resumed run any of this, because a script may change it before or
+after saving, and before or after loading.
 """
 
 from __future__ import annotations
@@ -86,11 +86,6 @@ class LastRound:
     @property
     def _groups(self) -> list[dict[str, Any]]:
         return self._replica.optimizer.param_groups
-
-
-def are_same(first: dict[str, Tensor], second: dict[str, Tensor]) -> bool:
-    """Return whether two dicts hold the same tensor objects in the same order."""
-    return first is second or list(map(id, first.values())) == list(map(id, second.values()))
 
 
 def _entry(positions: Iterable[int]) -> dict[str, str]:

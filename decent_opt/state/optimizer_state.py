@@ -12,40 +12,10 @@ Per-parameter tensors (`OF_ROUNDS`) have the parameter's shape and at least floa
     decent_correction      overlapped PD-SGDM      The pending correction of the round in flight, if the state is saved
                                                    before that round is applied.
     decent_public_copy     CPD-SGDM                xhat, this worker's public copy.
-                           1-bit sync              C, the global model.
     decent_pull            CPD-SGDM                The consensus term z = sum_j w_kj (xhat_j - xhat_k).
-                           1-bit sync, when saved  This worker's pending correction.
-    decent_drift           1-bit sync with SGD     u, the decaying sum of past corrections that the momentum correction
-                           and `momentum_pull`     uses. It exists from the first round on.
 
-Per-bucket state (`OF_BUCKETS`) exists only with 1-bit sync. When the optimizer is saved, it is written to the state of
-the last round's first parameter, and the next round reads it back:
-
-    Key                    Contents
-    ---------------------  ---------------------------------------------------------------------------------------------
-    decent_owed            The error-feedback residuals of the buckets that this worker reduces, concatenated in the
-                           order of their bucket IDs. The shape is (1, total number of elements).
-    decent_owner_momentum  The reducer's momentum (the `owner_momentum` option), concatenated in the same way, as a
-                           1-d tensor.
-    decent_owed_places     One row (bucket ID, number of elements) per bucket in `decent_owed`. It is present only if
-                           those are not exactly the buckets that this worker reduces: before every fragment has been
-                           exchanged once, or after parameters were frozen.
-    decent_second_moments  The last round's messages about second moments, in two rows: sent and received.
-    decent_idle            The IDs of the buckets for which the next round skips the momentum correction of the first
-                           moment, because some worker had not stepped all of their parameters.
-    decent_jumped          Present if the next round restarts the global model, because weights were changed outside
-                           a step.
-
-Other keys:
-
-    Key                    Contents
-    ---------------------  ---------------------------------------------------------------------------------------------
-    decent_gradient_norm   The last smoothed gradient norm, in the state of the first clipped parameter
-                           (`worker/clip_grad.py`).
-    decent_own_square, decent_own_level, decent_mean_level, decent_floor
-                           The second-moment statistics of `LocalAdamW`, defined in `optim/local_adamw.py`.
-    decent_squares, decent_own_squares, decent_heard
-                           Written only by earlier releases (`RETIRED_KEYS`), and dropped after loading.
+`LocalAdamW` adds decent_own_square, decent_own_level, decent_mean_level and decent_floor, which `optim/local_adamw.py`
+defines. `_upgrades.py` lists the keys that only earlier releases wrote.
 
 `OwnState` creates per-parameter entries at the first step, together with the base optimizer's state. PyTorch optimizers
 initialize a parameter's state only if `len(state[param]) == 0`, so decent_opt's entries are hidden while the base
@@ -66,7 +36,6 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from decent_opt._upgrades import RETIRED_KEYS
 from decent_opt.buckets.bucket import flatten
 from decent_opt.state import outer_momentum
 from decent_opt.state.param_groups import without_ours
@@ -76,20 +45,8 @@ REMAINDER = OWN_PREFIX + "remainder"
 CORRECTION = OWN_PREFIX + "correction"
 COPY = OWN_PREFIX + "public_copy"
 CONSENSUS_TERM = OWN_PREFIX + "pull"
-PENDING_CORRECTION = CONSENSUS_TERM  # 1-bit sync stores it under the same key
-DRIFT = OWN_PREFIX + "drift"
-RESIDUALS = OWN_PREFIX + "owed"
-VELOCITIES = OWN_PREFIX + "owner_momentum"
-RESIDUAL_BUCKETS = OWN_PREFIX + "owed_places"
-MOMENTS = OWN_PREFIX + "second_moments"
-IDLE = OWN_PREFIX + "idle"
-JUMPED = OWN_PREFIX + "jumped"
-NORM = OWN_PREFIX + "gradient_norm"
 BLOCKS = OWN_PREFIX + "blocks"  # beside "state" and "param_groups": `BlockAllReduce.state_dict()`
-OF_ROUNDS = frozenset(
-    [REMAINDER, CORRECTION, COPY, CONSENSUS_TERM, DRIFT, outer_momentum.X_PREV, outer_momentum.VELOCITY]
-)
-OF_BUCKETS = frozenset([RESIDUALS, VELOCITIES, RESIDUAL_BUCKETS, MOMENTS, IDLE, JUMPED])
+OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, CONSENSUS_TERM, outer_momentum.X_PREV, outer_momentum.VELOCITY])
 _NOTHING = nullcontext()
 
 
@@ -97,7 +54,7 @@ class OwnState:
     """Creates decent_opt's per-parameter state entries and hides them while the base optimizer must not see them.
 
     Args:
-        keys: the entries that the algorithm keeps for each parameter: none, `COPY`, or `COPY` and `CONSENSUS_TERM`.
+        keys: the entries that the algorithm keeps for each parameter: none, or `COPY` and `CONSENSUS_TERM`.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, keys: Collection[str] = ()) -> None:
@@ -114,8 +71,6 @@ class OwnState:
         """Remove entries that were created for another parameter, or for another shape, dtype or memory order."""
         for parameter in trainable.values():
             entries = self.optimizer.state.get(parameter, {})
-            for key in RETIRED_KEYS:
-                entries.pop(key, None)
             ours = OF_ROUNDS & entries.keys()
             known = self._made_for.get(parameter) == parameter.shape
             if ours and not (known and all(_fits(entries[key], key, parameter) for key in ours)):
@@ -126,8 +81,6 @@ class OwnState:
                 continue
             if COPY in ours and parameter.dtype.itemsize == 2 and REMAINDER not in ours:
                 entries[REMAINDER] = like(parameter, torch.float32)  # the parameter had a wider dtype until now
-            if COPY in ours and CONSENSUS_TERM in self._keys and CONSENSUS_TERM not in ours:
-                entries[CONSENSUS_TERM] = like(parameter, entries[COPY].dtype)  # the run used 1-bit sync until now
         self.know(trainable.values())
 
     def create(self, parameters: Iterable[Tensor], with_outer_momentum: bool) -> None:
@@ -141,8 +94,7 @@ class OwnState:
             if COPY in self._keys and COPY not in state.get(parameter, {}):
                 wide = torch.promote_types(parameter.dtype, torch.float32)
                 state[parameter][COPY] = like(parameter, wide).copy_(parameter.detach())
-                if CONSENSUS_TERM in self._keys:
-                    state[parameter][CONSENSUS_TERM] = like(parameter, wide)
+                state[parameter][CONSENSUS_TERM] = like(parameter, wide)
                 if (remainder := state[parameter].get(REMAINDER)) is not None:
                     state[parameter][COPY].add_(remainder)
 

@@ -37,16 +37,6 @@ def restart(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor]) -> N
         entries[VELOCITY].zero_()
 
 
-def restart_if(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor], condition: Tensor) -> None:
-    """Like `restart`, but only if a boolean scalar is true. This does not synchronize with the host."""
-    for parameter in parameters:
-        entries = optimizer.state.get(parameter, {})
-        if X_PREV in entries:
-            on_device = condition.to(parameter.device)
-            entries[X_PREV].copy_(torch.where(on_device, parameter.detach(), entries[X_PREV]))
-            entries[VELOCITY].masked_fill_(on_device, 0)
-
-
 def apply_(entries: dict[str, Any], parameter: Tensor, beta: float, remainder: Tensor | None) -> None:
     """Apply one outer momentum step to a parameter that has just been mixed.
 

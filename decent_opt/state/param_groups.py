@@ -36,14 +36,6 @@ Keys that are present only in some runs:
     decent_unmixed         The positions in this group of the parameters that the last round left out, such as
                            {"positions": "0 1"} if those were frozen, or {}. It exists from the group's first step on.
                            See `last_round.py`.
-    decent_first_lr        The initial learning rate. It is in the first group only, during the first steps of 1-bit
-                           sync, while `LONG_RAMP` of `algorithms/onebit/second_moment.py` applies.
-    decent_ramp            `SLOW_RAMP` of that file, in the first group, if it applies to this run.
-    decent_own_moment      The reason why 1-bit sync must not modify this group's second moment, if there is one.
-    decent_rare_rows       The positions in this group of the tables whose rows few workers see, such as "0,3". See
-                           `algorithms/onebit/rare_rows.py`.
-    decent_max_buckets     The number of buckets that 1-bit sync aims for, if the run began on an accelerator without
-                           the option `bucket_mb`. See `algorithms/onebit/bucket_count.py`.
     decent_per_rank        The reason why the hosts have stopped being the workers. See `worker/default_hosts.py`.
     decent_shard           With `shard_state`, the shard of the state that this rank holds, such as "2 of 8".
     decent_keepers         With `shard_state`, the shard owner of each parameter in this group, as ranks within the
@@ -65,7 +57,7 @@ from typing import Any
 
 import torch
 
-from decent_opt._upgrades import OPTIONS_KEY
+from decent_opt._upgrades import OPTIONS_KEY, RETIRED_GROUP_KEYS
 from decent_opt.compression import MT19937, PHILOX
 from decent_opt.config import DecentConfig, Period
 from decent_opt.config.values import LONGEST_AUTO_PERIOD
@@ -85,11 +77,6 @@ METHOD = "decent_rule"
 MATRIX = "decent_matrix"
 DRAWS = "decent_draws"
 UNMIXED = "decent_unmixed"
-FIRST_LR = "decent_first_lr"
-RAMP_STEPS = "decent_ramp"
-OWN_MOMENT = "decent_own_moment"
-RARE_ROWS = "decent_rare_rows"
-MAX_BUCKETS = "decent_max_buckets"
 PER_RANK = "decent_per_rank"
 SHARD = "decent_shard"
 KEEPERS = "decent_keepers"
@@ -105,8 +92,8 @@ HYPERPARAMETERS = {
 """Maps each option to the key that holds its current value."""
 
 OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, METHOD, DRAWS, SHOWN)
-# OWN_MOMENT, SHARD and KEEPERS are left out because they must stay with the moments.
-OURS += (UNMIXED, OPTIONS_KEY, FIRST_LR, RAMP_STEPS, RARE_ROWS, MAX_BUCKETS, PER_RANK)
+# SHARD and KEEPERS are left out because they must stay with the moments.
+OURS += (UNMIXED, OPTIONS_KEY, PER_RANK, *RETIRED_GROUP_KEYS)
 
 _DETERMINE_GAMMA = {"algorithm", "compressor", "gamma", "order", "outer_momentum", "overlap_steps", "parts", "topology"}
 

@@ -131,10 +131,7 @@ class Replica(Mixer):
         keeps: A predicate for whether this rank steps and mixes a parameter. With `shard_state`, another rank of the
             host may do so instead.
         weights: Returns the weights on this rank, including frozen ones, each with whether it is trained.
-        earlier_steps: The number of steps that the optimizer took before this run, if its counter is on an accelerator.
     """
-
-    earlier_steps = 0.0
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module | None = None) -> None:
         super().__init__(optimizer)

@@ -27,7 +27,6 @@ from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.state.optimizer_state import OF_BUCKETS
 from decent_opt.state.param_groups import KEEPERS, SHARD
 from decent_opt.state.replica import Replica
 
@@ -189,10 +188,6 @@ class ShardedState:
                 self._intra_node, [p for keeper, p in trained if keeper == rank], self._bucket_bytes, source=rank
             )
 
-    def take_from_keeper_(self, value: Tensor, parameter: Tensor) -> None:
-        """Broadcast `value` from the shard owner of `parameter`. This is a collective call within the host."""
-        self._intra_node.broadcast_([value], self.keeper(parameter))
-
     def take_own(self) -> None:
         """Adopt the shard owners recorded in the parameter groups and drop the state that other ranks own.
 
@@ -206,10 +201,6 @@ class ShardedState:
         foreign = [p for p in self._all_parameters() if p in state and not self.keeps(p)]
         for parameter in foreign:
             del state[parameter]
-        if foreign:
-            for entries in state.values():
-                for key in OF_BUCKETS:  # the buckets have changed
-                    entries.pop(key, None)
 
     def _all_parameters(self) -> Iterable[Tensor]:
         return (p for group in self._replica.optimizer.param_groups for p in group["params"])

@@ -70,16 +70,10 @@ def _hierarchical(size: int, group: int, inner: str, outer: str, links: int) -> 
     return hierarchical(size, group, part("inner", inner), part("outer", outer), links)
 
 
-COMMON = "common"  # not a graph: it selects 1-bit sync (algorithms/onebit/)
-
 # Checkpoints store a topology by name, so no name may disappear or change its matrices.
 NAMED: dict[str, Named] = {
     "ring": _graph(graphs.ring, "each worker has two neighbors"),
     "complete": Named(lambda size: [np.full((size, size), 1 / size)], "all pairs are connected: the exact average"),
-    COMMON: Named(
-        lambda size: [np.full((size, size), 1 / size)],
-        "each worker keeps a copy of a global model that reducers update; cpd only",
-    ),
     "star": _graph(graphs.star, "all workers connect to worker 0, which is the bottleneck"),
     "hypercube": _graph(graphs.hypercube, "neighbors' ranks differ in one bit; powers of two"),
     "exponential": Named(

@@ -144,7 +144,6 @@ class AutoPeriod:
         self._was_unfit = False
         self._steps_left = SECOND_GAP if self._measurements == 1 else GAP
         if fit != current:
-            algorithm.before_repartition()
             write_fit(algorithm.optimizer, fit)
         if fit != current or not self._is_announced:
             self._is_announced = True
@@ -169,11 +168,8 @@ class AutoPeriod:
             self._shortest_step = step
 
         transport = algorithm.transport
-        if (peers := algorithm.neighbors(algorithm.group[ROUND])) is None:
-            receivers = senders = [rank for rank in range(transport.size) if rank != transport.rank]
-            nbytes *= 2 / transport.size
-        else:
-            receivers, senders = list(peers.send), list(peers.receive)
+        peers = algorithm.neighbors(algorithm.group[ROUND])
+        receivers, senders = list(peers.send), list(peers.receive)
         device = algorithm.replica.device if algorithm.config.message_path == "device" else torch.device("cpu")
         link = self._probe.measure(transport, receivers, senders, round(nbytes), step / 2, device, max_over_ranks)
         algorithm.monitor.report.add_probe(self._probe.sent_bytes)

@@ -16,7 +16,6 @@ from decent_opt.communication import Transport
 from decent_opt.state import outer_momentum
 from decent_opt.state.checksums import checksums
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
-from decent_opt.state.param_groups import ROUND
 from decent_opt.state.sharding import ShardedState
 from decent_opt.worker.compressed_average import CompressedAverage, Estimate
 from decent_opt.worker.peer_loss import Surviving
@@ -66,7 +65,6 @@ class Consensus:
                 if k in state.get(t, {})
             ]
             all_remainders = [*remainders, *[None] * len(outer_state)]
-            algorithm.apply_pending(algorithm.group[ROUND] - 1)
             self._average_([*tensors, *outer_state], all_remainders)
             algorithm.on_synchronized()
             if self._sharded is not None:
@@ -78,7 +76,6 @@ class Consensus:
         """Hold the workers' average inside the block, and restore every worker's own values after it.
 
         The pending corrections of a round in flight sum to zero over the workers, so the average does not need them.
-        With a global model that is not exactly true, and `Algorithm.apply_pending` adds them.
         """
         entered = False
         with ExitStack() as block:
@@ -95,7 +92,6 @@ class Consensus:
                     tensors, remainders = self._shared_tensors()
                     attempt.enter_context(restored([*tensors, *(r for r in remainders if r is not None)]))
                     with torch.no_grad():
-                        algorithm.apply_pending(algorithm.group[ROUND] - 1)
                         self._average_(tensors, remainders)
                     if self._sharded is not None:
                         attempt.enter_context(restored(self._sharded.others()))
@@ -148,13 +144,13 @@ class Consensus:
                 continue
             copy = state[COPY]
             if (copy.dtype, copy.device, copy.shape) == (torch.float32, tensor.device, tensor.shape):
-                term = None if algorithm.spread is None else state[CONSENSUS_TERM]
+                term = state[CONSENSUS_TERM]
                 estimates[index] = Estimate(tensor, remainder, copy, term)
                 if (previous := state.get(outer_momentum.X_PREV)) in index_of:
                     velocity = state[outer_momentum.VELOCITY]
                     zeros = torch.zeros_like(velocity)
                     estimates[index_of[previous]] = Estimate(previous, None, copy, term)
-                    estimates[index_of[velocity]] = Estimate(velocity, None, zeros, None if term is None else zeros)
+                    estimates[index_of[velocity]] = Estimate(velocity, None, zeros, zeros)
         return estimates if sum(tensors[index].numel() for index in estimates) >= _SMALL_MODEL else {}
 
     def _shared_tensors(self) -> tuple[list[Tensor], list[Tensor | None]]:

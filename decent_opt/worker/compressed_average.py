@@ -7,7 +7,7 @@ Each worker k has an estimate R_k of the average, from the state of its rounds. 
     3. set x_k <- R + mean_j Q(x_j - R), with the quantized all-reduce;
     4. repeat step 3 from its result where R was outdated, for example because the script has edited the weights.
 
-The global model of 1-bit sync is such an R. CPD-SGDM's R_k = xhat_k + z_k differ, on a complete graph only by rounding.
+CPD-SGDM's R_k = xhat_k + z_k differ, on a complete graph only by rounding.
 In step 2, one worker then rounds its R_k to a grid and sends only the lowest bits, from which the others find the same
 grid point near their own R_k, as in Moniqua (arXiv 2002.11787). So no reference is stored, and a resumed run computes
 the same average. If a checksum shows that the workers have not agreed, they average that bucket exactly.
@@ -56,24 +56,24 @@ class Estimate(NamedTuple):
     tensor: Tensor
     remainder: Tensor | None
     copy: Tensor
-    term: Tensor | None
+    term: Tensor
 
 
 class CompressedAverage:
     """One average of a model. Construction and `run_` are collective.
 
     Args:
-        spread: A factor c such that |R_j - R_k| <= c max_i |z_i| apart from rounding, or None if all R_k are equal.
+        spread: A factor c such that |R_j - R_k| <= c max_i |z_i| apart from rounding.
         host: The transport to the ranks that hold copies of this replica. They divide the buckets among them.
     """
 
-    def __init__(self, transport: Transport, spread: float | None, host: Transport | None) -> None:
+    def __init__(self, transport: Transport, spread: float, host: Transport | None) -> None:
         self._transport = transport
         self._spread = spread
         self._host = host
-        self._grid_bits = next((bits for bits in (1, 2, 4) if 2 * (spread or 0) <= 2**bits), 8)
+        self._grid_bits = next((bits for bits in (1, 2, 4) if 2 * spread <= 2**bits), 8)
         # Two workers quantize only once, so they can spare the bit that step 2 costs.
-        bits = 3 if spread is not None and transport.size == 2 else 4
+        bits = 3 if transport.size == 2 else 4
         self._allreduce = QuantizedAllReduce(transport, bits, state=ExchangeState(bits))
         self._sent = 0
 
@@ -100,20 +100,17 @@ class CompressedAverage:
         if bucket.remainders:
             torch._foreach_add_(_pieces_of(x, bucket.pieces), bucket.remainders)
         reference = _to_blocks(copies)
-        z = _to_blocks(terms) if terms else None
+        z = _to_blocks(terms)
 
         # 1. These are pruned weights, weights that no round has moved, and rows that the script resets.
-        is_unmoved = x == reference
-        if z is not None:
-            is_unmoved &= z == 0
+        is_unmoved = (x == reference) & (z == 0)
         is_fixed = self._on_all(is_unmoved | is_zero)
         self._mark_equal_rows_(_pieces_of(is_fixed, bucket.pieces), _pieces_of(x, bucket.pieces), rows)
         if bucket.remainders:  # A pruning mask leaves them behind.
             x.masked_fill_(is_fixed & is_zero, 0)
 
         # 2. Adding 0 makes -0 equal to 0.
-        if z is not None:
-            self._agree_on_reference_(reference.add_(z), z)
+        self._agree_on_reference_(reference.add_(z), z)
         torch.where(is_fixed, x, reference, out=reference).add_(0)
         is_finite = math.isfinite(x.sum() + reference.sum())
         checksums = set(self._transport.gather(int(lossless.checksum(reference.view(-1))) if is_finite else None))
@@ -143,7 +140,7 @@ class CompressedAverage:
         bits = self._grid_bits
         modulus = 2**bits
         sizes = _largest(reference)
-        spreads = (self._spread or 0) * _largest(z)
+        spreads = self._spread * _largest(z)
         bound = spreads + self._rounding(sizes, spreads) * sizes
         exponents = (2 * bound / modulus).log2().ceil().nan_to_num().clamp(-100, 100).to(torch.int8)
         exponents = self._gather(exponents).amax(0)

@@ -1,4 +1,4 @@
-"""Make each host one worker under the preset of `algorithm="cpd"`, so that it sends one model's messages.
+"""Make each host one worker under the presets `cpd` and `onebit`, so that it sends one model's messages.
 
 With `host_size`, DDP averages gradients within a host, and the script must obey DDP's rules. A default cannot demand
 that, so here the optimizer's step averages them. Ranks may thus leave parameters unused, unfreeze them, or run
@@ -18,6 +18,7 @@ from decent_opt.communication import DistributedTransport
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
 from decent_opt.state.checksums import checksums
 from decent_opt.state.param_groups import PER_RANK, STEP
@@ -63,7 +64,7 @@ class DefaultHosts:
     def choose(self, config: DecentConfig, current: Transports) -> Transports:
         """Return the transports for a new or loaded state of this method. Collective."""
         self._steps = 0
-        is_wanted = config.algorithm == "cpd" and PER_RANK not in self._replica.optimizer.param_groups[0]
+        is_wanted = config.algorithm in CPD_PRESETS and PER_RANK not in self._replica.optimizer.param_groups[0]
         if is_wanted and self.is_possible and not self.connections:
             self._connect(config)
         if not self.connections:

@@ -29,7 +29,7 @@ def adapted(network: Network, algorithm: Algorithm) -> Network:
     on_device = algorithm.config.message_path == "device" and algorithm.replica.device.type != "cpu"
     turns = network.ranks_per_worker if algorithm.transports.each_holds_all else 1
     # A rank whose neighbors are all on its own host says nothing about the links between hosts.
-    if not (algorithm.uses_reducers or network.hosts in (1, network.workers)):
+    if network.hosts not in (1, network.workers):
         network = replace(network, share=None, interfaces=())
     return replace(network, turns=turns, is_timed=not on_device)
 

@@ -11,8 +11,6 @@ from torch import Tensor
 
 from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam, stepping_optimizer
 from decent_opt.algorithms.base import AlgorithmSetup
-from decent_opt.algorithms.onebit.first_moment import corrected_groups
-from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.algorithms.setup import make_setup
 from decent_opt.communication import Transport, agreement
 from decent_opt.config import DecentConfig
@@ -24,7 +22,6 @@ from decent_opt.state.initial_sync import broadcast_differing_, digests
 from decent_opt.state.replica import PIPELINE_HINT, Replica, describe
 from decent_opt.state.saved_method import enter_method
 from decent_opt.state.sharding import Transports, check_layout
-from decent_opt.topology.factory import COMMON
 
 logger = logging.getLogger(__name__)
 
@@ -106,20 +103,6 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
             "overlap_steps delays corrections by %d steps, so they are damped by gamma=%.2g to keep the replicas from "
             "diverging",
             *(config.overlap_steps, gamma),
-        )
-    is_onebit = isinstance(config.topology, str) and config.topology == COMMON
-    has_momentum = (config.averaged_moment and corrected_groups(replica)) or groups_with_momentum(replica)
-    if config.momentum_pull and not (is_onebit and has_momentum):
-        logger.warning(
-            'momentum_pull=%g has no effect here. It requires topology="common", and either SGD with momentum, or '
-            "Adam or AdamW from torch or DeepSpeed with averaged_moment=True.",
-            config.momentum_pull,
-        )
-    if config.waiting_rounds is not None and (not is_onebit or (config.order == "fresh" and config.waiting_rounds)):
-        logger.warning(
-            "waiting_rounds=%d has no effect here. It applies to the overlapped 1-bit sync with SGD with momentum, "
-            "Adam or AdamW.",
-            config.waiting_rounds,
         )
     packages = {type(stepping_optimizer(one)).__module__.partition(".")[0] for one in replica.stepping}
     if config.shard_state and packages - {"torch", "decent_opt"}:

@@ -11,7 +11,6 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +19,7 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam
+from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
@@ -174,12 +174,12 @@ class LocalStep:
         if not self.corrects(base):
             return False
         scaling.unscale_(p for group in base.param_groups for p in group["params"])
-        reason = self.algorithm.before_step(base, self.workers(), scaling.found_inf)
+        reason = note_before_step(base)
         if reason is not None and not self._warned_uncorrected and self.algorithm.transport.rank == 0:
             self._warned_uncorrected = True
             logger.warning(
                 "averaged_moment cannot correct the second moment of every parameter of %s, because %s. The final "
-                "loss may be higher than with averaged gradients (see docs/onebit.md).",
+                "loss may be higher than with averaged gradients.",
                 type(base).__name__,
                 reason,
             )
@@ -187,7 +187,7 @@ class LocalStep:
 
     def complete(self, base: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
         """Correct the second moment after the step, to the value that averaged gradients would have given."""
-        self.algorithm.after_step(base, self.workers(), found_inf)
+        correct_second_moment_(base, self.workers(), found_inf)
 
     def __call__(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None) -> Any:
         """Take the base optimizer's step, unless the gradients have overflowed."""
@@ -195,27 +195,10 @@ class LocalStep:
         if averages or self.algorithm.recovery.is_recovering() or not self.corrects(base):
             return self._run_step(base, scaling, closure, averages)
         closure = closure and called(closure)
-        try:
-            with self._prepare_after_hooks(base, scaling):
-                result = self._run_step(base, scaling, closure, averages)
-        except BaseException:
-            self.algorithm.abort_step()
-            raise
+        self.prepare(base, scaling)
+        result = self._run_step(base, scaling, closure, averages)
         self.complete(base, scaling.found_inf)
         return result
-
-    def _prepare_after_hooks(self, base: torch.optim.Optimizer, scaling: Scaling) -> AbstractContextManager[object]:
-        """Call `prepare` now, or after the optimizer's step pre-hooks if it needs the gradients that they leave."""
-        if not self.algorithm.estimates_second_moment or not getattr(base, "_optimizer_step_pre_hooks", None):
-            return nullcontext(self.prepare(base, scaling))
-        scaling.unscale_(self._parameters(base).values())
-        unprepared = [base]  # a subclass that calls its parent's `step` runs the hooks twice
-
-        def hook(*_: object) -> None:
-            if unprepared:
-                self.prepare(unprepared.pop(), scaling)
-
-        return base.register_step_pre_hook(hook)
 
     def _run_step(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None, averages: bool) -> Any:
         """Average the gradients if `averages` is set, then step."""

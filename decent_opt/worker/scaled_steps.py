@@ -23,6 +23,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from decent_opt._compile import untraced
 from decent_opt._private_api import SCALED_STEPS
 from decent_opt.algorithms.step_scale import StepScale
+from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.worker.local_step import LocalStep, Scaling, called, closure_in, with_closure
 
 # These add weight decay to the gradient, and have no option that says so.
@@ -98,6 +99,8 @@ class ScaledSteps:
             algorithm.step_scale.observe(gradients, scaling.grad_scale)
         for group in optimizer.param_groups:
             if group.get("lr") is None or not algorithm.step_scale.normalizes[optimizer]:
+                continue
+            if all(map(is_ddp_ignored, group["params"])):  # DDP would not average their gradients either.
                 continue
             factor = self._factor(algorithm.step_scale, group["lr"])
             self._largest_factor = max(self._largest_factor or 1.0, factor)

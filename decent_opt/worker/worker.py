@@ -11,7 +11,7 @@ initializes state does not count. Islands change membership together, before a s
 
 Overlapped rounds run on a background thread (`communication/message_thread.py`), which on a CPU also encodes the 1-bit
 messages. Code that changes parameters between steps must therefore call `wait_until_read` first, and may read the
-global model and the public copies only after `finish_round`. The thread never changes the base optimizer's state,
+public copies only after `finish_round`. The thread never changes the base optimizer's state,
 because users may hold those tensors. Values that the CPU needs from a GPU are copied asynchronously and read in the
 next round.
 """
@@ -21,16 +21,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.utils import clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
 from decent_opt._compile import untraced
+from decent_opt._upgrades import upgrade_state
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
-from decent_opt.algorithms.presets import fit_preset
 from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
 from decent_opt.buckets.collectives import broadcast_
@@ -55,7 +55,6 @@ from decent_opt.topology import Topology
 from decent_opt.worker.auto_period import AutoPeriod
 from decent_opt.worker.averaging import Consensus
 from decent_opt.worker.base import Wrapper
-from decent_opt.worker.clip_grad import clip_grad_norm_
 from decent_opt.worker.default_hosts import JOIN, DefaultHosts
 from decent_opt.worker.description import adapted, method_of
 from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_options
@@ -131,7 +130,7 @@ class Worker:
         try:
             if isinstance(config, DecentConfig):
                 self.requested = config
-                self.method = self._resolve()
+                self.method = self._resolve(transport.rank == 0)
                 config = self.method.config
         except ConfigError as error:
             config = error
@@ -181,13 +180,22 @@ class Worker:
         self.auto_period = AutoPeriod()
         self._consensus = Consensus(self.algorithm, self._surviving, self.sharded_state)
 
-    def _resolve(self) -> ResolvedMethod:
-        """Return the method of the requested options, or that of the optimizer's state if the run continues it."""
+    def _resolve(self, is_first: bool) -> ResolvedMethod:
+        """Return the method of the requested options, or that of the optimizer's state if the run continues it.
+
+        This also upgrades the state of an earlier release, and says so on the first worker.
+        """
         self.replica.check_not_empty()
-        config = fit_preset(self.requested, self.replica)
+        config = self.requested
         if isinstance(self.optimizer, LearnsFromAverages):  # Its rules depend on the period, and count periods.
             config = config.with_fixed_period()
-        return resolve_method(config, saved_method(self.optimizer.param_groups[0]))
+        method = resolve_method(config, saved_method(self.optimizer.param_groups[0]))
+        if upgrade_state(self.replica, method.config.averaged_moment) and is_first:
+            logger.warning(
+                "The resumed run was saved by an earlier onebit, with a global model. It continues as CPD-SGDM, from "
+                "the average of its replicas and with its optimizer state."
+            )
+        return method
 
     def _make_algorithm(self, setup: AlgorithmSetup) -> Algorithm:
         self._default_gamma = setup.gamma
@@ -263,8 +271,8 @@ class Worker:
         return self.data.until_all_are_done(skip)
 
     def clip_grad_norm_(self, parameters: Any, *args: Any, **kwargs: Any) -> Tensor:
-        """Clip by the estimated norm of the mean gradient; see `clip_grad.py`."""
-        return clip_for_mean(partial(clip_grad_norm_, self), [self.scaled_steps], parameters, *args, **kwargs)
+        """Clip by the norm of this worker's own gradient, or with SGD, as DDP would clip the mean."""
+        return clip_for_mean(clip_grad_norm_, [self.scaled_steps], parameters, *args, **kwargs)
 
     @untraced
     def before_step(self) -> None:
@@ -287,8 +295,6 @@ class Worker:
             parameters = [p for p in self.replica.trainable().values() if id(p) not in unfrozen]
             self.algorithm.own.create(parameters, bool(self.group[OUTER]))
         self._state_created = True
-        if not self.alone:
-            self.algorithm.begin_step()
 
     @untraced
     def average_within_host(self, scaling: Scaling, closure: Closure | None) -> Closure | None:
@@ -338,10 +344,8 @@ class Worker:
                     self.algorithm.run_round()
             self.auto_period.begin_step()
             self.algorithm.last_round.after_step()
-            self.algorithm.end_step()
-            is_steady = not (self._in_warmup or self.algorithm.will_overlap_later)
             self._monitor.report.add_step_factor(self.scaled_steps.take_factor())
-            self._monitor.report.end_step(self._method, is_steady)
+            self._monitor.report.end_step(self._method, is_steady=not self._in_warmup)
 
         if self.sharded_state is not None:
             self.sharded_state.broadcast_()
@@ -460,7 +464,7 @@ class Worker:
         """Adopt a state after `load_state_dict`, including the method that it was saved with."""
         if self.sharded_state is not None:
             self.sharded_state.take_own()
-        method = self._resolve()
+        method = self._resolve(self.transport.rank == 0)
         if (saved := saved_method(self.optimizer.param_groups[0])) is not None and self.transport.rank == 0:
             saved.warn_of_changes(method.config)
         self._continue_as(method)

@@ -1,4 +1,4 @@
-"""The preset of `onebit` depends on the optimizer, and a run keeps the preset that it started with."""
+"""A run keeps the preset that it started with."""
 
 from __future__ import annotations
 
@@ -10,55 +10,17 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.config.presets import ONEBIT_ADAM, ONEBIT_GOSSIP, ONEBIT_SGD
-from decent_opt.state.param_groups import GAMMA, METHOD
+from decent_opt.state.param_groups import METHOD
 from decent_opt.testing import run_ranks
 from tests.helpers.training import model_of, train
 
 ONEBIT = {"algorithm": "onebit"}
 PD = {"algorithm": "pd", "period": 8, "topology": "ring"}
-GOSSIP = {**ONEBIT_GOSSIP, **ONEBIT}
 
 
 def wrapped(options: dict[str, Any]) -> tuple[nn.Module, Decentralized]:
     model = model_of()
     return model, Decentralized(torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), model=model, **options)
-
-
-@pytest.mark.parametrize(
-    ("kind", "momentum", "options", "preset"),
-    [
-        ("SGD", 0.9, {}, ONEBIT_SGD),
-        ("SGD", 0.9, {"warmup_steps": 3, "timeout": 20.0, "buffers": "local"}, ONEBIT_SGD),
-        ("SGD", 0.9, {"message_path": "device"}, GOSSIP),
-        ("SGD", 0, {}, GOSSIP),
-        ("RMSprop", 0.9, {}, GOSSIP),
-    ],
-)
-def test_preset_without_adam(kind, momentum, options, preset) -> None:
-    def taken(rank: int) -> dict[str, Any]:
-        base = getattr(torch.optim, kind)(model_of().parameters(), lr=0.05, momentum=momentum)
-        optimizer = Decentralized(base, **ONEBIT, **options)
-        config = optimizer.rounds.config
-        return {name: getattr(config, name) for name in preset} | {"gamma": optimizer.param_groups[0][GAMMA]}
-
-    assert run_ranks(taken, 2, "loopback") == [preset] * 2
-
-
-def corrections(rank: int) -> list[bool]:
-    def corrects(kind: type[torch.optim.Optimizer], **options: Any) -> bool:
-        config = Decentralized(kind(model_of().parameters(), lr=0.1), **ONEBIT, **options).rounds.config
-        with_adam = all(getattr(config, name) == value for name, value in ONEBIT_ADAM.items())
-        assert with_adam == config.averaged_moment
-        return with_adam
-
-    adam, sgd = torch.optim.AdamW, torch.optim.SGD
-    warm = [corrects(adam, warmup_steps=3), corrects(adam, warmup_steps=3, message_path="device")]
-    return [corrects(adam), *warm, corrects(sgd)]
-
-
-def test_adam_preset() -> None:
-    assert run_ranks(corrections, 2, "loopback") == [[True, True, False, False]] * 2
 
 
 def goes_on(rank: int, saved_with: dict[str, Any], age: str, then: dict[str, Any]) -> tuple[Tensor, Tensor, Any]:

@@ -36,8 +36,7 @@ def train(rank: int, options: dict[str, Any], elsewhere: bool, members: list[int
             optimizer.step()
         optimizer.consensus_()
         optimizer.close()
-    if options["algorithm"] == "pd":  # the 1-bit sync does not use `mail`
-        is_on_accelerator.assert_called()
+    is_on_accelerator.assert_called()
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 

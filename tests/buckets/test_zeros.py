@@ -67,9 +67,7 @@ def padded(rank: int, warmup: int) -> Tensor:
     """The first row after each step. The workers' gradients are nearly the same."""
     x = torch.nn.Parameter(torch.randn(64, 32, generator=torch.Generator().manual_seed(0)))
     x.data[0], own, rows = 0, torch.Generator().manual_seed(rank + 1), []
-    optimizer = Decentralized(
-        torch.optim.AdamW([x], lr=0.01), algorithm="onebit", warmup_steps=warmup, waiting_rounds=20
-    )
+    optimizer = Decentralized(torch.optim.AdamW([x], lr=0.01), algorithm="onebit", warmup_steps=warmup)
     for _ in range(50):
         x.grad = x.detach() + 0.1 * torch.randn(64, 32, generator=own)
         x.grad[0] = 0

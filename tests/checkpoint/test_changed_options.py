@@ -15,7 +15,7 @@ from decent_opt.testing import RankPool
 from tests.integrations.ddp.small_ddp import batch, flat, net, train
 
 PARTS = {"algorithm": "onebit", "period": 2, "parts": 2}
-OUTER_MOMENTUM = {"algorithm": "onebit", "owner_momentum": 0.3, "period": 2, "parts": 2}
+OUTER_MOMENTUM = {"algorithm": "onebit", "outer_momentum": 0.3, "period": 2, "parts": 2}
 
 
 def build(options: dict[str, Any]) -> dict[str, Any]:
@@ -95,7 +95,7 @@ def check_resume_without_options(rank: int, folder: Path, saved: dict[str, Any])
         PARTS,
         {"algorithm": "cpd-paper", "compressor": "int8", "period": 2},
         {"algorithm": "pd", "period": [(0, 2), (8, 4)], "topology": "complete", "overlap_steps": 2},
-        {"algorithm": "onebit", "averaged_moment": False},
+        {"algorithm": "onebit", "scale_steps": False},
         {"bits": 2},
     ],
     ids=str,
@@ -127,7 +127,7 @@ def switch_to_onebit(rank: int, folder: Path, saved: dict[str, Any]) -> None:
         {"algorithm": "pd", "period": 4, "overlap_steps": 2},
         {"algorithm": "pd", "period": 4, "outer_momentum": 0.5},
         {"algorithm": "cpd-paper", "compressor": "int8", "period": 2},
-        {"algorithm": "cpd-paper", "compressor": "sign", "period": 1, "topology": "common"},
+        {"algorithm": "cpd-paper", "compressor": "sign", "period": 1},
     ],
     ids=str,
 )

@@ -21,12 +21,12 @@ SECOND_CHANGE = 6
 STEPS = 9
 SHAPES = [(8, 16), (8, 16), (8, 16), (12, 16), (16,)]  # equal shapes give different buckets equal layouts
 
-ONEBIT = {"algorithm": "onebit", "period": 1, "waiting_rounds": 0}
+ONEBIT = {"algorithm": "onebit"}
 METHODS: dict[str, dict[str, Any]] = {
     "overlapped": ONEBIT,
-    "blocking": {**ONEBIT, "waiting_rounds": 99},
+    "blocking": {**ONEBIT, "order": "fresh"},
     "small-buckets": {**ONEBIT, "bucket_mb": 0.0003},  # some buckets outlast the change
-    "period": {**ONEBIT, "period": 2},
+    "period": {**ONEBIT, "period": 2, "parts": 1},
     "parts": {**ONEBIT, "period": 2, "parts": 2},
     "exact-rounds": {**ONEBIT, "global_every": 4},
     "cpd": {"algorithm": "cpd-paper", "compressor": "sign", "topology": "ring", "period": 2},

@@ -1,11 +1,10 @@
-"""The 1-bit sync resumes bit-exactly with parameters of mixed dtypes and any memory layout."""
+"""`onebit` resumes bit-exactly with parameters of mixed dtypes and any memory layout."""
 
 import pytest
 import torch
 from torch import nn
 
 from decent_opt import Decentralized, checkpoint
-from decent_opt.config.presets import slow_exchange
 from decent_opt.testing import run_ranks
 
 KINDS = {
@@ -41,6 +40,6 @@ def resumes(rank, kind, options, folder):
     return torch.equal(train(rank, model, optimizer, range(3, 6)), whole)
 
 
-@pytest.mark.parametrize(("kind", "options"), [*((kind, {}) for kind in KINDS), ("float64", slow_exchange(3, 8))])
+@pytest.mark.parametrize(("kind", "options"), [*((kind, {}) for kind in KINDS), ("float64", {"period": 8})])
 def test_resume_bit_exact(kind, options, tmp_path):
     assert all(run_ranks(resumes, 3, "loopback", (kind, options, str(tmp_path / "saved")), timeout=100))

@@ -80,7 +80,7 @@ def train_on_hosts(rank: int, shared_from: int) -> tuple[Tensor, int, int]:
     base = torch.optim.AdamW(model.parameters(), lr=0.01)
     hosts = host_groups(2)
     ddp = DistributedDataParallel(model, process_group=hosts.intra_node)
-    optimizer = decentralize(ddp, base, hosts=hosts, algorithm="onebit", waiting_rounds=0, timeout=60)
+    optimizer = decentralize(ddp, base, hosts=hosts, algorithm="onebit", timeout=60)
     _, intra_node = optimizer.rounds.transports
     with (
         mock.patch.object(host_broadcast, "MIN_SHARED_BYTES", shared_from),

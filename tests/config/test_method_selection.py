@@ -215,7 +215,7 @@ def test_a_saved_run_keeps_its_preset_when_a_release_changes_that(monkeypatch):
         ({"algorithm": "cpd", "period": 4, "seed": 3}, {"compressor": "int8"}),
         ({"algorithm": "cpd", "seed": 3}, {"period": 16}),
         ({"algorithm": "pd", "period": 4}, {"outer_momentum": 0.5}),
-        ({"algorithm": "onebit", "period": 2, "parts": 2}, {"waiting_rounds": 3}),
+        ({"algorithm": "onebit", "period": 2, "parts": 2}, {"seed": 3}),
     ],
     ids=str,
 )
@@ -245,7 +245,7 @@ CPD_OF_0_6 = {"algorithm": "cpd", "compressor": "sign", "gamma": 0.8, "period": 
         (None, {"period": 4}, {"algorithm": "pd", "period": 4}),
         (None, {"algorithm": "cpd", "seed": 1}, {"algorithm": "cpd-paper", "seed": 1}),
         (CPD_OF_0_6, {"algorithm": "cpd"}, {"algorithm": "cpd", "period": 8, "scale_steps": False}),
-        (ADAM_OF_0_6, {"period": "auto"}, ADAM_OF_0_6 | {"algorithm": "onebit", "period": "auto"}),
+        (ADAM_OF_0_6, {"period": "auto"}, {"algorithm": "onebit", "period": "auto"}),
     ],
     ids=str,
 )
@@ -269,3 +269,9 @@ def test_recovery_manifests_of_0_6_get_the_name_of_their_method(options, name):
     resumed = resolve_method(DecentConfig(), SavedMethod.read(options)).config
     earlier_preset = {"period": 8, "scale_steps": False} if name == "cpd" else {}
     assert resumed == DecentConfig(**options | {"algorithm": name} | earlier_preset)
+
+
+def test_recovery_manifests_with_a_global_model_continue_as_onebit():
+    options = {"algorithm": "cpd", "topology": "common", "period": 4, "gamma": 1.0, "owner_momentum": 0.5}
+    resumed = resolve_method(DecentConfig(), SavedMethod.read(options)).config
+    assert resumed == DecentConfig(algorithm="onebit", period=4)

@@ -1,4 +1,4 @@
-"""The preset of `algorithm="onebit"` depends on the optimizer, and each option changes only itself."""
+"""`algorithm="onebit"` is the preset of `cpd` with a period of 1, and each option changes only itself."""
 
 from __future__ import annotations
 
@@ -31,47 +31,22 @@ def test_other_options_change_only_themselves(options: dict[str, Any]) -> None:
     assert options_in_force("adamw", algorithm="onebit", **options) == options_in_force("adamw") | options
 
 
-@pytest.mark.parametrize("name", ["adamw", "momentum", "rmsprop"])
-@pytest.mark.parametrize(
-    ("options", "compressor"),
-    [
-        ({"owner_momentum": 0.6}, "sign:chunk=256,gain=1.2"),
-        ({"owner_momentum": 0.61, "period": 6, "parts": 6}, "sign:chunk=256,gain=1.2"),
-        ({"owner_momentum": 0.6, "period": "auto", "compressor": "sign"}, "sign:chunk=256,gain=1.2"),
-        ({"owner_momentum": 0.6, "outer_rate": 1.3, "period": 16, "parts": 16}, "sign:chunk=256"),
-        ({"compressor": "argmax", "outer_rate": 1.75, "period": 8, "parts": 8}, "argmax"),
-    ],
-    ids=str,
-)
-def test_an_outer_step_selects_the_sync_with_local_moments(name: str, options: dict[str, Any], compressor: str) -> None:
-    long_form = {"algorithm": "cpd-paper", "topology": "common", "period": 1, **options, "compressor": compressor}
-    assert options_in_force(name, **options) == options_in_force(name, **long_form) | {"algorithm": "onebit"}
-
-
-def test_a_neutral_outer_step_keeps_the_default() -> None:
-    assert options_in_force("adamw", algorithm="onebit", owner_momentum=0, outer_rate=1) == options_in_force("adamw")
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_every_optimizer_gets_the_preset_of_cpd(name: str) -> None:
+    assert options_in_force(name) == options_in_force(name, algorithm="cpd", period=1) | {"algorithm": "onebit"}
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
         ({"bits": 2}, 'algorithm must be "allreduce" or "sparse" with bits=2'),
-        ({"sync_init": False}, "sync_init must be True"),
         ({"overlap_steps": 1}, 'algorithm must be "pd" with overlap_steps=1'),
         ({"parts": 2}, r"divides the period \(1\), got 2"),
-        ({"owner_momentum": 0.6, "momentum_pull": 0.4}, "momentum_pull must be 0 with owner_momentum"),
-        ({"owner_momentum": 0.6, "topology": "ring"}, 'Set algorithm="onebit" and no topology'),
     ],
 )
 def test_options_that_onebit_lacks_are_rejected(options: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         DecentConfig(algorithm="onebit", **options)
-
-
-@pytest.mark.parametrize("name", ["adamw", "momentum", "rmsprop"])
-def test_the_default_compressor_alone_changes_nothing(name):
-    assert options_in_force(name, compressor="sign") == options_in_force(name)
-    assert options_in_force(name, compressor="sign", period=4) == options_in_force(name) | {"period": 4}
 
 
 def bits_sent(rank, options):
@@ -86,9 +61,7 @@ def bits_sent(rank, options):
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        ({}, "Reduce momentum_pull (it is 0.4, try 0), or compress less than sign"),
-        ({"momentum_pull": 0.0}, "it grows. Compress less than sign"),
-        ({"algorithm": "onebit", "owner_momentum": 0.6}, "Reduce owner_momentum (it is 0.6, try 0.3), or"),
+        ({"gamma": 0.9}, "Reduce gamma (it is 0.9, try 0.3), or compress less than sign"),
         ({"algorithm": "cpd-paper", "period": 1, "gamma": 0.6}, "Reduce gamma (it is 0.6, try 0.2), or"),
     ],
     ids=str,

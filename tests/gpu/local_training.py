@@ -11,14 +11,12 @@ import torch.distributed as dist
 from emulated_gpu.activation import is_active
 from emulated_gpu.checks import Counts, counted
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
 from decent_opt import Decentralized, LocalAdamW
 from decent_opt.testing import seeded
 from tests.gpu.backends import share_gpu
 
 STEPS = 6
-VECTOR_SIZE = 1728
 # A real GPU sums in another order, and Adam's division by small square roots turns 1e-7 into some 1e-5.
 TOLERANCE = 1e-6 if is_active() else 1e-4
 Hook = Callable[[int, int, Decentralized], object]  # gets the rank and the step
@@ -103,35 +101,6 @@ def let_device_finish(*_: object) -> None:
 def poison_rank_1(rank: int, step: int, optimizer: Decentralized) -> None:
     if (rank, step) == (1, 3):
         optimizer.param_groups[0]["params"][0].grad[0, 0] = math.nan
-
-
-def train_vector(
-    rank: int,
-    device: str,
-    steps: range,
-    saved: list[dict[str, Any]] | None = None,
-    after_step: Callable[[int, Decentralized], object] | None = None,
-    base: Callable[[list[Tensor]], torch.optim.Optimizer] = lambda x: torch.optim.AdamW(x, lr=1e-3),
-    **options: Any,
-) -> dict[str, Any]:
-    """Train one parameter with random gradients and 1-bit sync. The results of all ranks can be passed as `saved`."""
-    x = nn.Parameter(torch.ones(VECTOR_SIZE, device=device))
-    optimizer = Decentralized(base([x]), **{"algorithm": "onebit", **options})
-    result: dict[str, Any] = {"initial group": dict(optimizer.param_groups[0], params=None), "syncs": [], "seen": []}
-    if saved is not None:
-        x.detach().copy_(saved[rank]["x"])
-        optimizer.load_state_dict(saved[rank]["state"])
-    for step, gradient in [(step, _random(rank, step, VECTOR_SIZE).to(device)) for step in steps]:
-        x.grad = gradient
-        with counted() as counts:
-            optimizer.step()
-        result["syncs"].append(counts.syncs)
-        if after_step is not None:
-            result["seen"].append(after_step(step, optimizer))
-    result |= {"state": optimizer.state_dict(), "x": x.detach(), "v": optimizer.state[x].get("exp_avg_sq")}
-    result["buckets"] = len(optimizer.rounds.algorithm._buckets_of(0))
-    optimizer.close()
-    return tree_map_only(Tensor, Tensor.cpu, result)
 
 
 def _random(rank: int, step: int, *shape: int) -> Tensor:

@@ -25,9 +25,9 @@ def ddp_allreduce():
     launched(ddp)
 
 
-def onebit_sync():
+def onebit():
     model = network().cuda()
-    optimizer = Decentralized(torch.optim.AdamW(model.parameters()), algorithm="onebit", waiting_rounds=1)
+    optimizer = Decentralized(torch.optim.AdamW(model.parameters()), algorithm="onebit")
     train(model, optimizer=optimizer)
     optimizer.close()
 
@@ -120,7 +120,7 @@ def early_gradient_access_in_fsdp1():
 
 SCENARIOS = {
     "decent_opt/collectives/sharded/cache.py": [sharded_zero3],
-    "decent_opt/buckets/host_copy.py": [onebit_sync, copies_of_dropped_tensors],
+    "decent_opt/buckets/host_copy.py": [onebit, copies_of_dropped_tensors],
     "decent_opt/communication/background.py": [ddp_allreduce, exchanges_without_futures],
     "decent_opt/communication/side_stream.py": [sharded_zero3],
     "integrations/_internal/ddp/hook_state.py": [compressed_hook_in_bf16],

@@ -69,19 +69,19 @@ def test_lossless_stand_ins_match_the_kernels(is_half: bool) -> None:
 
 def store_through_a_table(x: Tensor, side: torch.cuda.Stream, is_correct: bool) -> None:
     with torch.cuda.stream(side):
-        gpu.add_squares_([x[0]], [x[1]], [x[2]], 1, 1, 1, 0, None)
+        gpu.correct_([x[0]], [], [x[1]], 1, [x[2]], 1, 1)
     x[1 if is_correct else 0].sum()
 
 
 def load_after_free(x: Tensor, side: torch.cuda.Stream, is_correct: bool) -> None:
-    skipped = x.sum()
+    z = x.sum(0)
     side.wait_stream(torch.cuda.current_stream())
     with torch.cuda.stream(side):
-        gpu.add_squares_([x[0]], [x[1]], [x[2]], 1, 1, 1, 0, skipped)
+        gpu.correct_([x[0]], [], [z], 1, [x[2]], 1, 1)
     if is_correct:
-        skipped.record_stream(side)
-    del skipped
-    x[3].sum()  # Its result can take the freed memory.
+        z.record_stream(side)
+    del z
+    x[3:].sum(0)  # Its result can take the freed memory.
 
 
 @pytest.mark.parametrize("is_correct", [True, False])
@@ -94,4 +94,4 @@ def test_only_the_faulty_use_of_a_kernel_is_reported(program: Callable[..., None
     torch.cuda.synchronize()
     findings = take_findings()
     assert bool(findings) != is_correct
-    assert all("triton add_squares" in finding for finding in findings)
+    assert all("triton correct" in finding for finding in findings)

@@ -6,7 +6,6 @@ import itertools
 import math
 from contextlib import nullcontext
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
@@ -15,11 +14,9 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from decent_opt import Decentralized
-from decent_opt.algorithms.onebit import second_moment_sync, whole_moments
 from decent_opt.buckets.bucket import not_finite
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import names
-from decent_opt.config.presets import ONEBIT_GOSSIP
 from decent_opt.testing import RankPool, run_ranks
 from tests.gpu.local_training import STEPS, TOLERANCE, let_device_finish, poison_rank_1, train
 from tests.helpers.combinations import quick
@@ -27,13 +24,12 @@ from tests.helpers.combinations import quick
 pytestmark = pytest.mark.gpu
 SIGN = {"algorithm": "cpd-paper", "compressor": "sign"}
 ONEBIT = {"algorithm": "onebit"}
+NEIGHBORS = {**SIGN, "gamma": 0.8, "period": 1, "topology": "auto"}  # without scale_steps
 PD = {"algorithm": "pd", "period": 2}
 OVERLAP = {**PD, "overlap_steps": 1}
 METHODS: dict[str, dict[str, Any]] = {
-    "1-bit": ONEBIT,
-    "1-bit, AdamW": {"base": "AdamW", **ONEBIT, "waiting_rounds": 1},
-    "neighbors": {**ONEBIT_GOSSIP},
-    "neighbors, AdamW": {"base": "AdamW", **ONEBIT_GOSSIP},
+    "1-bit, AdamW": {"base": "AdamW", **ONEBIT},
+    "neighbors": NEIGHBORS,
     "dense": PD,
     "overlap": OVERLAP,
     "overlap, AdamW": {"base": "AdamW", **OVERLAP},
@@ -60,12 +56,7 @@ def save(rank: int, step: int, optimizer: Decentralized) -> None:
 
 
 def parameters(rank: int, device: str, options: dict[str, Any], triton: bool = False) -> Tensor:
-    """Train with a schedule so short that 1-bit sync sends both whole and partial second moments."""
-    with (
-        mock.patch.multiple(second_moment_sync, WHOLE=(2,), EVERY=3),
-        mock.patch.multiple(whole_moments, PIECES=2, MIN_PIECE=1),
-        kernels.triton() if triton else nullcontext(),
-    ):
+    with kernels.triton() if triton else nullcontext():
         return train(rank, device, {**options, "after_step": save}).parameters
 
 
@@ -79,14 +70,14 @@ def test_matches_cpu(ranks: RankPool, path: str, method: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("method", ["1-bit, AdamW", "neighbors, AdamW", "overlap, AdamW", "warm-up"])
+@pytest.mark.parametrize("method", ["1-bit, AdamW", "overlap, AdamW", "warm-up"])
 def test_two_virtual_ranks_match_cpu(method: str) -> None:
     runs = (run_ranks(train, 2, "loopback", (device, METHODS[method])) for device in ("cuda", "cpu"))
     assert_close(*([run.parameters for run in of_device] for of_device in runs))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("workers", "triton"), [(2, False), (3, True)], ids=["direct exchange", "Triton"])
+@pytest.mark.parametrize(("workers", "triton"), [(2, False), (3, True)], ids=["torch", "Triton"])
 def test_onebit_variants_have_no_race(ranks: RankPool, workers: int, triton: bool) -> None:
     if triton:
         pytest.importorskip("triton")
@@ -96,16 +87,14 @@ def test_onebit_variants_have_no_race(ranks: RankPool, workers: int, triton: boo
 
 # The options, the host synchronizations per round, and the launches that each bucket adds to a round.
 BUDGETS: dict[str, tuple[dict[str, Any], int, int]] = {
-    "neighbors": ({**ONEBIT_GOSSIP}, 0, 60),
-    "neighbors, buffers": ({**ONEBIT_GOSSIP, "buffers": "average"}, 0, 60),
-    "neighbors, 16 bits": ({**ONEBIT_GOSSIP, "dtype": torch.bfloat16}, 0, 60),
+    "neighbors": (NEIGHBORS, 0, 60),
+    "neighbors, buffers": ({**NEIGHBORS, "buffers": "average"}, 0, 60),
+    "neighbors, 16 bits": ({**NEIGHBORS, "dtype": torch.bfloat16}, 0, 60),
     "auto": ({"period": 1, "gamma": "auto", "steps": 11, **SIGN}, 0, 60),
     "capturable": ({"base": "capturable AdamW", "period": 1, "averaged_moment": True, **SIGN}, 0, 60),
-    # Reducers also decode and encode, and with Adam they send second moments.
-    "1-bit": (ONEBIT, 0, 76),
-    "1-bit, buffers": ({**ONEBIT, "buffers": "average"}, 0, 76),
-    "1-bit, 16 bits": ({**ONEBIT, "dtype": torch.bfloat16}, 0, 87),
-    "1-bit, capturable": ({"base": "capturable AdamW", **ONEBIT, "waiting_rounds": 0}, 0, 100),
+    # The samples of scale_steps add no launch per bucket.
+    "1-bit": ({"base": "AdamW", **ONEBIT}, 0, 60),
+    "1-bit, capturable": ({"base": "capturable AdamW", **ONEBIT}, 0, 60),
     "overlap": (OVERLAP, 0, 40),
     "dense": (PD, 1, 40),
     "dense, buffers": ({**PD, "buffers": "average"}, 1, 40),
@@ -121,9 +110,7 @@ def test_host_syncs_and_launches_are_few(ranks: RankPool, path: str, case: str) 
     options = {**options, "nccl": True, "message_path": path, "before_step": let_device_finish}
     megabytes = 1e-6 * options.get("dtype", torch.float32).itemsize
     one, four = (ranks.run(train, 3, ("cuda", {**options, "bucket_mb": megabytes * size}))[0] for size in (2244, 640))
-    # 1-bit sync inspects Adam's first gradients and learning rates.
-    first = 2 if case == "1-bit, capturable" else 0
-    for step in range(3 if path == "device" else first, len(one.rounds)):
+    for step in range(3 if path == "device" else 0, len(one.rounds)):
         for counts in (one.counts[step], four.counts[step]):
             assert counts.syncs.total() <= (syncs if one.rounds[step] else 0), (step, counts.syncs)
         if path == "host" and step > 2:  # The first rounds also compare the replicas.
@@ -136,7 +123,7 @@ def forbid_syncs(rank: int, step: int, optimizer: Decentralized) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [ONEBIT, OVERLAP], ids=["blocking 1-bit", "overlap"])
+@pytest.mark.parametrize("options", [ONEBIT, OVERLAP], ids=["1-bit", "overlap"])
 def test_no_stream_sync_over_gloo(ranks: RankPool, options: dict[str, Any]) -> None:
     ranks.run(train, 2, ("cuda", {**options, "base": "AdamW", "steps": 11, "after_step": forbid_syncs}))
 
@@ -178,7 +165,7 @@ def partly_on_cpu(rank: int, device: str, options: dict[str, Any]) -> Tensor:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("method", ["1-bit", "dense", "overlap"])
+@pytest.mark.parametrize("method", ["neighbors", "dense", "overlap"])
 def test_mixed_cpu_and_gpu_parameters(ranks: RankPool, method: str) -> None:
     assert_close(*(ranks.run(partly_on_cpu, 3, (device, METHODS[method])) for device in ("cuda", "cpu")))
 

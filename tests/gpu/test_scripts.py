@@ -89,7 +89,7 @@ def test_every_engine_pauses_and_resumes_under_compare_without_a_race(tmp_path, 
 @pytest.mark.parametrize(
     ("config", "scenario"),
     [
-        ({"algorithm": "onebit", "waiting_rounds": 8}, "ddp"),
+        ({"algorithm": "onebit"}, "ddp"),
         ({"algorithm": "onebit"}, "ddp-sgd"),
         ({"algorithm": "pd", "period": 2}, "ddp-sgd"),
         ({"algorithm": "cpd-paper", "period": 2}, "ddp-sgd"),

@@ -131,17 +131,19 @@ def test_signs_are_encoded_and_applied_across_segments_and_pieces(dtype: torch.d
     bucket.write(part.x)
     ops = TritonSignOps(part.compressor, part.layout, Kernels(part.compressor, part.layout, DEVICE), bucket.remainders)
 
-    ops.encode(bucket.pieces, [], 0.0, copies, part.message, KEY, update_copies=False)
+    ops.encode(bucket.pieces, [], 0.0, [copy.clone() for copy in copies], part.message, KEY)
     expected = torch.empty_like(payload(part.message))
     part.compressor.encode_in_torch(part.x - part.copy, part.layout, expected, KEY)
     scales = 4 * chunks.count(part.layout, part.compressor.chunk)
     assert torch.equal(payload(part.message)[scales:], expected[scales:])
 
-    ops.mix_messages(bucket.pieces, [part.message] * 2, [1.0, -0.5], copies, slack=0.25)
+    terms = [torch.zeros_like(copy) for copy in copies]
+    ops.accumulate(terms, [part.message] * 2, [1.0, -0.5])
+    ops.mix(bucket.pieces, terms, 1.0, copies, self_weight=0.75)
     z = part.decoded(expected, 0.5)
     moves = part.x.clone()
     for pieces in zip(bucket.split(moves), copies, bucket.split(z), strict=True):
-        moves_(*pieces, self_weight=0.0, slack=0.25)
+        moves_(*pieces, self_weight=0.75)
     assert 0.1 < 1 - moves[::3].mean() < 0.9  # some zeros stay, and some follow
     values = values_of(bucket)
     torch.testing.assert_close(values, part.x + z * moves, rtol=0, atol=1e-6)
@@ -171,7 +173,7 @@ def test_the_self_test_of_the_sign_kernels_passes() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("method", ["mix_messages", "reduce"])
+@pytest.mark.parametrize("method", ["mix", "accumulate"])
 def test_no_op_sign_kernel_is_detected(method: str) -> None:
     with mock.patch.object(TritonSignOps, method):
         assert not fused_ops._alike(DEVICE)

@@ -1,6 +1,6 @@
 """Training with the real Triton kernels, and with the torch operations that replace them, matches the CPU.
 
-The ranks are processes, so that the race checker sees each one's own synchronization. The cases of the 1-bit sync also
+The ranks are processes, so that the race checker sees each one's own synchronization. The cases of `onebit` also
 prove that training launches only the kernel variants that were checked before the first step.
 """
 
@@ -22,16 +22,11 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from decent_opt import Decentralized
-from decent_opt.algorithms.onebit import rare_rows
 from decent_opt.cli.doctor import sharded_runs, training_runs
 from decent_opt.compression import lossless
 from decent_opt.config import DecentConfig
-from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.native import gpu
-from decent_opt.state.optimizer_state import COPY
-from decent_opt.state.param_groups import RARE_ROWS
 from decent_opt.testing import RankPool
-from decent_opt.worker import clip_grad
 from tests.gpu.backends import share_gpu
 from tests.gpu.real_kernels import DEVICE, launched
 from tests.helpers.combinations import quick
@@ -62,45 +57,31 @@ class Case:
 
 class Result(NamedTuple):
     x: Tensor
-    copy: Tensor
     moments: list[Tensor]
-    restarts: int
-    tables: str | None
-
-
-class SkippingAdamW(torch.optim.AdamW):
-    def step(self, closure: None = None) -> None:
-        if self.param_groups[0]["params"][0].grad.isfinite().all():
-            super().step()
 
 
 def gradient(case: Case, rank: int, step: int) -> Tensor:
     values = randn(10 * step + rank)
-    if case.event == "rare rows":
-        return values * (torch.arange(SHAPE[0]) == (3 * step + rank) % SHAPE[0])[:, None]
     if (case.event, rank, step) == ("not finite", 1, EVENT_STEP):
         values[MASK] = math.nan
     return values if case.event == "mask" else values * MASK
 
 
-@mock.patch.multiple(rare_rows, LOOK_AT=2, LEAST_ROWS=SHAPE[0])
-@mock.patch.object(clip_grad, "FIRST_STEPS", 2)
 def train(rank: int, case: Case, device: str) -> Result:
     # Uploads between the steps would synchronize, and could hide a race.
     gradients = [gradient(case, rank, step).to(device, case.dtype) for step in range(case.steps)]
     mask, jump = MASK.to(device), (randn(1002) * MASK).to(device)
     x = nn.Parameter((0.1 * randn(1000) * MASK).to(device, case.dtype))
-    options = {"algorithm": "onebit", "waiting_rounds": 2, **case.options}
+    options = {"algorithm": "onebit", **case.options}
     if case.optimizer == "sgd":
         base: torch.optim.Optimizer = torch.optim.SGD([x], LR, momentum=0.9)
     else:
         is_capturable = (case.optimizer, device) == ("capturable", "cuda")
         lr = torch.tensor(LR, device=device) if is_capturable else LR
-        base = (SkippingAdamW if case.optimizer == "skipping" else torch.optim.AdamW)([x], lr, capturable=is_capturable)
-        options = ONEBIT_ADAM | options
-    optimizer = Decentralized(base, **(case.options if "algorithm" in case.options else options))
+        base = torch.optim.AdamW([x], lr, capturable=is_capturable)
+    optimizer = Decentralized(base, **options)
     for step, x.grad in enumerate(gradients):
-        counts_syncs = (case.optimizer, device) == ("capturable", "cuda") and step >= options["waiting_rounds"]
+        counts_syncs = (case.optimizer, device) == ("capturable", "cuda") and step >= 3
         if counts_syncs:
             torch.cuda.synchronize()  # The forward and backward passes take time.
         with counted() as counts:
@@ -120,10 +101,9 @@ def train(rank: int, case: Case, device: str) -> Result:
             optimizer.load_state_dict(optimizer.state_dict())
     optimizer.close()
     state = optimizer.state[x]
-    tensors = [x, state.get(COPY, x), *(state[name] for name in ("exp_avg", "exp_avg_sq") if name in state)]
+    tensors = [x, *(state[name] for name in ("exp_avg", "exp_avg_sq") if name in state)]
     values = [tensor.detach().cpu().float() for tensor in tensors]
-    restarts = sum(record.kind == "average" for record in optimizer.monitor.records)
-    return Result(values[0], values[1], values[2:], restarts, optimizer.param_groups[0].get(RARE_ROWS))
+    return Result(values[0], values[1:])
 
 
 @cache
@@ -146,7 +126,7 @@ def train_with_triton(rank: int, case: Case, needed: set[str]) -> Result:
         with launched() as variants:
             result = train(rank, case, "cuda")
     assert variants <= checked, variants - checked
-    assert rank or needed <= {name for name, _ in variants}  # Rank 0 reduces the only bucket.
+    assert needed <= {name for name, _ in variants}
     return result
 
 
@@ -155,30 +135,24 @@ def train_with_torch(rank: int, case: Case, needed: set[str]) -> Result:
         return train(rank, case, "cuda")
 
 
-ADAM = {"signs", "pack", "add", "correct", "logs_encode", "logs_mean", "average_squares"}
+SIGN = {"signs", "pack", "add", "correct"}
 INT8 = {"uniform", "measure", "encode", "add"}
 CPD = {"algorithm": "cpd-paper", "period": 2}
 CASES: dict[str, tuple[Case, set[str]]] = {
-    "zeros": (Case("clipping"), {*ADAM, "add_squares", "products", "reduce_signs"}),
-    # The search for rare rows in round 2 synchronizes once.
-    "no host sync": (Case("clipping", "capturable", workers=2, options={"waiting_rounds": 3}), {"products"}),
-    "bfloat16": (Case(dtype=torch.bfloat16, workers=2), {*ADAM, "add_squares"}),
-    "float16, SGD": (Case(optimizer="sgd", dtype=torch.float16), {"correct", "reduce_signs"}),
-    "lookahead": (Case(workers=5, steps=3), {"reduce_signs"}),
-    "reducers' momentum": (Case(options={"outer_rate": 1.3, "owner_momentum": 0.4, "momentum_pull": 0.0}), ADAM),
-    "mask": (Case("mask"), ADAM),
-    "jump": (Case("jump"), ADAM),
-    "resume": (Case("resume"), ADAM),
-    "skipped step": (Case("not finite", optimizer="skipping"), {*ADAM, "guard_squares"}),
-    "not finite": (Case("not finite", steps=8), ADAM),
-    "rare rows": (Case("rare rows"), ADAM),
-    "int8": (Case(options={"compressor": "int8"}), {*INT8, "correct"}),
+    "zeros": (Case("clipping"), SIGN),
+    "no host sync": (Case("clipping", "capturable", workers=2), SIGN),
+    "bfloat16": (Case(dtype=torch.bfloat16, workers=2), SIGN),
+    "float16, SGD": (Case(optimizer="sgd", dtype=torch.float16), SIGN),
+    "mask": (Case("mask"), SIGN),
+    "jump": (Case("jump"), SIGN),
+    "resume": (Case("resume"), SIGN),
+    "not finite": (Case("not finite", steps=8), SIGN),
     "CPD-SGDM, sign": (Case(optimizer="sgd", options=CPD | {"compressor": "sign", "period": 1}), {"correct"}),
     "CPD-SGDM, int8": (Case(optimizer="sgd", workers=2, options=CPD | {"compressor": "int8"}), INT8),
 }
 QUICK = [
     *itertools.product(["zeros", "no host sync", "CPD-SGDM, int8"], [train_with_triton]),
-    *itertools.product(["bfloat16", "mask", "jump", "skipped step", "not finite", "rare rows"], [train_with_torch]),
+    *itertools.product(["bfloat16", "mask", "jump", "not finite"], [train_with_torch]),
 ]
 
 
@@ -188,18 +162,14 @@ def test_training_matches_cpu(ranks: RankPool, name: str, run: Any) -> None:
     expected = ranks.run(train, case.workers, (case, "cpu"))
     found = ranks.run(run, case.workers, (case, needed))
     for result, same in zip(found, expected, strict=True):
-        assert result.restarts == same.restarts == (case.event == "jump")
-        assert result.tables == same.tables == ("0" if case.event == "rare rows" else None)
         assert result.x.isfinite().all()
         if name.startswith("CPD"):  # With this seed, no value is so close to a level that rounding would decide.
             torch.testing.assert_close(result.x, same.x, rtol=0, atol=1e-6)
-        else:
-            assert torch.equal(result.copy, found[0].copy)
         if name == "not finite":  # The device restores the worker a round later than the CPU does.
             torch.testing.assert_close(result.x, same.x, rtol=0, atol=10 * LR)
             continue
         assert torch.equal(result.x == 0, same.x == 0)
-        assert not result.x[~MASK].any() or case.event == "rare rows"
+        assert not result.x[~MASK].any()
         # Means, because a value next to 0 may get the other sign. Torch rounds 16-bit moments after each operation.
         share = 1e-3 if case.dtype == torch.float32 else 0.1
         assert (result.x - same.x).abs().mean() <= share * LR

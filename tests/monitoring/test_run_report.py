@@ -521,12 +521,12 @@ def report_text(
 @pytest.mark.parametrize(
     ("kind", "options", "start", "bits"),
     [
-        ("AdamW", {"algorithm": "onebit"}, "1-bit sync", "1.1 bits"),
+        ("AdamW", {"algorithm": "onebit"}, "1-bit sync", "1 bit"),
         (
             "resumed",
             {"algorithm": "onebit"},
             "1-bit sync, chosen because the resumed run was saved with it",
-            "1.1 bits",
+            "1 bit",
         ),
         ("Adagrad", {}, "quantized all-reduce, chosen because it is the default", "4 bits"),
         ("AdamW", {"algorithm": "allreduce", "bits": 2}, "quantized all-reduce", "2 bits"),
@@ -548,7 +548,7 @@ def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], sta
     [
         ({"algorithm": "cpd", "period": 2}, {}, "CPD-SGDM, chosen because the resumed run was saved with it"),
         ({"algorithm": "onebit"}, {"algorithm": "pd", "period": 4}, "PD-SGDM"),
-        ({"algorithm": "onebit"}, {"algorithm": "cpd", "compressor": "int8"}, "CPD-SGDM"),
+        ({"algorithm": "onebit"}, {"algorithm": "cpd", "period": 8, "compressor": "int8"}, "CPD-SGDM"),
         ({"algorithm": "pd"}, {"algorithm": "onebit"}, "1-bit sync"),
     ],
     ids=str,

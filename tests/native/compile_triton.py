@@ -22,21 +22,12 @@ import triton
 from triton.backends.compiler import GPUTarget
 from triton.runtime.jit import JITFunction
 
-from decent_opt.algorithms.onebit import (
-    first_moment,
-    grad_noise,
-    guarded_estimate,
-    second_moment,
-    second_moment_sync,
-    sgd_momentum,
-)
 from decent_opt.buckets import fused_ops
 from decent_opt.compression import Int2, Int4, Int8, Sign, philox, public_copy
 from decent_opt.compression.hadamard_reference import LEVELS
 from decent_opt.native import hadamard_gpu, lossless_gpu
 
-MOMENTS = first_moment, sgd_momentum, second_moment, second_moment_sync, guarded_estimate, grad_noise
-SELF_TESTS = {"sign": (Sign, fused_ops, *MOMENTS), "int": (philox, Int8, Int4, Int2)}
+SELF_TESTS = {"sign": (Sign, fused_ops), "int": (philox, Int8, Int4, Int2)}
 
 
 class Driver:

@@ -23,8 +23,7 @@ pytestmark = pytest.mark.timeout(1800)  # The first test of an architecture comp
 HADAMARD = [f"{dtype}:{bits}" for dtype in ("float32", "bfloat16", "float16") for bits in BITS]
 DEFAULT_HADAMARD = "bfloat16:4"
 COMPRESSORS = {
-    "sign": "signs pack add correct reduce_signs add_squares logs_largest logs_encode average_squares logs_mean "
-    "guard_squares products totals",
+    "sign": "signs pack add correct",
     "int": "uniform measure encode add encode add encode add",  # one variant per code width
 }
 Variants = dict[str, list[dict[str, Any]]]

@@ -752,11 +752,13 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "launcher_fsdp_cpd": lambda stored: launcher_fsdp(stored, algorithm="cpd-paper", period=4),
     "lost_host": lost_host(algorithm="allreduce"),
     "lost_host_cpd": lost_host(algorithm="cpd", period=4),
+    "lost_host_onebit": lost_host(algorithm="onebit"),
     "lost_host_zero2": lost_host(zero_stage=2, algorithm="allreduce", host_size=1),
     "fsdp_blocks": fsdp_blocks,
     "deepspeed_blocks": deepspeed_blocks,
     "cpd_preset": cpd_preset,
     "cpd_preset_by_host": on_two_hosts(cpd_preset),
+    "api_trainer_ddp": api_trainer("ddp"),
     "api_trainer_fsdp": api_trainer("fsdp"),
     "api_trainer_zero3": api_trainer("zero3"),
     "api_trainer_zero3_allreduce": api_trainer("zero3", LOSSLESS),
@@ -777,7 +779,7 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
 }
 # `sparse` saves neither its carry nor its residual, and FSDP2's own files hold only the average of the replicas.
 INEXACT = {"sparse", "pickled_sparse_hook", "launcher_zero3_sparse", "launcher_fsdp_cpd"}
-INEXACT |= {"lost_host_cpd", "lost_host_zero2"}  # The optimizer's state is lost with the host.
+INEXACT |= {"lost_host_cpd", "lost_host_onebit", "lost_host_zero2"}  # The optimizer's state is lost with the host.
 RANKS = {"zero": 4, "fsdp": 4, "fsdp_blocks": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""
 RANKS |= {name: 4 for name in RUNS if name.startswith(("launcher_", "api_")) or name == "cpd_preset_by_host"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ import torch
 
 from decent_opt import ConfigError
 from decent_opt.testing import RankPool
-from tests.released.runs import RANKS, Stored, api_initialize, api_prepare, run
+from tests.released.runs import RANKS, Stored, api_initialize, api_prepare, net, run, values
 
 ENDS = {
     folder: json.loads((folder / "ends.json").read_text("utf-8")) for folder in Path(__file__).parent.glob("format_*/")
@@ -22,6 +23,8 @@ if torch.__version__ >= "2.16":
 STORED = [(folder, name) for folder, ends in ENDS.items() for name in ends]
 # Sums of a few numbers, in whatever order this processor adds them up. What is not loaded moves them by more than 1e-3.
 TOLERANCE = 1e-5
+# These had a global model, so another method takes their last steps. `test_global_model.py` checks what it starts from.
+MIGRATED = re.compile(r"(pickled_)?default_(adamw|sgd).*|unclipped_adamw|lost_host_onebit|api_(?!.*allreduce).*")
 
 
 @pytest.mark.parametrize(("folder", "name"), STORED, ids=[f"{folder.name}-{name}" for folder, name in STORED])
@@ -35,6 +38,11 @@ def test_released_checkpoint_resumes_with_same_result(
     leaves_groups = name.startswith(("deepspeed", "zero", "fsdp", "launcher_", "lost_host", "api_"))
     pool: RankPool = request.getfixturevalue("deepspeed_ranks" if leaves_groups else "ranks")
     found = pool.run(run, RANKS.get(name, 2), (name, str(folder), False, str(tmp_path)))
+    if MIGRATED.fullmatch(name) and folder.name != "format_1_e56415f":  # That release had no global model yet.
+        mean, expected = (torch.tensor(ends).mean(0) for ends in (found, ENDS[folder][name]))
+        # The last third of the steps may be half as long, because `scale_steps` leaves a large rate alone.
+        assert (mean - expected).norm() < 0.2 * (expected - torch.tensor(values(net()))).norm()
+        return
     assert found == [pytest.approx(end, rel=0, abs=TOLERANCE) for end in ENDS[folder][name]]
 
 

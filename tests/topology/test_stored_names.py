@@ -14,7 +14,6 @@ DIGESTS = {
     "auto": "6f62120a71da",
     "base": "86cff4a1cd68",
     "base:k=2": "6405fec21efc",
-    "common": "d47a44a445a1",
     "complete": "d47a44a445a1",
     "exponential": "b0c0be2ae50d",
     "hierarchical:group=2": "5fcbdb958beb",

@@ -16,7 +16,7 @@ from decent_opt.testing import run_ranks, seeded
 
 CPD = {"algorithm": "cpd", "period": 8}
 PAPER = {"algorithm": "cpd-paper"}
-ONEBIT = {"algorithm": "onebit", "waiting_rounds": 2}
+ONEBIT = {"algorithm": "onebit"}
 SHAPE = (400, 200)
 
 
@@ -73,9 +73,8 @@ def check(workers, *args, **kwargs):
         (2, PAPER, torch.float32, 4),
         (2, PAPER | {"compressor": "topk"}, torch.float32, 4),
         (2, PAPER | {"outer_momentum": 0.5}, torch.float32, 12),  # three tensors
-        (2, ONEBIT, torch.float32, 4.5),
         (4, CPD, torch.float32, 8),
-        (4, ONEBIT, torch.float32, 7),
+        (2, ONEBIT, torch.float32, 4),
         (8, CPD, torch.float32, 14),  # The exact average takes 56.
         (8, PAPER | {"topology": "ring"}, torch.float32, 17),
     ],
@@ -96,12 +95,11 @@ def test_pruned_weights_and_rows_that_the_script_resets_stay_exact(options):
 
     _, exact, compressed, _ = check(2, options, after_step=restrict)
     assert not compressed[~is_kept].any()
-    assert options == ONEBIT or torch.equal(compressed[60:63], exact[60:63])  # Its pending correction moves them.
+    assert torch.equal(compressed[60:63], exact[60:63])
 
 
-@pytest.mark.parametrize("options", [CPD, ONEBIT])
-def test_weights_far_from_the_reference_take_further_passes(options):
-    *_, bits = check(2, options, edit=lambda rank, weight, state: weight[100:200].add_(1))
+def test_weights_far_from_the_reference_take_further_passes():
+    *_, bits = check(2, CPD, edit=lambda rank, weight, state: weight[100:200].add_(1))
     assert 4.5 < bits < 8
 
 

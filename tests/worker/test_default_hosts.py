@@ -27,7 +27,7 @@ def train(model, optimizer, ranks, steps):
 def as_host(host, options):
     model = net().double()
     model.register_forward_pre_hook(lambda _, inputs: inputs[0].double())
-    with closing(decentralize(model, sgd(model), algorithm="cpd", **options)) as optimizer:
+    with closing(decentralize(model, sgd(model), **{"algorithm": "cpd", **options})) as optimizer:
         train(model, optimizer, [2 * host, 2 * host + 1], range(STEPS))
     return flat(model)
 
@@ -40,7 +40,7 @@ def as_rank(rank, options, resumes):
         return model, decentralize(model, sgd(model), **given)
 
     with on_hosts("aabb"):
-        model, optimizer = start(algorithm="cpd", **options)
+        model, optimizer = start(**{"algorithm": "cpd", **options})
         train(model, optimizer, [rank], range(11))
         if resumes:
             state, weights = copy.deepcopy((optimizer.state_dict(), [p.data for p in model.parameters()]))
@@ -66,7 +66,7 @@ OPTIONS = [
     {"compressor": "topk:share=0.1", "dense": ["*.bias"]},
     {"compressor": "int8", "parts": 1, "period": 2},
     {"topology": "ring"},
-    {"topology": "common", "period": 2},
+    {"algorithm": "onebit"},
     {"sync_init": False},
 ]
 

@@ -1,17 +1,13 @@
-"""Recognize Adam-like optimizers, and read their parameter groups and step counts."""
+"""Recognize Adam-like optimizers."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any, Protocol, runtime_checkable
 
 import torch
-from torch import Tensor
 
-from decent_opt.algorithms.adam.find_moments import GroupMoments, has_betas, moments_of
+from decent_opt.algorithms.adam.find_moments import has_betas
 from decent_opt.config import DecentConfig
-from decent_opt.state.param_groups import STEP
-from decent_opt.state.replica import Replica
 
 
 @runtime_checkable
@@ -57,27 +53,6 @@ def stepping_optimizer(optimizer: Any) -> Any:
     return getattr(optimizer, "stands_for", optimizer)
 
 
-def on_accelerator(number: float | Tensor) -> bool:
-    """Return whether `number` is a tensor on an accelerator, so that reading it would synchronize with the host."""
-    return isinstance(number, Tensor) and not number.is_cpu
-
-
-def adam_steps(replica: Replica, parameter: Tensor) -> float:
-    """Return the number of steps that Adam has taken for a parameter.
-
-    If the optimizer's count is missing or on an accelerator, this worker's step count is used instead.
-    """
-    count = replica.optimizer.state.get(parameter, {}).get("step")
-    if count is None or on_accelerator(count):
-        count = replica.earlier_steps + replica.optimizer.param_groups[0][STEP]
-    return float(count)
-
-
-def steps_as_adam(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether the optimizer's update is -lr m / sqrt(v)."""
-    return isinstance(stepping_optimizer(optimizer), torch.optim.Adam) or getattr(optimizer, "steps_as_adam", False)
-
-
 def always_updates(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether the optimizer's step is known to update every parameter that has a gradient, unless it raises.
 
@@ -90,22 +65,3 @@ def always_updates(optimizer: torch.optim.Optimizer) -> bool:
             return False
         step = getattr(step, "__wrapped__", None)
     return True
-
-
-def has_plain_parameters(replica: Replica) -> bool:
-    """Return whether all parameters of a replica are plain tensors rather than DTensors."""
-    parameters = [p for optimizer in replica.stepping for group in optimizer.param_groups for p in group["params"]]
-    return not any(hasattr(p, "to_local") for p in parameters)
-
-
-def groups_of_adam(optimizer: torch.optim.Optimizer) -> Iterator[tuple[dict[str, Any], GroupMoments]]:
-    """Yield each parameter group whose v averages only squared gradients, together with its moments.
-
-    This excludes groups that add weight decay to the gradient.
-    """
-    stepping = stepping_optimizer(optimizer)
-    outer_groups = dict(zip(map(id, stepping.param_groups), optimizer.param_groups, strict=True))
-    decoupled = getattr(stepping, "adam_w_mode", True)  # The name of this setting in DeepSpeed's optimizers.
-    for group, moments in moments_of(stepping):
-        if not group.get("weight_decay") or group.get("decoupled_weight_decay", decoupled):
-            yield outer_groups[id(group)], moments

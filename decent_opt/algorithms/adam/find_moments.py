@@ -8,10 +8,6 @@ The first two state entries that have the parameter's shape are assumed to be it
 
 The assumption fails if weight decay is added to the gradient, or if the optimizer stores other quantities under Adam's
 names.
-
-`GradientWatch` detects an optimizer that modifies gradients during its step, for example by clipping or centering them.
-Such an optimizer adds different squares to its second moment than `algorithms/onebit/second_moment.py` has subtracted,
-and would take the square root of a negative number.
 """
 
 from __future__ import annotations
@@ -19,7 +15,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -124,12 +120,6 @@ class GroupMoments:
         self._looks = _MAX_CHECKS  # Number of steps that remain to be checked.
         self.refuted = False
         self._answers: list[HostCopy] = []
-        self._plain: dict[int, int] = {}  # Parameter id -> id of its v, if v is a plain tensor with enough precision.
-
-    @property
-    def checks(self) -> bool:
-        """Whether steps remain to be checked, or results remain to be read."""
-        return bool(self._looks or self._answers)
 
     def before_step(self, state: dict[Tensor, Any], group: dict[str, Any]) -> None:
         """Record the step counts and, while steps are being checked, samples of the moments."""
@@ -195,24 +185,6 @@ class GroupMoments:
                 if not max_count:
                     continue  # No step was taken.
             yield batch
-
-    def first_of(self, state: dict[Tensor, Any], parameter: Tensor) -> Tensor:
-        """Return the first moment of a parameter for which `second_of` returns a tensor."""
-        return real(state[parameter][self._names[0]])
-
-    def second_of(self, state: dict[Tensor, Any], parameter: Tensor) -> Tensor | None:
-        """Return a parameter's second moment as a plain tensor, or None if it is missing, refuted or quantized."""
-        if self.refuted:
-            return None
-        stored = (state.get(parameter) or {}).get(self._names[1]) if self._names else None
-        if stored is not None and self._plain.get(id(parameter)) == id(stored):
-            return cast(Tensor, stored)  # Validated only once, because a model may have thousands of parameters.
-        moments = [] if parameter.is_complex() else self._moments(state, parameter)
-        if not _has_precision(moments):
-            return None
-        if moments[1] is stored:
-            self._plain[id(parameter)] = id(stored)
-        return moments[1]
 
     def _moments(self, state: dict[Tensor, Any], parameter: Tensor) -> list[Tensor]:
         """Return `[m, v]` of a parameter as plain tensors, or an empty list if they are missing."""
@@ -300,33 +272,6 @@ def sample_of(tensor: Tensor) -> Tensor:
     # A rank's shard may be empty, in which case it has no first row.
     row = tensor[(0,) * (tensor.dim() - 1)] if tensor.dim() > 1 and tensor.numel() else tensor.reshape(-1)
     return row[:_SAMPLE]
-
-
-class GradientWatch:
-    """Detect whether an optimizer step modifies the gradients of a parameter group.
-
-    Create the watch immediately before the step, and call `after_step` immediately after it.
-    """
-
-    def __init__(self, group: dict[str, Any]) -> None:
-        gradients = (p.grad for p in group["params"] if p.grad is not None)
-        self._gradients = [g for g in gradients if g.layout == torch.strided and not g.is_inference()]
-        # Version counters reveal clipping even while it changes no value. They cannot be used with a fused step, which
-        # may write to the gradients to unscale them.
-        self._versions = None if group.get("fused") else [g._version for g in self._gradients]
-        self._before = self._samples()  # Writes through `.data` do not increment the version counter.
-
-    def after_step(self) -> HostCopy:
-        """Return a host copy of a scalar that is true if the step wrote to a gradient.
-
-        This does not synchronize with the accelerator.
-        """
-        written = self._versions not in (None, [g._version for g in self._gradients])
-        return HostCopy((self._samples() != self._before).any() | written)
-
-    def _samples(self) -> Tensor:
-        samples = [sample_of(g).to(self._gradients[0].device) for g in self._gradients]
-        return torch.cat(samples).nan_to_num() if samples else torch.zeros(0)
 
 
 def _compare(new: Tensor, old: Tensor, value: Tensor, beta: float) -> tuple[Tensor, Tensor]:

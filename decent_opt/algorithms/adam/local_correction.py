@@ -25,23 +25,18 @@ from decent_opt.algorithms.adam.find_moments import SteppedParameters, moments_o
 
 
 @untraced
-def note_before_step(optimizer: torch.optim.Optimizer, corrects: bool = True) -> str | None:
+def note_before_step(optimizer: torch.optim.Optimizer) -> str | None:
     """Record an optimizer's state immediately before a step that is followed by `correct_second_moment_`.
 
     This lets `correct_second_moment_` detect a skipped step and check the moments of a loaded state. Without this call,
     it assumes that a step was taken, and checks only newly created moments.
-
-    Args:
-        corrects: Whether `correct_second_moment_` follows. If not, the state is recorded only while the moments still
-            have to be checked.
 
     Returns:
         The reason why the second moment of some parameters is not corrected, or None if no reason is known.
     """
     reason = None
     for group, moments in moments_of(optimizer):
-        if corrects or moments.checks:
-            moments.before_step(optimizer.state, group)
+        moments.before_step(optimizer.state, group)
         reason = reason or moments.left
     return reason
 
@@ -69,7 +64,7 @@ def correct_second_moment_(optimizer: torch.optim.Optimizer, workers: int, found
             _correct_(stepped, group, workers, skipped, may_skip)
 
 
-def add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tensor) -> None:
+def _add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tensor) -> None:
     """Add `changes` to `targets` in place, unless `skipped` is 1.
 
     The changes may be non-finite when `skipped` is 1. On an accelerator, this uses the fused SGD kernel, which can skip
@@ -119,7 +114,7 @@ def _correct_(
     if skipped is None:
         torch._foreach_add_(v, change)
     else:
-        add_unless_(v, change, skipped)
+        _add_unless_(v, change, skipped)
     if v[0].dtype.itemsize < 4:
         torch._foreach_clamp_min_(v, 0.0)  # Rounding in 16 bits can make v negative.
 

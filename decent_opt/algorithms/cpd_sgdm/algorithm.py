@@ -62,9 +62,9 @@ class CPDSGDMAlgorithm(Algorithm):
         self, replica: Replica, setup: AlgorithmSetup, monitor: Monitor, non_optimized: NonOptimizedTensors
     ) -> None:
         super().__init__(replica, setup, monitor, non_optimized)
-        self._buckets = ModelBuckets(replica, self.compressor, self.config.dense, self.bucket_bytes, self.state_keys)
+        self._buckets = ModelBuckets(replica, self.compressor, self.config.dense, self.bucket_bytes)
         self._copies = ReferenceCopies(replica, self.config, self.transports)
-        self._errors = ErrorMonitor(replica, self.config, self.compressor, has_gamma=True)
+        self._errors = ErrorMonitor(replica, self.compressor)
         self._tuner = GammaTuner(self.optimizer, self.compressor)
         self.step_scale = StepScale.of(replica, self.config)
         if self.transport.size > 1:
@@ -193,7 +193,7 @@ class CPDSGDMAlgorithm(Algorithm):
         self._tuner.restart()
 
     def needs_exact_average(self, round: int) -> bool:
-        are_usable = self._copies.are_usable(self.transport, has_consensus_terms=True)
+        are_usable = self._copies.are_usable(self.transport)
         return not are_usable or super().needs_exact_average(round)
 
     def uninitialized(self, tensors: dict[str, Tensor]) -> list[str]:

@@ -8,7 +8,7 @@ import torch
 
 from decent_opt.buckets.compressed import Mixable, cut
 from decent_opt.buckets.delta import DeltaCodec, Term
-from decent_opt.buckets.message import stamp
+from decent_opt.buckets.message import seal, stamp
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.compression import PHILOX, Compressor
 
@@ -34,14 +34,20 @@ def _time_round(compressor: Compressor, rows: int, neighbors: int, device: torch
     codec = DeltaCodec(rank=0, seed=0)
     codec.begin_round([state], 0, PHILOX)
     (message,) = codec.buffers(state, 1)
+    terms = [Term(0, message, 0.1)] * (1 + neighbors)
     attempts = []
     for _ in range(3):
         synchronize(device)
         began = time.perf_counter()
         codec.add_correction(state, 0.5, 0.5)
         stamp(message, 0, 0)
-        codec.encode(state, message)
-        codec.accumulate(state, state.corrections, [Term(0, message, 0.1)] * (1 + neighbors))
+        if state.ops is None:
+            codec.encode_in_torch(state, message)
+            torch._foreach_add_(state.corrections, state.bucket.split(codec.decode(state, terms)))
+        else:
+            state.ops.encode(state.bucket.pieces, [], 0.0, state.copies, message, codec.key(0, state))
+            seal(message)
+            state.ops.accumulate(state.corrections, [message] * len(terms), [term.weight for term in terms])
         synchronize(device)
         attempts.append(time.perf_counter() - began)
     return min(attempts)

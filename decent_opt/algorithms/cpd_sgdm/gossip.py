@@ -219,7 +219,7 @@ class CompressedGossip:
             messages = [posted.message, *(term.message for term in terms)]
             weights = [posted.own_weight, *(term.weight for term in terms)]
             return torch.as_tensor(state.ops.accumulate(state.corrections, messages, weights))
-        self._codec.accumulate(state, state.corrections, terms)
+        torch._foreach_add_(state.corrections, state.bucket.split(self._codec.decode(state, terms)))
         return _norm(state.corrections)
 
 

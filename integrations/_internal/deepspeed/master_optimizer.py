@@ -17,7 +17,6 @@ from decent_opt.state.replica import OWN_PREFIX
 
 # Hyperparameters that are copied from DeepSpeed's optimizer before each step.
 _COPIED_HYPERPARAMETERS = ("lr", "betas")
-_DEEPSPEED_ADAMS = {"FusedAdam", "DeepSpeedCPUAdam"}
 
 
 class MasterWeightOptimizer:
@@ -25,16 +24,12 @@ class MasterWeightOptimizer:
 
     Attributes:
         stands_for: DeepSpeed's underlying optimizer.
-        steps_as_adam: whether that optimizer is a DeepSpeed implementation with the same update as torch's Adam.
         param_groups: the master weights, with decent-opt's hyperparameters and counters.
         state: decent-opt's entries, plus references to the moments of DeepSpeed's optimizer.
     """
 
     def __init__(self, masters: Masters) -> None:
         self.stands_for: Any = masters.engine.basic_optimizer
-        self.steps_as_adam = type(self.stands_for).__name__ in _DEEPSPEED_ADAMS and all(
-            group.get("bias_correction") for group in self.stands_for.param_groups
-        )
         self.param_groups: list[dict[str, Any]] = [
             {"params": list(group.values()), "param_names": list(group)} for group in masters.groups
         ]
@@ -54,13 +49,9 @@ class MasterWeightOptimizer:
     def follow_moments(self) -> None:
         """Update the references to the moments of DeepSpeed's optimizer. Call this after a step and after loading."""
         for group in self.param_groups:
-            found = {master: moments for master in group["params"] if (moments := self.stands_for.state.get(master))}
-            for master, moments in found.items():
-                self.state[master].update(moments)
-            if type(self.stands_for).__name__ == "FusedAdam":  # it only counts steps for a group's last parameter
-                count = max((moments["step"] for moments in found.values()), default=0)
-                for master in found:
-                    self.state[master]["step"] = count
+            for master in group["params"]:
+                if moments := self.stands_for.state.get(master):
+                    self.state[master].update(moments)
 
     def state_dict(self) -> dict[str, Any]:
         """Return decent-opt's entries and counters, which contain only numbers, strings, None and tensors."""

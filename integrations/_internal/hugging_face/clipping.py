@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from weakref import ref
 
 from accelerate import Accelerator
 
 from decent_opt.optim import Decentralized
-from decent_opt.worker.clip_grad import estimates_mean, listed
+from decent_opt.worker import scaled_steps
 
 
 def clip_for_mean(accelerator: Accelerator, optimizer: Decentralized) -> None:
-    """Redirect `accelerator.clip_grad_norm_` to `optimizer.clip_grad_norm_` for this optimizer's parameters."""
+    """Make `accelerator.clip_grad_norm_` clip this optimizer's parameters like `optimizer.clip_grad_norm_`."""
     if not isinstance(accelerator.clip_grad_norm_, _Clip):
         accelerator.clip_grad_norm_ = _Clip(accelerator)
-    # The newest optimizer takes precedence, because the same model may be trained again.
-    accelerator.clip_grad_norm_.optimizers.insert(0, ref(optimizer))
+    accelerator.clip_grad_norm_.optimizers.append(ref(optimizer))
 
 
 def wrap_clipping(accelerator: Accelerator, wrapper: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
@@ -44,9 +44,7 @@ class _Clip:
         return self.wrapper(self._clip)(parameters, max_norm, norm_type)
 
     def _clip(self, parameters: Any, max_norm: float, norm_type: float) -> Any:
-        parameters = listed(parameters)
-        for optimizer in (reference() for reference in self.optimizers):
-            if optimizer is not None and norm_type == 2 and estimates_mean(optimizer.local_worker, parameters):
-                self.accelerator.unscale_gradients()
-                return optimizer.clip_grad_norm_(parameters, max_norm, norm_type)
-        return type(self.accelerator).clip_grad_norm_(self.accelerator, parameters, max_norm, norm_type)
+        optimizers = filter(None, (reference() for reference in self.optimizers))
+        workers = [one.local_worker.scaled_steps for one in optimizers if one.allreduce_worker is None]
+        clip = partial(type(self.accelerator).clip_grad_norm_, self.accelerator)
+        return scaled_steps.clip_for_mean(clip, workers, parameters, max_norm, norm_type)

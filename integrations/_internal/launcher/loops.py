@@ -41,8 +41,8 @@ from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.optim.multi import CombinedOptimizer
 from decent_opt.state.optimizer_state import remove_own_entries
 from decent_opt.state.sharding import needs_closure
-from decent_opt.worker import clip_grad
 from decent_opt.worker.local_step import is_state_probe
+from decent_opt.worker.scaled_steps import clip_for_mean
 
 
 @once
@@ -139,16 +139,17 @@ class LauncherGossipState(Loop, GossipState):
 def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Wrap `clip_grad_norm_` so that `max_norm` applies to the mean gradient of all workers, as under DDP."""
 
-    @functools.wraps(clip)
-    def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
-        parameters = clip_grad.listed(parameters)
-        for state in (*filter(None, map(_state_of, script.ddp_models)), *script.sharded_loops):
-            if clip_grad.estimates_mean(state.rounds, parameters):
-                return clip_grad.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
+    def clip_with_first_gradients(parameters: list[Tensor], max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
         with ExitStack() as stack:
             for first in script.first_gradients.values():
                 stack.enter_context(first.clipping(parameters, lambda local: clip(local, max_norm, *args, **kwargs)))
             return clip(parameters, max_norm, *args, **kwargs)
+
+    @functools.wraps(clip)
+    def clip_grad_norm_(*args: Any, **kwargs: Any) -> Tensor:
+        states = (*filter(None, map(_state_of, script.ddp_models)), *script.sharded_loops)
+        steps = [state.rounds.scaled_steps for state in states]
+        return clip_for_mean(clip_with_first_gradients, steps, *args, **kwargs)
 
     return clip_grad_norm_
 

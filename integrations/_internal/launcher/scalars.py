@@ -24,7 +24,6 @@ from decent_opt.integrations._internal.launcher.rendezvous import COLLECTIVES, N
 from decent_opt.integrations._internal.launcher.skips import reach
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.state.initial_sync import parameters_of
-from decent_opt.worker.clip_grad import listed
 
 QUERY_NORM = 1e6  # A call with at least this `max_norm` only measures the norm, which one rank may do alone.
 
@@ -43,7 +42,7 @@ def patch_scalars() -> None:
     def get_total_norm(tensors: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any) -> Tensor:
         if torch.compiler.is_compiling():  # Leaving the graph is an error with `fullgraph=True`.
             return total_norm(tensors, *args, **kwargs)
-        tensors = listed(tensors)
+        tensors = [tensors] if isinstance(tensors, Tensor) else list(tensors)
         return _share_until_step(total_norm(tensors, *args, **kwargs), tensors)
 
     @functools.wraps(clip)
@@ -75,15 +74,13 @@ def patch_scalars() -> None:
 def with_shared_norm(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Wrap a `clip_grad_norm_` so that it returns the root mean square of the ranks' results.
 
-    Each rank's result estimates the norm of the mean gradient (`worker/clip_grad.py`). A bad batch of norm b on one of
-    n workers is noise to that estimate and counts as b / sqrt(n), so the root mean square is DDP's b / n.
-
     Clipping itself uses the rank's own result, so nothing waits for the all-reduce until the script reads the norm.
     """
 
     @functools.wraps(clip)
     def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
-        return _clip_and_share(clip, listed(parameters), max_norm, *args, **kwargs)
+        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        return _clip_and_share(clip, parameters, max_norm, *args, **kwargs)
 
     return clip_grad_norm_
 

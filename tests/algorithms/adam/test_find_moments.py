@@ -184,7 +184,7 @@ class In8Bits(Theirs):
 
 def said_by(rank: int, kind: type[torch.optim.Optimizer]) -> None:
     x = torch.nn.Parameter(torch.ones(SIZE))
-    optimizer = Decentralized(kind([x], lr=1e-3), algorithm="onebit")
+    optimizer = Decentralized(kind([x], lr=1e-3), algorithm="onebit", averaged_moment=True)
     for _ in range(4):
         x.grad = torch.ones(SIZE)
         optimizer.step()

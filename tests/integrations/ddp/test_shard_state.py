@@ -16,7 +16,6 @@ from decent_opt import ConfigError, Disagreement, checkpoint
 from decent_opt.checkpoint.export import export
 from decent_opt.integrations.ddp import GossipState, decentralize, host_groups
 from decent_opt.optim import LocalAdamW
-from decent_opt.state.optimizer_state import OF_BUCKETS
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.helpers.torch_features import needs_muon
@@ -25,7 +24,7 @@ from tests.integrations.hugging_face.host_runs import AUTO, accelerated, run, sa
 
 ADAMW, SGD = partial(torch.optim.AdamW, lr=0.01), partial(torch.optim.SGD, lr=0.1, momentum=0.9)
 ONEBIT = {"algorithm": "onebit"}
-EXACT = ONEBIT | {"dense": ["*"]}  # the 1-bit sync without signs, whose scales depend on what lies in a bucket
+EXACT = ONEBIT | {"dense": ["*"]}  # without signs, whose scales depend on what lies in a bucket
 Result = dict[str, Any]
 
 
@@ -142,9 +141,9 @@ def held(rank: int, size: int) -> tuple[int, int, int]:
 def test_a_rank_holds_and_sends_its_part(ranks: RankPool, hosts: int, size: int) -> None:
     part = 4 * (8 * 257 + 7) * 256 / size
     for state, ours, sent in ranks.run(held, hosts * size, (size,)):
-        assert state == pytest.approx(3 * part, rel=0.02)
-        assert ours == pytest.approx(part, rel=0.02)
-        assert sent == pytest.approx(part / 32 * 1.125, rel=0.05)
+        assert state == pytest.approx(4 * part, rel=0.02)
+        assert ours == pytest.approx(2 * part, rel=0.02)
+        assert sent == pytest.approx(part / 32, rel=0.05)
 
 
 def parts_of_groups(rank: int) -> int:
@@ -344,7 +343,6 @@ def test_the_option_may_be_set_at_a_resume(ranks: RankPool, tmp_path: Path) -> N
     saved = ranks.run(saves, 4, (tmp_path, 2, False, True, 66))
     loaded = ranks.run(loads, 4, (tmp_path, 2, True, 66))
     torch.testing.assert_close(loaded[0]["moments"] | loaded[1]["moments"], saved[0]["moments"], rtol=0, atol=0)
-    assert not OF_BUCKETS & (loaded[0]["keys"] | loaded[1]["keys"])
     # Signs have other scales in other buckets.
     assert (loaded[0]["end"] - saved[0]["end"]).norm() < 0.5 * (saved[0]["end"] - saved[0]["saved"]).norm()
 

@@ -1,4 +1,4 @@
-"""With Adam, DeepSpeed's workers share a global model and a second moment in the 1-bit sync, as they do under DDP."""
+"""With Adam, DeepSpeed's workers train under `onebit` as DDP's do."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decent_opt.config.presets import ONEBIT_ADAM
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.native.build import cache_folder
 from decent_opt.testing import RankPool
@@ -23,10 +22,10 @@ from tests.integrations.deepspeed.small_deepspeed import Cell
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(400)
-STEPS, SAVED = 72, 68  # moments are pulled after 32 steps, and rounds no longer wait after 64
+STEPS, SAVED = 12, 8
 COMPILE_SECONDS = 1200  # on a busy machine, compiling takes longer than the pool allows for a call
 ONEBIT = {"algorithm": "onebit"}
-UNCOMPRESSED = {**ONEBIT_ADAM, "compressor": "identity"}
+UNCOMPRESSED = {**ONEBIT, "compressor": "identity", "averaged_moment": True}
 
 
 def adamw(model: nn.Module, kind: Any = torch.optim.AdamW) -> tuple[Any, Any]:
@@ -78,7 +77,7 @@ def test_stage_0_is_bit_identical_to_ddp(deepspeed_ranks: RankPool) -> None:
 
 
 def beside_flat_ddp(rank: int, cell: Cell, offload: bool) -> None:
-    """Values depend on who owns which element. So DDP gets parameters like the masters, and their gradients."""
+    """Signs are scaled in chunks of the flat masters. So DDP gets parameters like the masters, and their gradients."""
     engine = engine_of(cell, ONEBIT, offload)
     groups = [list(group.values()) for group in engine.decent.masters.groups]
     simulators = {master: nn.Parameter(master.detach().clone()) for group in groups for master in group}
@@ -120,10 +119,7 @@ def resumed(rank: int, cell: Cell, offload: bool, folder: str) -> None:
     train(engine, range(SAVED))
     engine.save_checkpoint(folder)
     expected = train(engine, range(SAVED, STEPS))
-    assert ONEBIT_ADAM.items() <= dict(engine.decent.rounds.config).items()
     assert engine.skipped_steps == (3 if cell.dtype == "fp16" and rank < 2 else 0)
-    estimator = engine.decent.rounds.algorithm.second_moment
-    assert sum(estimator._v_of(p) is not None for p in estimator._parameters()) == len(engine.decent.carrier.state)
     engine.decent.close()
     engine = engine_of(cell, ONEBIT, offload)
     engine.load_checkpoint(folder)
@@ -144,24 +140,6 @@ RESUMED = [
 @pytest.mark.parametrize(("cell", "offload"), quick(RESUMED[:1], RESUMED), ids=str)
 def test_resume_bit_exact(deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell, offload: bool) -> None:
     deepspeed_ranks.run(resumed, 4, (cell, offload, str(tmp_path)))
-
-
-def saved_with_neighbours(rank: int, folder: str) -> None:
-    cell, preset = Cell(), {"topology": "auto", "averaged_moment": True}
-    with mock.patch("decent_opt.algorithms.presets._onebit_preset", return_value=preset) as onebit_preset:
-        engine = engine_of(cell, ONEBIT)
-    onebit_preset.assert_called()
-    list(small.train(engine, cell, rank, range(3)))
-    engine.save_checkpoint(folder)
-    expected = trained(engine, cell, rank, range(3, 6))
-    engine = engine_of(cell, {})
-    engine.load_checkpoint(folder)
-    assert torch.equal(trained(engine, cell, rank, range(3, 6)), expected)
-    assert engine.decent.rounds.config.topology == "auto"
-
-
-def test_resume_keeps_sign_gossip(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
-    deepspeed_ranks.run(saved_with_neighbours, 4, (str(tmp_path),))
 
 
 def beside_torch(rank: int, name: str, cell: Cell) -> list[Tensor]:
@@ -205,4 +183,4 @@ def test_deepspeed_adam_matches_torch_adam(
         pytest.skip("DeepSpeed compiles with ninja, which is not on the PATH")
     deepspeed_ranks.run(compile_adam, 4, (name, str(extensions_folder)), timeout=COMPILE_SECONDS)
     for found, expected in deepspeed_ranks.run(beside_torch, 4, (name, Cell(stage))):
-        torch.testing.assert_close(found, expected, rtol=0, atol=2e-4)  # a last bit may change the 8-bit code of a v
+        torch.testing.assert_close(found, expected, rtol=0, atol=2e-4)  # the kernels round differently

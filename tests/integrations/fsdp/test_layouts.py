@@ -22,7 +22,7 @@ from tests.integrations.fsdp.tensor_parallel import Mlp, in_three_dimensions
 
 
 def train(rank: int, hybrid: bool) -> tuple[list[Tensor], int]:
-    """The 1-bit sync with AdamW; a model over both dimensions says by itself which mesh it has."""
+    """`onebit` with AdamW; a model over both dimensions says by itself which mesh it has."""
     net, mesh = sharded(hybrid=hybrid)
     optimizer = decentralize(
         net, optimizer_of("adamw", net.parameters()), mesh=None if hybrid else mesh, algorithm="onebit", timeout=60

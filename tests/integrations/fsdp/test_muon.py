@@ -102,7 +102,7 @@ def resumed(rank: int, folder: Path) -> list[Tensor]:
         call(folder / "muon", model=model, optimizer=muon)
         call(folder / "adamw", optimizer=adamw)
         train(model, optimizers, rank, range(saved, saved + 4))
-        assert adamw.rounds.config.topology == "common"
+        assert adamw.rounds.config.algorithm == "onebit"
         found.append(whole(model))
         adamw.close()
     return found

@@ -46,8 +46,9 @@ def same(first: list[Result], second: list[Result], key: str = "model") -> bool:
 
 
 def named(config: Any) -> Any:
-    """Return the options of a new run, which takes local steps with the 1-bit sync unless they say otherwise."""
-    return {"algorithm": "onebit", **(config or {})}
+    """Return the options of a new run, by default those of `onebit` without its default hosts."""
+    default = {"algorithm": "cpd-paper", "period": 1, "topology": "auto", "gamma": 0.8, "scale_steps": True}
+    return config if "algorithm" in (config or {}) else {**default, **(config or {})}
 
 
 def loss_of(model: nn.Module, rank: int, step: int, micro: int) -> Tensor:
@@ -90,7 +91,7 @@ def accelerated(
             if step == 5:
                 network.requires_grad_(True)
             if (does, rank, step) == ("changes", 3, 6):
-                network[0].bias.data.add_(1e-3)  # the 1-bit sync would copy a larger jump to all ranks
+                network[0].bias.data.add_(1e-3)
             for micro in range(2):
                 with accelerator.accumulate(model):
                     if (does, rank, step, micro) != ("skips", 3, 6, 1):

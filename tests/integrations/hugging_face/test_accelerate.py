@@ -103,7 +103,7 @@ def clipped(rank: int) -> float:
 
     with launched():
         accelerator, model = Accelerator(), torch.nn.Linear(100, 100)
-        model, optimizer = prepare(accelerator, model, torch.optim.AdamW(model.parameters()), config="onebit")
+        model, optimizer = prepare(accelerator, model, torch.optim.SGD(model.parameters()), config="onebit")
         torch.manual_seed(rank)
         for _ in range(80):
             for p in model.parameters():
@@ -115,7 +115,7 @@ def clipped(rank: int) -> float:
 
 
 def test_gradients_are_clipped_as_for_their_mean(ranks: RankPool) -> None:
-    """The mean of two workers' noise is shorter by the root of 2; after 80 steps the estimate is 1 % from that."""
+    """The mean of two workers' noise is shorter by the root of 2, which `scale_steps` measures within 2 %."""
     assert ranks.run(clipped, 2) == pytest.approx([2**0.5] * 2, rel=0.02)
 
 

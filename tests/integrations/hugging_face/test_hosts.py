@@ -233,7 +233,8 @@ def test_resume_bit_exact_with_saved_worker_layout(
     whole = run(ranks, before, train, config=config, save=tmp_path)
     resumed = run(ranks, after, train, config=config, load=tmp_path)
     assert same(whole, resumed) and resumed[0]["workers"] == workers
-    assert train is not trained or (same(whole, whole[:1] * 4) and whole[0]["reported"] == whole[0]["sent"])
+    # The last of eight rounds is still in flight when the Trainer logs its bytes.
+    assert train is not trained or (same(whole, whole[:1] * 4) and 7 * whole[0]["reported"] == 8 * whole[0]["sent"])
 
 
 @pytest.mark.long

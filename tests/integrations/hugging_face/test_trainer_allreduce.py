@@ -294,7 +294,7 @@ def resumed_onebit(rank: int, folder: str) -> None:
     dist.barrier()
     resumed = run(root / "resumed", None, DecentTrainer, checkpoint)
     assert torch.equal(flat(resumed.model), flat(first.model))
-    assert decentralized(resumed.optimizer).rounds.config.topology == "common"
+    assert decentralized(resumed.optimizer).rounds.config.algorithm == "onebit"
     with pytest.raises(ConfigError, match=r'algorithm must not be "allreduce" to resume from .*checkpoint-3'):
         run(root / "refused", "allreduce", resume=checkpoint)
 

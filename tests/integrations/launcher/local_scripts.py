@@ -18,7 +18,7 @@ from decent_opt.integrations._internal.launcher_state import script
 from tests.integrations.fsdp.small_fsdp import Net, loss_of, rows
 
 METHODS = {
-    "onebit": {"algorithm": "onebit", "waiting_rounds": 2},
+    "onebit": {"algorithm": "onebit"},
     "pd": {"algorithm": "pd", "period": 2},
     "overlapped pd": {"algorithm": "pd", "period": 2, "overlap_steps": 1},
     "cpd": {"algorithm": "cpd-paper", "period": 2},

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.timeout(300)
 long = pytest.mark.long
 PD = {"algorithm": "pd", "period": 3}
 CPD = {"algorithm": "cpd-paper", "period": 2}
-ONEBIT = {"algorithm": "onebit", "waiting_rounds": 2}
+ONEBIT = {"algorithm": "onebit"}
 
 
 @pytest.fixture(scope="module")

@@ -527,7 +527,7 @@ def test_a_plateau_is_judged_by_the_mean_metric(ranks: RankPool, tmp_path: Path)
 
 @FRAMEWORKS
 def test_eval_averages_the_replicas_unless_it_is_frequent(ranks: RankPool, tmp_path: Path, framework: str) -> None:
-    late = json.dumps({**ONEBIT_CONFIG, "waiting_rounds": 0})
+    late = json.dumps(ONEBIT_CONFIG)
     first, second = (json.loads(printed) for printed, _ in decisions(ranks, tmp_path, "evaluate", framework, late))
     assert [one == other for one, other in zip(first, second, strict=True)] == [False, True, False]
 
@@ -552,7 +552,7 @@ def test_rank_0_saves_the_average_while_the_others_wait(ranks: RankPool, tmp_pat
 
 @FRAMEWORKS
 def test_rank_0_alone_may_pass_over_a_distributed_loader(ranks: RankPool, tmp_path: Path, framework: str) -> None:
-    late = json.dumps({**ONEBIT_CONFIG, "waiting_rounds": 0})
+    late = json.dumps(ONEBIT_CONFIG)
     results = decisions(ranks, tmp_path, "evaluate_on_rank_0", framework, late)
     first, second = (json.loads(printed) for printed, _ in results)
     assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]

@@ -1,1 +1,0 @@
-"""1-bit sync: workers send compressed differences to a global model. Start at `algorithm.py`."""
