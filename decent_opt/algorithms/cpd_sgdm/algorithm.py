@@ -25,8 +25,7 @@ from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
 from decent_opt.algorithms.cpd_sgdm.codec_time import seconds_per_element
 from decent_opt.algorithms.cpd_sgdm.gamma import GammaTuner
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
-from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma, spread_of
-from decent_opt.algorithms.reference_copies import (
+from decent_opt.algorithms.cpd_sgdm.reference_copies import (
     ErrorMonitor,
     ModelBuckets,
     ReferenceCopies,
@@ -35,6 +34,7 @@ from decent_opt.algorithms.reference_copies import (
     found_nonfinite,
     transport_for_deltas,
 )
+from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma, spread_of
 from decent_opt.algorithms.step_scale import StepScale
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.stats import RoundStats

@@ -7,7 +7,7 @@ from collections import deque
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.reference_copies import total_learning_rate
+from decent_opt.algorithms.cpd_sgdm.reference_copies import total_learning_rate
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
 from decent_opt.compression import Compressor

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.cpd_sgdm.gamma import first_gamma
-from decent_opt.algorithms.reference_copies import compressor_for
+from decent_opt.algorithms.cpd_sgdm.reference_copies import compressor_for
 from decent_opt.compression import Compressor, Layout
 from decent_opt.config import DecentConfig
 from decent_opt.config.presets import SIGN_GAMMA

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decent_opt.algorithms.reference_copies import ModelBuckets
+from decent_opt.algorithms.cpd_sgdm.reference_copies import ModelBuckets
 from decent_opt.buckets import bucket
 from decent_opt.buckets.bucket import Fragment
 from decent_opt.compression import make_compressor
