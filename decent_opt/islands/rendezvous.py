@@ -132,6 +132,9 @@ def _begin_or_join(model: nn.Module, optimizer: Decentralized, address: str) -> 
 
 def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: str) -> IslandTraining:
     rounds = optimizer.local_worker
+    # The probe of period="auto" and the compressed average send messages that can be larger than a bucket.
+    model_bytes = sum(p.nbytes for group in optimizer.param_groups for p in group["params"])
+    largest_payload = max(rounds.bucket_bytes, model_bytes)
 
     def make_island(host: str, port: int, first: bool) -> Island:
         return Island(
@@ -139,7 +142,7 @@ def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: s
             port,
             fingerprint=_claims(rounds),
             timeout=rounds.config.timeout or DEFAULT_TIMEOUT,
-            most=max(2 * CHUNK, 4 * rounds.bucket_bytes) + 4096,
+            most=max(2 * CHUNK, 4 * largest_payload) + 4096,
             first=first,
         )
 

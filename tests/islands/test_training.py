@@ -248,7 +248,7 @@ def test_a_joiner_tries_again_if_it_is_reported_lost_while_it_connects(
     end(workers)
 
 
-def test_an_island_accepts_messages_of_buckets_that_grow_with_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_island_accepts_messages_that_are_larger_than_its_buckets(monkeypatch: pytest.MonkeyPatch) -> None:
     limits = []
 
     def island(*args: Any, most: int, **options: Any) -> Island:
@@ -262,7 +262,7 @@ def test_an_island_accepts_messages_of_buckets_that_grow_with_the_model(monkeypa
         decentralize(
             model, torch.optim.AdamW(model.parameters()), meet=free_address(), bucket_mb=0.001, timeout=2, **ONEBIT
         )
-    assert min(limits) > 5 * model.weight.numel()  # one uncompressed bucket with its whole second moment
+    assert min(limits) > model.weight.nbytes  # A compressed average may fall back to an exact one.
 
 
 def test_an_island_that_cannot_rejoin_continues_although_its_port_was_taken(monkeypatch: pytest.MonkeyPatch) -> None:
