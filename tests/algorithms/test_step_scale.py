@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from decent_opt import Decentralized
 from decent_opt.algorithms.step_scale import weight_rms
 from decent_opt.state.replica import Replica
-from decent_opt.testing import run_ranks
+from decent_opt.testing import RankPool, run_ranks
 from decent_opt.theory.step_size import BLOCK
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import each_once
@@ -200,6 +200,30 @@ def seen_by_script(rank: int) -> None:
 
 def test_hooks_and_closures_see_the_scripts_values_even_after_an_error() -> None:
     run_ranks(seen_by_script, 2, "loopback")
+
+
+def with_compiled_step(rank: int, is_tensor: bool) -> list[Tensor]:
+    results = []
+    for is_compiled in (False, True):
+        x = nn.Parameter(torch.full((SIZE,), 0.5))
+        base = torch.optim.AdamW([x], torch.tensor(1e-4) if is_tensor else 1e-4)
+        optimizer = Decentralized(base, compressor="identity", **CPD)  # Rounding could flip a sign.
+        step = torch.compile(optimizer.step, backend="aot_eager") if is_compiled else optimizer.step
+        for number in range(STEPS):
+            x.grad = gradient(rank, number)
+            step()
+            assert (base.param_groups[0]["lr"], base.param_groups[0]["weight_decay"]) == (1e-4, 0.01)
+        optimizer.close()
+        results.append(x.detach())
+    torch.compiler.reset()
+    return results
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_tensor", [False, True])
+def test_a_compiled_step_gets_the_same_factor(ranks: RankPool, is_tensor: bool) -> None:
+    for eager, compiled in ranks.run(with_compiled_step, 2, (is_tensor,)):
+        torch.testing.assert_close(compiled, eager, rtol=0, atol=1e-6)  # Unscaled steps would differ by 1e-4.
 
 
 def decays_used(rank: int) -> list[float]:

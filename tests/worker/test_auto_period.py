@@ -32,6 +32,7 @@ from decent_opt.worker import auto_period
 from decent_opt.worker.auto_period import GAP, Times, fit_period
 from decent_opt.worker.description import message_bytes
 from decent_opt.worker.worker import Worker
+from tests.helpers.rates import RecordingAdamW
 from tests.reference.compressed import CompressedSimulator
 from tests.reference.rules import SGDM
 
@@ -194,6 +195,26 @@ def test_the_period_follows_a_lasting_change_of_the_link(link, notes):
 
     assert changes(on_all(run)) == {3: 2, 2 * GAP + 35: 64, 3 * GAP + 43: 2}
     assert len(notes) == 3 and notes[1].startswith(f"chose period 64 instead of 2 after step {2 * GAP + 35} ")
+
+
+def test_a_change_of_the_period_keeps_the_factor_on_the_rate(link):
+    def run(rank):
+        x = nn.Parameter(torch.ones(SIZE // 256, 256))
+        base = RecordingAdamW([x], 1e-5)
+        optimizer = Decentralized(base, algorithm="cpd")
+        noise = torch.Generator().manual_seed(rank)
+
+        def draw_gradient(*_):
+            x.grad.normal_(generator=noise)
+
+        base.register_step_pre_hook(draw_gradient)
+        periods = train(optimizer, [20], 5)
+        optimizer.state_dict()  # It stores a factor of 1 under the key that also holds the period.
+        periods += train(optimizer, [20] * 4 + [1] * 30, 5)
+        assert base.factors()[5:] == pytest.approx([2**0.5] * 30, rel=0.1)  # pure noise on two workers
+        return periods
+
+    assert changes(on_all(run)) == {3: 1, 27: 8}
 
 
 def test_only_the_steps_before_a_measurement_wait(link):

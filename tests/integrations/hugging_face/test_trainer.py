@@ -103,6 +103,28 @@ def test_the_trainer_equals_the_loopback_run(ranks: RankPool, tmp_path: Path, na
     assert not torch.equal(results[0][0], results[1][0])  # the last round was two steps ago
 
 
+def clipped_norm(rank: int, folder: str) -> float:
+    """Return the norm of the last gradient that SGD steps with, after the Trainer has clipped pure noise to 1."""
+    norms = []
+
+    class Measuring(TrainerCallback):
+        def on_pre_optimizer_step(self, *args: Any, model: nn.Module, **kwargs: Any) -> None:
+            norms.append(float(torch.cat([p.grad.flatten() for p in model.parameters()]).norm()))
+
+    noise = torch.Generator().manual_seed(rank)
+    with launched():
+        options = {"decent_opt": {"algorithm": "onebit"}, "optim": "sgd", "callbacks": [Measuring()]}
+        trainer = trainer_of(folder, **options)
+        for parameter in trainer.model.parameters():
+            parameter.register_hook(lambda gradient: torch.randn(gradient.shape, generator=noise))
+        trainer.train()
+    return norms[-1]
+
+
+def test_sgd_is_clipped_by_the_norm_of_the_mean(ranks: RankPool, tmp_path: Path) -> None:
+    assert ranks.run(clipped_norm, 2, (str(tmp_path),)) == pytest.approx([2**0.5] * 2, rel=0.05)
+
+
 # -- evaluation and saving ---------------------------------------------------------------------------------------
 
 

@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed import fsdp
 from torch.optim import SGD, AdamW, Optimizer
 from torch.testing import assert_close
 
@@ -282,6 +283,27 @@ def test_hosts_of_two_ranks(ranks):
     ranks.run(skipping_host, 4, ("FSDP2", "clip", "onebit"))
     results = ranks.run(overflowing_container, 4)
     assert_close(results, results[:1] * 4)
+
+
+def clipped_noise(rank, engine):
+    with launched("onebit"):
+        model = nn.Linear(100, 100, bias=False)
+        model = nn.parallel.DistributedDataParallel(model) if engine == "DDP" else fsdp.fully_shard(model)
+        optimizer = SGD(model.parameters())
+        torch.manual_seed(rank)
+        for _ in range(24):
+            optimizer.zero_grad()
+            (model(torch.eye(100)) * torch.randn(100, 100)).sum().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), max_norm=1.0)
+            optimizer.step()
+        (gradient,) = (p.grad for p in model.parameters())
+        return float((gradient if engine == "DDP" else gradient.to_local()).norm())
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_sgd_is_clipped_by_the_norm_of_the_mean(ranks, engine):
+    """The mean of two workers' noise is shorter by the root of 2."""
+    assert ranks.run(clipped_noise, 2, (engine,)) == pytest.approx([2**0.5] * 2, rel=0.05)
 
 
 def total_norms(rank, engine):
