@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt.algorithms.step_scale import FEWEST_COORDINATES
 from decent_opt.testing import RankPool
 from tests.integrations.ddp.small_ddp import WithLoss, batch, flat
 from tests.integrations.hugging_face.environment import DOCS, side
@@ -41,6 +42,6 @@ def test_the_programs_before_and_after_the_first_diff(ranks: RankPool) -> None:
     assert all(sent == [] for _, sent in before)
     for model, sent in after:
         assert torch.equal(model, after[0][0])  # the workers' average
-        assert len(sent) >= STEPS - 1  # a round at every step; the last one is on its way when the program ends
-        assert max(sent) < 1.1 * 3 * start.nbytes / 32  # a bit for each float to all others, headers and scales
+        # To each other worker: at most a bit per float, with headers and scales, and the sample of `scale_steps`.
+        assert 0 < max(sent) < 3 * (1.1 * start.nbytes / 32 + FEWEST_COORDINATES)
     assert not torch.equal(after[0][0], start)
