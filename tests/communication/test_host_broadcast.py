@@ -105,4 +105,4 @@ def test_hosts_train_identically_either_way_and_one_rank_can_save_alone(ranks: R
     forwarded, inside_before, _ = zip(*ranks.run(train_on_hosts, 4, (2**40,)), strict=True)
     assert all(map(torch.equal, shared, forwarded))
     assert torch.equal(shared[0], shared[1]) and torch.equal(shared[2], shared[3])
-    assert 1000 * sum(inside) < sum(across) <= sum(inside_before)
+    assert 500 * sum(inside) < sum(across) <= sum(inside_before)

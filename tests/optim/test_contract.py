@@ -343,7 +343,7 @@ def _overflow_on_one_rank(rank: int, make: Make, options: dict[str, Any], unscal
 @pytest.mark.parametrize("unscale", [False, True])
 @pytest.mark.parametrize("warmup", [0, 4])
 def test_an_overflow_on_one_rank_never_costs_a_round(make: Make, unscale: bool, warmup: int) -> None:
-    options = {"period": 2, "warmup_steps": warmup, "topology": "complete"}
+    options = {"period": 2, "parts": 1, "warmup_steps": warmup, "topology": "complete"}
     results = run_ranks(_overflow_on_one_rank, 3, "loopback", (make, options, unscale), timeout=30)
     assert [r[:3] for r in results] == [(8, True, True)] * 3
     # Step 8 ends with an exact average; compressed ones are no exact ones.

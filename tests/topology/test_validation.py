@@ -105,7 +105,7 @@ NAN, SWAP = float("nan"), np.array([[0.0, 1.0], [1.0, 0.0]])
 @pytest.mark.parametrize(
     "spec, size, sentence",
     [
-        ("rnig", 4, "must be a known name, got 'rnig'; use one of ring, complete, common, star"),
+        ("rnig", 4, "must be a known name, got 'rnig'; use one of ring, complete, star"),
         (None, 4, "a matrix or a graph, got None; use one of ring"),
         ([[1.0], [0.5, 0.5]], 2, "a matrix or a graph, got [[1.0], [0.5, 0.5]]"),
         ([0.5, 0.5], 2, "W must be square, got shape (2,)"),
