@@ -78,7 +78,6 @@ nav:
       - Methods:
           - The default method: docs/how-it-works.md
           - Sparse: docs/sparse.md
-          - docs/onebit.md
           - PD-SGDM, CPD-SGDM, m/n blocks: docs/papers.md
       - Speed and quality:
           - docs/compare.md

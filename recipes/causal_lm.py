@@ -185,7 +185,7 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
         result.curve.append((step, loss, monitor.bytes_sent))
         bar.set_postfix_str(f"validation loss {loss:.3f}")
 
-    # The threshold refers to the mean gradient, whose norm is smaller than a local gradient's.
+    # With SGD and cpd, the optimizer's method adapts the threshold to a local gradient's larger norm.
     clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
     if settings.eval_every:
         note(0)

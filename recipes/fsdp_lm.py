@@ -108,7 +108,7 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
             return optimizer.monitor.bytes_sent * settings.per_host
         return steps * ring_all_reduce_bytes(4 * parameters, replicas)  # a ring all-reduce of the gradients
 
-    # (*) The threshold refers to the mean gradient, whose norm is smaller than a local gradient's.
+    # (*) With SGD and cpd, the optimizer's method adapts the threshold to a local gradient's larger norm.
     clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
     for step in progress_bar(range(settings.steps), desc=run.name, disable=not progress or rank > 0):
         if settings.eval_every and step % settings.eval_every == 0:

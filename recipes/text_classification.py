@@ -115,7 +115,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
         tokens = tokenizer(part.inputs, padding=True, truncation=True, max_length=settings.length, return_tensors="pt")
         return {key: tensor.to(device) for key, tensor in {**tokens, "labels": part.labels}.items()}
 
-    # The threshold refers to the mean gradient, whose norm is smaller than a local gradient's.
+    # With SGD and cpd, the optimizer's method adapts the threshold to a local gradient's larger norm.
     clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
     bar = progress_bar(range(settings.steps), desc=run.name, disable=not progress or rank > 0)
     for step in bar:

@@ -119,8 +119,6 @@ def describe(config: DecentConfig) -> str:
         return f"{config.bits}-bit all-reduce"
     if config.algorithm == "blocks":
         return "m/n blocks" if config.tau is None else f"m/n blocks, tau={config.tau:g}"
-    if config.algorithm == "onebit":
-        return "1-bit sync" if config.period == 1 else f"1-bit sync, p={config.period}"
     name = "PD" if config.algorithm == "pd" else f"CPD {config.compressor}"
     return f"{name}, {config.topology}, p={config.period}"
 

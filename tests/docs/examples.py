@@ -14,7 +14,7 @@ from tests.helpers.own_layout import launcher
 from tests.integrations.hugging_face.environment import section
 
 TITLES = {"4-bit all-reduce": "allreduce", "Sparse": "sparse", "m/n blocks": "blocks"}
-TITLES |= {"PD-SGDM": "pd", "CPD-SGDM": "cpd", "1-bit sync": "onebit"}
+TITLES |= {"PD-SGDM": "pd", "CPD-SGDM": "cpd"}
 
 
 class Example(NamedTuple):

@@ -8,12 +8,20 @@ import torch
 import yaml
 
 from decent_opt.testing import RankPool
-from tests.docs.examples import TITLES, examples_of, outcome_of, printed_losses
+from tests.docs.examples import TITLES, Example, examples_of, outcome_of, printed_losses
 from tests.integrations.deepspeed import small_deepspeed
 from tests.integrations.hugging_face.environment import launched
 from tests.recipes.launching import run
 
-METHODS = list(TITLES.values())
+# The period of `cpd` depends on timing, so exact comparisons use the name that fixes it.
+METHODS = [method.replace("cpd", "onebit") for method in TITLES.values()]
+
+
+def example_of(engine, method):
+    if method != "onebit":
+        return examples_of(engine)[method]
+    files, command = examples_of(engine)["cpd"]
+    return Example({name: text.replace("cpd", method) for name, text in files.items()}, command)
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +33,7 @@ def own_ranks():
 
 @pytest.fixture(scope="module")
 def with_hook(own_ranks):
-    return cache(lambda method: own_ranks.run(outcome_of, 2, (examples_of("ddp")[method].script,)))
+    return cache(lambda method: own_ranks.run(outcome_of, 2, (example_of("ddp", method).script,)))
 
 
 def test_each_hook_trains_in_its_own_way(with_hook):
@@ -34,7 +42,7 @@ def test_each_hook_trains_in_its_own_way(with_hook):
 
 
 def under_launcher(rank, engine, method):
-    example = examples_of(engine)[method]
+    example = example_of(engine, method)
     if engine == "ddp":
         return outcome_of(rank, re.sub(r".*hook.*\n", "", example.script), {"algorithm": method})
     if engine == "deepspeed":
@@ -57,10 +65,19 @@ def test_the_launcher_and_the_flags_give_the_weights_of_the_hook(own_ranks, with
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("engine", ["ddp", "accelerate", "deepspeed"])
 def test_an_example_runs_as_it_stands(with_hook, engine, method, tmp_path):
-    example = examples_of(engine)[method]
+    example = example_of(engine, method)
     example.write(tmp_path)
     expected = sorted(loss for loss, _ in with_hook(method))
     assert printed_losses(run(example.command, tmp_path)) == pytest.approx(expected, abs=2e-5)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("engine", ["ddp", "accelerate", "deepspeed"])
+def test_an_example_trains_with_a_fitted_period(engine, tmp_path):
+    example = example_of(engine, "cpd")
+    example.write(tmp_path)
+    assert max(printed_losses(run(example.command, tmp_path))) < 0.5
 
 
 @pytest.mark.parametrize(

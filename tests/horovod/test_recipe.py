@@ -59,7 +59,7 @@ def run_briefly(rank: int, method: str, folder: Path) -> Run:
     return train(settings, load_corpus([str(folder / "text.txt")], cache=folder))
 
 
-@pytest.mark.parametrize(("method", "name"), [("onebit", "1-bit sync"), ("allreduce", "4-bit all-reduce")])
+@pytest.mark.parametrize(("method", "name"), [("onebit", "CPD sign, auto, p=1"), ("allreduce", "4-bit all-reduce")])
 def test_methods_by_name(worlds: dict[int, HorovodPool], folder: Path, method: str, name: str) -> None:
     first, _ = worlds[2].run(run_briefly, method, folder)
     assert first.name == name

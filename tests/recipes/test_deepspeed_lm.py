@@ -93,7 +93,8 @@ def test_allreduce_baseline(deepspeed_ranks: RankPool, tmp_path: Path, file: str
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "name"), [(None, "4-bit all-reduce"), pytest.param("onebit", "1-bit sync", marks=pytest.mark.long)]
+    ("algorithm", "name"),
+    [(None, "4-bit all-reduce"), pytest.param("onebit", "CPD sign, auto, p=1", marks=pytest.mark.long)],
 )
 def test_methods_by_name(deepspeed_ranks: RankPool, tmp_path: Path, file: str, algorithm: str, name: str) -> None:
     wanted = Settings(**{**TOY, "steps": 4, "eval_tokens": 512}, data=(file,), algorithm=algorithm)

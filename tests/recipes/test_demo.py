@@ -58,7 +58,7 @@ def test_all_rows_share_the_optimizer_the_schedule_and_the_tokens_per_step() -> 
     for row in ROWS:
         hosts = 1 if row.alone else demo.HOSTS
         assert hosts * row.settings.batch == demo.HOSTS * plain.batch
-        assert replace(row.settings, method="ddp", batch=plain.batch, shards=0) == plain
+        assert replace(row.settings, method="ddp", batch=plain.batch, shards=0, period=None) == plain
         if row.alone:
             assert row.settings.shards == 1  # It sees all the data.
 

@@ -74,7 +74,7 @@ def test_continues_from_saved_model(ranks: RankPool, tmp_path: Path, file: str) 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("method", "name"), [("onebit", "1-bit sync"), (None, "4-bit all-reduce")])
+@pytest.mark.parametrize(("method", "name"), [("onebit", "CPD sign, auto, p=1"), (None, "4-bit all-reduce")])
 def test_methods_by_name(ranks: RankPool, tmp_path: Path, file: str, method: str, name: str) -> None:
     load_corpus([file], 300, cache=tmp_path / "cache")
     settings = Settings(method=method, data=(file,), device="cpu", **{**TOY, "period": None, "steps": 12})

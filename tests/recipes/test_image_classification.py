@@ -77,7 +77,7 @@ def test_copied_recipe_runs_under_its_launchers(launcher: str, workers: int, ima
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("more", "name"), [([], "4-bit all-reduce"), (["--algorithm=onebit"], "1-bit sync")])
+@pytest.mark.parametrize(("more", "name"), [([], "4-bit all-reduce"), (["--algorithm=onebit"], "CPD sign, auto, p=1")])
 def test_methods_by_name(more: list[str], name: str, ranks: RankPool, images: str, tmp_path: Path) -> None:
     given = [flag for flag in flags(images, output=tmp_path) if not flag.startswith(("--method", "--period"))]
     ranks.run(start, 2, ("image_classification", [*given, *more]))

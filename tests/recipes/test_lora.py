@@ -171,7 +171,9 @@ def test_repeating_a_finished_run_keeps_its_adapters_and_its_report(
     assert saved(tmp_path)["steps"] == 3
 
 
-@pytest.mark.parametrize(("first", "name"), [([], "4-bit all-reduce"), (["--decent_opt=onebit"], "1-bit sync")])
+@pytest.mark.parametrize(
+    ("first", "name"), [([], "4-bit all-reduce"), (["--decent_opt=onebit"], "CPD sign, auto, p=1")]
+)
 def test_the_default_is_the_all_reduce_unless_a_resumed_run_has_another_method(
     first: list[str], name: str, ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:

@@ -30,7 +30,7 @@ def follow(rank: int, sign: str) -> tuple[Tensor, list[int]]:
         "data": [batch(rank, step) for step in range(STEPS)],
         "evaluate": lambda model: evaluated.append(flat(model)),
     }
-    exec(dedent(side(diff.splitlines(), sign)), scope)
+    exec(dedent(side(diff.splitlines(), sign)).replace("cpd", "onebit"), scope)  # with a fixed period
     monitor = getattr(scope["optimizer"], "monitor", None)
     records = monitor.records if monitor else []
     return evaluated[0], [sum(record.bytes_sent.values()) for record in records if record.kind == "gossip"]

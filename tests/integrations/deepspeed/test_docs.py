@@ -33,7 +33,7 @@ def follow(rank: int, sign: str, folder: str) -> tuple[Tensor, int]:
     """Run the program before ("-") or after ("+") the diff; the weights, and rounds."""
     settings, program = (side(diff_of("local-steps.md", "DeepSpeed", index), sign) for index in (0, 1))
     small.ready()
-    Path(folder, f"{rank}.json").write_text(settings, "utf-8")
+    Path(folder, f"{rank}.json").write_text(settings.replace("cpd", "onebit"), "utf-8")  # with a fixed period
     scope: dict[str, Any] = {"model": small.net(), "batches": range(9), "loss": lambda e, i: small.loss(e, rank, i)}
     exec(program.replace('"ds.json"', repr(f"{folder}/{rank}.json")).replace('"out"', repr(folder)), scope)
     engine = scope["engine"]

@@ -575,7 +575,7 @@ def program(rank: int, algorithm: str) -> tuple[list[float], int]:
             "evaluate": lambda model: losses.append(model(rows(99, 0, 32)).loss.item()),
         }  # fmt: skip
         text = side(diff_of("local-steps.md", "FSDP2"), sign)
-        exec(text.replace('"cuda"', '"cpu"').replace("onebit", algorithm), names)
+        exec(text.replace('"cuda"', '"cpu"').replace("cpd", algorithm), names)
     names["optimizer"].close()
     return losses, names["optimizer"].decent_round
 
