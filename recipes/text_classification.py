@@ -115,8 +115,6 @@ def train(settings: Settings, progress: bool = True) -> Run:
         tokens = tokenizer(part.inputs, padding=True, truncation=True, max_length=settings.length, return_tensors="pt")
         return {key: tensor.to(device) for key, tensor in {**tokens, "labels": part.labels}.items()}
 
-    # With SGD and cpd, the optimizer's method adapts the threshold to a local gradient's larger norm.
-    clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
     bar = progress_bar(range(settings.steps), desc=run.name, disable=not progress or rank > 0)
     for step in bar:
         if settings.eval_every and step % settings.eval_every == 0:
@@ -127,7 +125,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
         began = time.perf_counter()
         replica(**encoded(batch(shard, settings.seed, rank, step, settings.batch))).loss.backward()
         if settings.clip:
-            clip_grad_norm_(model.parameters(), settings.clip)
+            nn.utils.clip_grad_norm_(model.parameters(), settings.clip)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
