@@ -25,6 +25,14 @@ class Example(NamedTuple):
     def script(self):
         return self.files[self.command[-1]]
 
+    def with_fixed_period(self):
+        """Return the example with a period for `cpd`, whose results otherwise depend on timing."""
+        files = dict(self.files)
+        for name in files:
+            files[name] = re.sub(r'(algorithm="cpd"|CPDSGDMCompression\(model)', r"\1, period=4", files[name])
+            files[name] = re.sub(r'(decent_opt"?: )"?cpd"?', r'\1{"algorithm": "cpd", "period": 4}', files[name])
+        return Example(files, self.command)
+
     def write(self, folder):
         for name, text in self.files.items():
             (folder / name).write_text(text, "utf-8")

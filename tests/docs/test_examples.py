@@ -8,20 +8,16 @@ import torch
 import yaml
 
 from decent_opt.testing import RankPool
-from tests.docs.examples import TITLES, Example, examples_of, outcome_of, printed_losses
+from tests.docs.examples import TITLES, examples_of, outcome_of, printed_losses
 from tests.integrations.deepspeed import small_deepspeed
 from tests.integrations.hugging_face.environment import launched
 from tests.recipes.launching import run
 
-# The period of `cpd` depends on timing, so exact comparisons use the name that fixes it.
-METHODS = [method.replace("cpd", "onebit") for method in TITLES.values()]
+METHODS = list(TITLES.values())
 
 
 def example_of(engine, method):
-    if method != "onebit":
-        return examples_of(engine)[method]
-    files, command = examples_of(engine)["cpd"]
-    return Example({name: text.replace("cpd", method) for name, text in files.items()}, command)
+    return examples_of(engine)[method].with_fixed_period()
 
 
 @pytest.fixture(scope="module")
@@ -44,14 +40,14 @@ def test_each_hook_trains_in_its_own_way(with_hook):
 def under_launcher(rank, engine, method):
     example = example_of(engine, method)
     if engine == "ddp":
-        return outcome_of(rank, re.sub(r".*hook.*\n", "", example.script), {"algorithm": method})
+        options = {"algorithm": method} | ({"period": 4} if method == "cpd" else {})
+        return outcome_of(rank, re.sub(r".*hook.*\n", "", example.script), options)
     if engine == "deepspeed":
         small_deepspeed.ready()
         return outcome_of(rank, example.script, {})
     with launched():  # Only the real command, in the test below, reads the file itself.
-        return outcome_of(
-            rank, example.script, {"algorithm": yaml.safe_load(example.files["accelerate.yaml"])["decent_opt"]}
-        )
+        options = yaml.safe_load(example.files["accelerate.yaml"])["decent_opt"]
+        return outcome_of(rank, example.script, options if method == "cpd" else {"algorithm": options})
 
 
 @pytest.mark.parametrize("method", METHODS)
@@ -75,7 +71,7 @@ def test_an_example_runs_as_it_stands(with_hook, engine, method, tmp_path):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("engine", ["ddp", "accelerate", "deepspeed"])
 def test_an_example_trains_with_a_fitted_period(engine, tmp_path):
-    example = example_of(engine, "cpd")
+    example = examples_of(engine)["cpd"]
     example.write(tmp_path)
     assert max(printed_losses(run(example.command, tmp_path))) < 0.5
 

@@ -19,11 +19,11 @@ from tests.horovod.quantized_checks import backward
 from tests.integrations.ddp.small_ddp import flat, net, sgd
 from tests.recipes.launching import run
 
-EXAMPLES = examples_of("horovod")
+EXAMPLES = {method: example.with_fixed_period() for method, example in examples_of("horovod").items()}
 
 
 def with_hook(ranks, method):
-    return ranks.run(outcome_of, 2, (examples_of("ddp")[method].script,))
+    return ranks.run(outcome_of, 2, (examples_of("ddp")[method].with_fixed_period().script,))
 
 
 @pytest.mark.parametrize("method", EXAMPLES)
