@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 
 import torch
@@ -36,6 +36,7 @@ class Consensus:
 
     Attributes:
         compresses: whether a method with compressed rounds also compresses its averages. Otherwise they are exact.
+        restarts: whether the method restarts from the result of `reach_`.
     """
 
     def __init__(self, algorithm: Algorithm, surviving: Surviving, sharded: ShardedState | None = None) -> None:
@@ -43,6 +44,7 @@ class Consensus:
         self._surviving = surviving
         self._sharded = sharded
         self.compresses = False
+        self.restarts = True
 
     @torch.no_grad()
     def reach_(self) -> None:
@@ -64,9 +66,11 @@ class Consensus:
                 for k in (outer_momentum.X_PREV, outer_momentum.VELOCITY)
                 if k in state.get(t, {})
             ]
-            all_remainders = [*remainders, *[None] * len(outer_state)]
-            self._average_([*tensors, *outer_state], all_remainders)
-            algorithm.on_synchronized()
+            if self.restarts:
+                self._average_([*tensors, *outer_state], [*remainders, *[None] * len(outer_state)])
+                algorithm.on_synchronized()
+            else:
+                self._average_(tensors, remainders)
             if self._sharded is not None:
                 self._sharded.broadcast_()
             algorithm.non_optimized.make_equal_(algorithm.transport, algorithm.bucket_bytes)
@@ -173,6 +177,15 @@ class Consensus:
         square = torch.tensor([shard_distance**2], device=algorithm.replica.device)
         shards.average_([square])
         return float(square * shards.size) ** 0.5
+
+
+@torch.no_grad()
+def average_copies_(transport: Transport, algorithm: Algorithm, copies: Mapping[Tensor, Tensor]) -> int:
+    """Average contiguous CPU copies of parameters over a transport of their own, and return the bytes sent.
+
+    Any thread may call this, even during a round. It launches no kernel and does not change the algorithm's state.
+    """
+    return average_(transport, [*copies.values()], algorithm.bucket_bytes).sent
 
 
 @contextmanager
