@@ -139,11 +139,11 @@ def test_signs_are_encoded_and_applied_across_segments_and_pieces(dtype: torch.d
 
     terms = [torch.zeros_like(copy) for copy in copies]
     ops.accumulate(terms, [part.message] * 2, [1.0, -0.5])
-    ops.mix(bucket.pieces, terms, 1.0, copies, self_weight=0.75)
+    ops.mix(bucket.pieces, terms, 1.0, copies, self_weight=5 / 6)
     z = part.decoded(expected, 0.5)
     moves = part.x.clone()
     for pieces in zip(bucket.split(moves), copies, bucket.split(z), strict=True):
-        moves_(*pieces, self_weight=0.75)
+        moves_(*pieces, self_weight=5 / 6)
     assert 0.1 < 1 - moves[::3].mean() < 0.9  # some zeros stay, and some follow
     values = values_of(bucket)
     torch.testing.assert_close(values, part.x + z * moves, rtol=0, atol=1e-6)

@@ -49,8 +49,8 @@ def main(output, *flags):
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
-    if "clip" in flags:  # under DDP, whose step is the first one, gradients are 0.01 long; a worker's own are longer
-        assert 0.0099 < lengths[0] < 0.0101 < 0.0103 < max(lengths), lengths
+    if "clip" in flags:  # With Adam, the threshold is the same in the first step, which is DDP's, and in local ones.
+        assert 0.0099 < min(lengths) <= max(lengths) < 0.0101, lengths
     torch.save(model.state_dict(), f"{output}/{dist.get_rank()}.pt")
     if dist.get_rank() == 0:
         torch.save(optimizer.state_dict(), f"{output}/optimizer.pt")
