@@ -233,8 +233,10 @@ def test_resume_bit_exact_with_saved_worker_layout(
     whole = run(ranks, before, train, config=config, save=tmp_path)
     resumed = run(ranks, after, train, config=config, load=tmp_path)
     assert same(whole, resumed) and resumed[0]["workers"] == workers
-    # The last of eight rounds is still in flight when the Trainer logs its bytes.
-    assert train is not trained or (same(whole, whole[:1] * 4) and 7 * whole[0]["reported"] == 8 * whole[0]["sent"])
+    if train is trained:
+        assert same(whole, whole[:1] * 4)
+        # A host adds up its ranks' bytes after each step, when the last of the eight rounds is still in flight.
+        assert (7 if workers == 2 else 8) * whole[0]["reported"] == 8 * whole[0]["sent"]
 
 
 @pytest.mark.long

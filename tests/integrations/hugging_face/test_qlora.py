@@ -52,5 +52,5 @@ def test_adapters_train_and_quantized_weights_are_unchanged(ranks: RankPool) -> 
     for losses, same, sent, adapter in results:
         assert losses[-1] < 0.2 * losses[0]
         assert same
-        assert sent < 60 * 256 * 4 / 2  # less than half of what the adapter takes
+        assert sent < 60 * 3 * 256 * 4 / 2  # To each of three peers, less than half of what the adapter takes.
         assert torch.equal(adapter, results[0][3])
