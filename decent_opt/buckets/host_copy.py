@@ -32,6 +32,10 @@ class HostCopy:
             tensor.record_stream(stream)
             self._ready = _record_event(stream)
 
+    def is_ready(self) -> bool:
+        """Return whether `read` would not wait."""
+        return self._ready is None or self._ready.query()
+
     def read(self) -> Tensor:
         """Wait for the copy and return it. Device work that was queued after the copy is not waited for."""
         if self._ready is not None:

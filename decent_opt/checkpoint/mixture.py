@@ -26,12 +26,18 @@ _handles: weakref.WeakKeyDictionary[nn.Module, Any] = weakref.WeakKeyDictionary(
 
 @contextmanager
 def own_is_wanted() -> Iterator[None]:
-    """Suppress the warning inside the context, for code that reads a worker's own model on purpose."""
-    before, _here.wanted = getattr(_here, "wanted", False), True
+    """Neither warn nor average inside the context, for code that reads a worker's own model on purpose."""
+    before = is_own_wanted()
+    _here.wanted = True
     try:
         yield
     finally:
         _here.wanted = before
+
+
+def is_own_wanted() -> bool:
+    """Return whether this thread is inside `own_is_wanted`."""
+    return getattr(_here, "wanted", False)
 
 
 def watch(model: nn.Module, optimizer: Decentralized) -> None:
@@ -62,7 +68,7 @@ class _Reads:
 
     def __call__(self, module: nn.Module, prefix: str, keep_vars: bool) -> None:
         optimizer = None if self.optimizer is None else self.optimizer()
-        if optimizer is None or getattr(_here, "wanted", False) or not _differs(optimizer):
+        if optimizer is None or is_own_wanted() or not _differs(optimizer):
             return
         self.optimizer = None
         logger.warning(

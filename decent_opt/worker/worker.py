@@ -370,6 +370,13 @@ class Worker:
         with self.as_trained():
             self.algorithm.finish_round()
 
+    def receive_early(self) -> None:
+        """Wait before a step's update for the compressed messages that its round would wait for afterward."""
+        is_due = round_is_due(self.group[STEP] + 1, self.group[PERIOD], self.group[WARMUP], self.parts)
+        if is_due and self.algorithm.compressor is not None:
+            with self.auto_period.paused():
+                self.finish_round()
+
     @contextmanager
     def as_trained(self) -> Iterator[None]:
         """Put the parameters back where the last step had them, for work between two steps."""

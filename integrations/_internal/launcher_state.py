@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -12,7 +13,7 @@ from torch.optim import Optimizer
 
 
 class LauncherState:
-    """Apart from `kept` and `open_steps`, it keeps none of the script's objects alive."""
+    """Apart from `stepped` and `open_steps`, it keeps none of the script's objects alive."""
 
     def __init__(self) -> None:
         # decisions
@@ -38,12 +39,17 @@ class LauncherState:
         self.in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyDictionary()
 
         # local steps, in `launcher/averaging.py`
-        self.averaged_at: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # the step, by optimizer or engine
-        self.kept: set[Any] = set()  # those that must not be freed before their next average
-        self.reads: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # models that are averaged when read
+        self.registered: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # optimizers and engines, oldest first
+        # Those whose average is due. Ranks collect garbage at different times, so they must not be freed before it.
+        self.stepped: set[Any] = set()
         self.rendezvous: Any = None  # None with one worker, or if training continues after the loss of a peer
-        self.has_used_own_replica = False
         self.saves = 0  # the averages that saves of sharded models have caused
+
+        # local steps, in `launcher/reads.py`
+        self.reads: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # each with a number that all ranks share
+        self.numbers = count()
+        self.habits: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # the steps of the last reads, by kind
+        self.has_used_own_replica = False
 
         # local steps, in `launcher/stages.py` and `launcher/skips.py`
         self.optimizers: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # oldest first

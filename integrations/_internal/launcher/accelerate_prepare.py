@@ -16,6 +16,7 @@ from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import Unsupported
 from decent_opt.integrations import accelerate
+from decent_opt.integrations._internal.hugging_face.accelerate_local_steps import save_state_alone
 from decent_opt.integrations._internal.hugging_face.allreduce import takes_local_steps
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
 from decent_opt.integrations._internal.hugging_face.layout import (
@@ -29,7 +30,7 @@ from decent_opt.integrations._internal.hugging_face.layout import (
 )
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.hugging_face.sharding import options_for_shard_groups
-from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging
+from decent_opt.integrations._internal.launcher.averaging import register_for_averaging
 from decent_opt.integrations._internal.launcher.ddp_scripts import ddp_around
 from decent_opt.integrations._internal.launcher.decision import (
     may_stay_plain,
@@ -42,6 +43,7 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
+from decent_opt.integrations._internal.launcher.reads import follow_reads, read
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
 from decent_opt.integrations._internal.launcher.skips import follow_skips
@@ -138,11 +140,11 @@ def _follow_local_steps(accelerator: Any, model: nn.Module, prepared: Any, optim
         return
     decentralized = accelerate.decentralized(optimizer)
     register_for_averaging(decentralized)
-    average_before(model, decentralized.local_worker, "eval")
+    follow_reads(model, decentralized, is_sharded(accelerator))
     if accelerator.num_processes > 1:  # Otherwise no wrapper keeps the hook out of the model's pickles.
         follow_skips(prepared, decentralized.skip_step)
     wrap_clipping(accelerator, with_shared_norm)
-    _require_all_ranks_to_save(accelerator)
+    _allow_lone_saves(accelerator)
 
 
 def _follow_saved_method(accelerator: Any, pairs: list[Pair], ready: dict[int, Any]) -> None:
@@ -181,21 +183,23 @@ def _follow_saved_method(accelerator: Any, pairs: list[Pair], ready: dict[int, A
             base.register_load_state_dict_post_hook(after_load)
 
 
-def _require_all_ranks_to_save(accelerator: Any) -> None:
-    """Make `save_state` raise, instead of waiting until the timeout, if only some ranks call it."""
+def _allow_lone_saves(accelerator: Any) -> None:
+    """Let `save_state` write the average and this rank's optimizer state if only some ranks call it."""
     save_state = accelerator.save_state
 
     @functools.wraps(save_state)
-    def save_together(*args: Any, **kwargs: Any) -> Any:
-        if (rendezvous := script.rendezvous) is not None and not rendezvous.all_arrive(Point.SAVE):
+    def save_together_or_alone(*args: Any, **kwargs: Any) -> Any:
+        if (rendezvous := script.rendezvous) is None or rendezvous.all_arrive(Point.SAVE):
+            return save_state(*args, **kwargs)
+        if any(reads.lone is None or reads.rounds.sharded_state is not None for reads in script.reads):
             rendezvous.fail(
-                "save_state must be called on all ranks with local steps, because each has its own optimizer state, "
-                f"but rank {rendezvous.rank} called it without the others. Remove the check for the main process "
-                "around it, or run with --config allreduce."
+                "save_state must be called on all ranks if the model or the optimizer's state is sharded, but rank "
+                f"{rendezvous.rank} called it without the others."
             )
-        return save_state(*args, **kwargs)
+        read()
+        return save_state_alone(accelerator, *args, **kwargs)
 
-    accelerator.save_state = save_together
+    accelerator.save_state = save_together_or_alone
 
 
 def _prepare(accelerator: Any, objects: list[Any]) -> dict[int, Any]:

@@ -84,7 +84,7 @@ def patch_ddp(parallel: Any) -> None:
     @untraced
     def _lazy_init(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         if torch.is_grad_enabled():  # Otherwise DDP calls this again before the next forward pass.
-            if script.averaged_at:  # An earlier run with local steps, maybe of this module, must be gone on all ranks.
+            if script.registered:  # An earlier run with local steps, maybe of this module, must be gone on all ranks.
                 gc.collect()
             original_lazy_init(self, *args, **kwargs)
             _register_hook(self)

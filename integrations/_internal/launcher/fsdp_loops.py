@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from decent_opt._compile import untraced
 from decent_opt._patching import once, patch
 from decent_opt.buckets.collectives import average_
-from decent_opt.checkpoint.mixture import stop_watching
+from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.communication import connect
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.merge import merge
@@ -34,12 +34,12 @@ from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters, without_layout
 from decent_opt.integrations._internal.fsdp.mirror import OptimizerMirror
 from decent_opt.integrations._internal.launcher.averaging import (
-    average_before,
     average_for_saving,
     register_for_averaging,
 )
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced
+from decent_opt.integrations._internal.launcher.reads import follow_reads
 from decent_opt.integrations._internal.launcher.skips import count_pass, follow_skips
 from decent_opt.integrations._internal.launcher.stages import Loop, choose_members, holds_any
 from decent_opt.integrations._internal.launcher_state import script
@@ -149,11 +149,10 @@ class ShardedLoop(Loop):
             vars(member)["_step_supports_amp_scaling"] = True
             self._handles.append(member.register_state_dict_pre_hook(self._before_save))
             self._handles.append(member.register_load_state_dict_post_hook(self._after_load))
-        stop_watching(model)
         script.inspected_optimizers.update(self.members)
         script.replica_transports[mesh] = self.rounds.transport
         register_for_averaging(self)
-        average_before(model, self.rounds, "eval")
+        follow_reads(model, self, is_sharded=True)
         follow_skips(model, self._skip_step)
         what = f"{type(model).__name__} with FSDP2 in {mesh.size(0)} shard groups"
         tell_replaced(what, mesh.size(), [], merge(), self.rounds.config)
@@ -231,7 +230,8 @@ def _patch_sharded_loops() -> None:
     def average_at_state_dict(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("destination") is None:  # torch passes one to submodules.
             _average_module(self)
-        return state_dict(self, *args, **kwargs)
+        with own_is_wanted():  # The call is no further read.
+            return state_dict(self, *args, **kwargs)
 
     patch("torch.nn.Module", state_dict=average_at_state_dict)
     subscribe("before_step", Order.METHOD, _check_step)

@@ -26,11 +26,11 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
 from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
 from decent_opt.integrations._internal.launcher.averaging import (
-    average_before,
     patch_averaging_points,
     register_for_averaging,
 )
 from decent_opt.integrations._internal.launcher.messages import tell_replaced, workers
+from decent_opt.integrations._internal.launcher.reads import follow_reads, patch_reads
 from decent_opt.integrations._internal.launcher.scalars import patch_scalars, with_shared_norm
 from decent_opt.integrations._internal.launcher.skips import follow_skips, patch_skips
 from decent_opt.integrations._internal.launcher.stages import Loop, choose_members
@@ -52,6 +52,7 @@ def patch_local_steps() -> None:
     # When a checkpoint selects the method, the script may already have imported the function by name.
     patch_everywhere("torch.nn.utils", "clip_grad_norm_", clip)
     patch_averaging_points()
+    patch_reads()
     patch_scalars()
     patch_skips()
     subscribe("after_step", Order.METHOD, _after_step)
@@ -91,7 +92,7 @@ class LauncherGossipState(Loop, GossipState):
         suggest_hosts(model, self.rounds)
         script.inspected_optimizers.update(self.members)
         register_for_averaging(self)
-        average_before(model.module, self.rounds, "eval", "state_dict")
+        follow_reads(model.module, self)
         follow_skips(model, self._skip_step)
         what = f"{type(model.module).__name__} with {self.rounds.replica.kind}"
         tell_replaced(what, workers(), [], merge(), self.rounds.config)

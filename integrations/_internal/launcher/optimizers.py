@@ -100,7 +100,7 @@ def _leave_to_script(optimizer: Optimizer) -> None:
 
 
 def _has_local_steps(model: nn.parallel.DistributedDataParallel) -> bool:
-    return any(state is loop for _, state in model._comm_hooks for loop in script.averaged_at)
+    return any(state is loop for _, state in model._comm_hooks for loop in script.registered)
 
 
 def _report_unserved(optimizer: Optimizer) -> None:

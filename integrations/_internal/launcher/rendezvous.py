@@ -34,7 +34,9 @@ from decent_opt._compile import untraced
 from decent_opt._debug import debug
 from decent_opt.communication import DistributedTransport, Transport, time_limit
 from decent_opt.communication.groups import GROUP_DESCRIPTION
+from decent_opt.communication.transport import Item
 from decent_opt.errors import Disagreement, PeerLost
+from decent_opt.integrations._internal.launcher_state import script
 
 PUBLISH_SECONDS = 0.1  # The interval at which the thread publishes a position that has changed.
 STALL_SECONDS = 5.0  # How long a rank must stand still before the thread checks for a deadlock.
@@ -127,6 +129,7 @@ class Rendezvous:
         self._counting = threading.Lock()  # Never held while waiting for the store, because each step takes it.
         self._publishing = threading.Lock()
         self._closed = threading.Event()
+        self._has_ended = False
         self.steps = 0
         self.counts: Counter[str] = Counter()
         self._history: list[tuple[int, dict[str, int]]] = []
@@ -149,6 +152,11 @@ class Rendezvous:
         """The process groups whose collectives mark progress, including those that the script creates later."""
         groups = list(distributed_c10d._world.pg_map)
         return self._first_groups | WeakSet(group for group in groups if group.group_desc != GROUP_DESCRIPTION)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this rank waits at a point, or its script has ended."""
+        return self._point != Point.NONE or self._has_ended
 
     @untraced
     def count_step(self) -> None:
@@ -220,6 +228,10 @@ class Rendezvous:
 
         return wait
 
+    def gather(self, item: Item) -> list[Item]:
+        """Return the item of each rank, after all have arrived at a point."""
+        return self._transport.gather(item)
+
     def all_arrive(self, point: Point) -> bool:
         """Return whether all ranks come to this point. The answer is the same on those that do.
 
@@ -241,8 +253,8 @@ class Rendezvous:
             round=-1,
         )
 
-    def barrier(self) -> None:
-        """Wait at a point that all ranks must reach after the same step.
+    def barrier(self) -> bool:
+        """Wait at a point that all ranks must reach after the same step. Return False if some wait to read instead.
 
         Raises:
             Disagreement: If another rank has taken more steps.
@@ -253,9 +265,20 @@ class Rendezvous:
                 is_in_collective = other.counts_before(own.steps + 1)[COLLECTIVES] > self.counts[COLLECTIVES]
                 if other.steps > own.steps or (is_in_collective and self._skipped == own.steps):
                     self.fail(self._describe_lag(rank, "a barrier or the end of an epoch"))
-            if all(other.steps == own.steps and other.point in (Point.AVERAGE, Point.BARRIER) for other in positions):
+            if all(
+                (other.point, other.steps) == (own.point, own.steps) or _has_arrived(own, other) for other in positions
+            ):
                 break
-        self._confirm()
+        return self._confirm() == self.size
+
+    def wait_for_end(self) -> None:
+        """Tell the other ranks that this script has ended, and wait until theirs have, or until one needs this rank."""
+        self._has_ended = True
+        with suppress(dist.DistError, Disagreement):  # The store's host may have ended.
+            for own, positions in self._poll(Point.NONE, self._transport.timeout):
+                running = [other for other in positions if not other.ended]
+                if not running or any(_needs(other, own) for other in running):
+                    return
 
     def fail(self, message: str) -> None:
         """Raise `Disagreement` here, and on every rank that waits at a point."""
@@ -279,10 +302,11 @@ class Rendezvous:
             yield own, self._read()
             time.sleep(min(0.001 + waited / 10, PUBLISH_SECONDS))
 
-    def _confirm(self) -> None:
-        """Leave a point together, so that no rank withdraws its position before the others have read it."""
-        self.start_sum_(torch.zeros(1, dtype=torch.float64))()
+    def _confirm(self) -> int:
+        """Leave a point together, so that all have read each position. Return how many ranks were at a barrier."""
+        at_barrier = self.start_sum_(torch.tensor([self._point == Point.BARRIER], dtype=torch.float64))()
         self._leave()
+        return int(at_barrier)
 
     def _leave(self) -> None:
         self._point = Point.NONE
@@ -299,7 +323,7 @@ class Rendezvous:
             with self._counting:
                 recent = _collectives(self._groups) + self._sums - self._before_step
                 total = _collectives(self._world) + self._sums
-                ended = self._closed.is_set() or not dist.is_initialized()
+                ended = self._has_ended or not dist.is_initialized()
                 position = Position(
                     self.steps, recent, total, self._point, self._declined, ended, dict(self.counts), self._history
                 )
@@ -311,15 +335,27 @@ class Rendezvous:
     def _watch(self) -> None:
         """Publish this rank's position, and check for a deadlock whenever it has not changed for a while."""
         last = None
+        stalls = 0
         since = time.monotonic()
         with suppress(dist.DistError):  # The store is gone, because its host has ended.
             while not self._closed.wait(PUBLISH_SECONDS) and not (own := self._publish()).ended:
                 if own != last:
                     last = own
+                    stalls = 0
                     since = time.monotonic()
                 elif time.monotonic() - since > STALL_SECONDS:
                     since = time.monotonic()
                     self._exit_if_deadlocked(own)
+                    stalls += 1
+                    if stalls * STALL_SECONDS >= CHECK_SECONDS:
+                        self._decline_reads(own)
+
+    def _decline_reads(self, own: Position) -> None:
+        """Let ranks that wait for this one read alone. It may be waiting for them, for example by polling a file."""
+        is_awaited = any((other.steps, other.point) == (own.steps, Point.AVERAGE) for other in self._read())
+        with self._publishing:
+            if is_awaited and self._point == Point.NONE and any(reads.lone for reads in list(script.reads)):
+                self._declined = [*{*self._declined, Point.AVERAGE}]
 
     def _exit_if_deadlocked(self, own: Position) -> None:
         """End the process if it waits in a collective that another rank will only join after a further step.
@@ -342,6 +378,7 @@ class Rendezvous:
 
     def _end(self) -> None:
         """Tell the other ranks not to wait for this one, and let the last sum finish before the interpreter does."""
+        self._has_ended = True
         self._closed.set()
         self._thread.join(STALL_SECONDS)
         if not self._thread.is_alive():  # Otherwise the store does not answer.
@@ -358,7 +395,7 @@ def _look_up(history: list[tuple[int, dict[str, int]]], step: int) -> Counter[st
 
 def _has_arrived(other: Position, own: Position) -> bool:
     if (own.point, other.point) == (Point.AVERAGE, Point.BARRIER):  # Replicas are averaged at a barrier, too.
-        return other.steps == own.steps
+        return other.steps == own.steps and other.counts.get(COLLECTIVES) == own.counts.get(COLLECTIVES)
     return other.point == own.point and other.progress == own.progress
 
 
@@ -366,6 +403,10 @@ def _has_passed(other: Position, own: Position) -> bool:
     if other.ended or (other.steps == own.steps and own.point in other.declined):
         return True
     return not _has_arrived(other, own) and (other.progress, other.point) > (own.progress, own.point)
+
+
+def _needs(other: Position, own: Position) -> bool:
+    return other.steps > own.steps or other.total > own.total or other.point == Point.BARRIER
 
 
 def _collectives(groups: WeakSet[Any]) -> int:

@@ -179,7 +179,7 @@ def _share_overflow(scaler: GradScaler) -> None:
     if script.rendezvous is None:
         return
     # The scaler knows the registered optimizer under Accelerate, and the script's own ones in a plain loop.
-    known = {*map(id, script.averaged_at), *(id(rounds.optimizer) for rounds in registered())}
+    known = {*map(id, script.registered), *(id(rounds.optimizer) for rounds in registered())}
     others = (one for one in script.optimizers if id(one) in scaler._per_optimizer_states.keys() - known)
     known |= {id(one) for one in others if _rendezvous_for(parameters_of(one)) is not None}
     for key, state in scaler._per_optimizer_states.items():

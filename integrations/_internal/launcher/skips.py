@@ -103,6 +103,9 @@ def count_pass(model: nn.Module, *_: object) -> None:
     """Count a forward pass if it is one of training."""
     if torch.is_grad_enabled() and model.training:
         end_open_steps()
+        for reads in script.reads:
+            if reads.lone is not None:
+                reads.lone.hide()
         skip_tracker().count_pass(script.rendezvous)
 
 

@@ -57,7 +57,7 @@ class Loop(ABC):
             script.rendezvous.count(STAGES)
         average_replicas()
         warmup_left = max(0, self.rounds.group[WARMUP] - steps)
-        del script.averaged_at[self]
+        del script.registered[self]
         self.rounds.close()
         self._detach()
         script.inspected_optimizers.difference_update(self.members)  # They may return in a later stage.

@@ -1,0 +1,141 @@
+"""Tell the weights that a script trains from others that it has swapped in, such as a checkpoint or a moving average.
+
+Writes through `.data` leave no trace, so a few elements of each parameter are copied before and after each update.
+Clamping, masking and other projections move the weights no farther than the update did. A larger edit is a *swap*.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.state.initial_sync import parameters_of
+
+_ELEMENTS = 32  # per parameter
+_STEPS_KEPT = 16
+_MARGIN = 2  # A sample's norms are inexact.
+_ROUNDING = 1e-6
+_UNLIKE = 4  # the factor by which the sizes of two edits differ if the ranks have not done the same
+
+
+class Samples(NamedTuple):
+    """A rank's samples (parameters, elements) of one step, on the CPU, or those of all ranks stacked.
+
+    Attributes:
+        before: The weights before the update.
+        after: The weights after the update and its round.
+        trained: The same, or the average that has replaced them since.
+        edited: The weights as the script has left them.
+    """
+
+    before: Tensor
+    after: Tensor
+    trained: Tensor
+    edited: Tensor
+
+    def edit_sizes(self) -> Tensor:
+        """Return how far the script has moved each parameter."""
+        return _norms(self.edited - self.trained)
+
+    def are_swapped(self) -> Tensor:
+        """Return for each parameter whether the script has swapped in other values."""
+        return self.edit_sizes() > _MARGIN * _norms(self.after - self.before) + _ROUNDING * _norms(self.trained)
+
+
+def find_private(of_ranks: Sequence[Sequence[Tensor]]) -> Tensor:
+    """Return for each parameter whether ranks have swapped in different things, which must not be averaged."""
+    samples = Samples(*map(torch.stack, zip(*of_ranks, strict=True)))
+    sizes = samples.edit_sizes()
+    largest = sizes.amax(0)
+    is_one_sided = largest > _UNLIKE * sizes.amin(0)
+    have_parted = _spread(samples.edited) > _MARGIN * _spread(samples.after) + largest / _UNLIKE
+    is_private = samples.are_swapped().any(0) & (is_one_sided | have_parted)
+    # The sample of a parameter that is rarely updated, such as an embedding, may not show the swap of a whole model.
+    return is_private | (is_private.float().mean() > 0.5)
+
+
+@torch.no_grad()
+def sample(tensors: Iterable[Tensor]) -> Tensor:
+    """Return evenly spaced elements of each tensor. A GPU copies 64 tensors' elements with one kernel."""
+    rows = [tensor.as_strided((_ELEMENTS,), ((tensor.numel() - 1) // _ELEMENTS,)) for tensor in tensors]
+    return torch.stack([row.real.to(rows[0].device) for row in rows]) if rows else torch.zeros(0, _ELEMENTS)
+
+
+class Edits:
+    """The samples of one replica's last steps. Recording them never waits for the device.
+
+    Attributes:
+        parameters: Those that have been trained at some time, in the same order on all ranks.
+        steps: The number of updates that have ended.
+        is_updating: Whether a further one has begun.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.parameters: list[Tensor] = []
+        self.steps = 0
+        self.is_updating = False
+        self._optimizer = optimizer
+        self._last_edit = -_STEPS_KEPT
+        self._past: deque[tuple[int, list[HostCopy]]] = deque(maxlen=_STEPS_KEPT)
+        self._restart(self._new_parameters())
+
+    @property
+    def are_usual(self) -> bool:
+        """Whether the script has recently edited the weights between two steps."""
+        return self.steps - self._last_edit < _STEPS_KEPT
+
+    def begin_update(self) -> None:
+        """Record the weights as the script has left them."""
+        self.is_updating = True
+        if new := self._new_parameters():
+            self._restart(new)
+        self._start = HostCopy(sample(self.parameters))
+        self._past.append((self.steps, [self._before, self._after, self._trained, self._start]))
+        for step, (*_, trained, edited) in list(self._past)[-2:]:
+            if step and edited.is_ready() and _norms(edited.read() - trained.read()).any():
+                self._last_edit = step
+
+    def end_update(self) -> None:
+        """Record the weights after an update and its round."""
+        self._before = self._start
+        self._after = self._trained = HostCopy(sample(self.parameters))
+        self.steps += 1
+        self.is_updating = False
+
+    def end_average(self) -> None:
+        """Record the weights after an average."""
+        self._trained = HostCopy(sample(self.parameters))
+
+    def samples(self, now: Tensor, step: int | None = None) -> Samples:
+        """Return the samples of the last step, or of an earlier one, given a CPU sample of the present weights."""
+        copies = [self._before, self._after, self._trained]
+        if step is not None and (step < self.steps or self.is_updating):
+            copies = dict(self._past).get(step, [])
+        # A stream that waits for another rank has not taken the later samples, nor made the later changes.
+        taken = [copy.read() if copy.is_ready() else now for copy in copies]
+        taken += [now] * (len(Samples._fields) - len(taken))
+        return Samples(*(one.to(now.dtype).float() for one in taken))  # A cast of the model is not an edit.
+
+    def _new_parameters(self) -> list[Tensor]:
+        known = set(self.parameters)
+        trained = (p for p in parameters_of(self._optimizer) if p.requires_grad or p in self._optimizer.state)
+        return [p for p in trained if p.numel() and p not in known]
+
+    def _restart(self, new: list[Tensor]) -> None:
+        self.parameters = self.parameters + new
+        self._before = self._after = self._trained = self._start = HostCopy(sample(self.parameters))
+        self._past.clear()
+
+
+def _norms(rows: Tensor) -> Tensor:
+    return torch.linalg.vector_norm(rows.nan_to_num(0, 0, 0), dim=-1)
+
+
+def _spread(of_ranks: Tensor) -> Tensor:
+    return _norms(of_ranks - of_ranks[0]).amax(0)

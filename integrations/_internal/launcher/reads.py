@@ -1,0 +1,304 @@
+"""Let an unmodified script evaluate and save the workers' average, wherever and on whichever ranks it does so.
+
+A *read* is `eval()`, `state_dict()` or a copy of a model, serializing one of its parameters, or the start of a pass
+over a distributed data loader. What follows depends on where the other ranks are (`rendezvous.py`):
+
+* All ranks read, or wait at a barrier: the replicas are replaced by their average. If the script has swapped in other
+  weights (`edits.py`), the method does not restart from those, because they may be swapped out again.
+* Some ranks do not read: this one sees the average until its next training pass (`lone_average.py`).
+
+A script that calls a method every few steps uses it for training, for example to update a moving average. Averaging
+there would send more than the rounds do, so such calls are not reads. Serializing a parameter always is.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import logging
+import os
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from itertools import compress, pairwise
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+from decent_opt._compile import untraced
+from decent_opt._patching import after_import, patch, patch_everywhere
+from decent_opt.checkpoint.mixture import is_own_wanted, own_is_wanted, stop_watching
+from decent_opt.collectives.replacements import Replacements
+from decent_opt.integrations._internal.launcher.averaging import (
+    average_if_all_arrive,
+    average_replicas,
+    registered,
+    rounds_of,
+)
+from decent_opt.integrations._internal.launcher.edits import Edits, Samples, find_private, sample
+from decent_opt.integrations._internal.launcher.lone_average import LoneAverage
+from decent_opt.integrations._internal.launcher.rendezvous import PASSES
+from decent_opt.integrations._internal.launcher.skips import end_open_steps
+from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.state.param_groups import STEP
+from decent_opt.worker.averaging import restored
+
+logger = logging.getLogger(__name__)
+
+# A call is a habit if it is the third in a row after at most this many steps, counting the start as the first.
+_HABIT_STEPS = {"eval": 4, "state_dict": 16, "copy": 16}
+_PROCESS = os.getpid()
+
+
+class Reads:
+    """What reads need to know about the weights of one worker, whose hooks keep this object alive.
+
+    Attributes:
+        lone: None for a sharded model, which no rank can read alone.
+    """
+
+    def __init__(self, mixing: Any, is_sharded: bool) -> None:
+        self.mixing = mixing
+        self.rounds = rounds = rounds_of(mixing)
+        self.edits = Edits(rounds.optimizer)
+        self.lone = None if is_sharded else LoneAverage(rounds, self.edits)
+        self._last_read: Tensor | None = None
+        self._updates_at_once = False
+        Replacements().before(rounds, "before_step", self._before_step)
+        Replacements().after(rounds, "after_step", self._after_step)
+        Replacements().wrap(rounds, "consensus_", self._average)
+        Replacements().before(rounds, "close", self.close)
+
+    def samples(self) -> Samples:
+        """Return the samples of the last step."""
+        self.rounds.wait_until_read()
+        return self.edits.samples(sample(self.edits.parameters).cpu())
+
+    def is_swapped(self) -> bool:
+        """Return whether the script has swapped in other weights. This ends the showing of a lone average."""
+        if self.lone is not None:
+            self.lone.hide()
+        return bool(self.samples().are_swapped().any())
+
+    @torch.no_grad()
+    def average_swapped(self) -> bool:
+        """Average the weights that plain DDP would have equal, and return whether there are any. Collective."""
+        is_private = find_private(self.rounds.transport.gather(list(self.samples())))
+        if any(script.rendezvous.gather(bool(is_private.any() and is_private.all()))):
+            return False
+        with restored(list(compress(self.edits.parameters, is_private))), self.rounds.compressed_averages(False):
+            self.mixing.consensus_()
+        return True
+
+    def is_read(self) -> bool:
+        """Return whether the weights are still those of the last read."""
+        return self._last_read is not None and torch.equal(self._last_read, self.samples().edited.nan_to_num())
+
+    def end_read(self) -> None:
+        """Remember the weights that a read has left."""
+        self._last_read = self.samples().edited.nan_to_num()
+
+    def close(self) -> None:
+        """Stop following the model."""
+        script.reads.pop(self, None)
+        if self.lone is not None:
+            self.lone.close()
+
+    @untraced
+    def _before_step(self) -> None:
+        if self.rounds in script.open_steps:  # Another of the model's optimizers has begun this step.
+            return
+        self.rounds.wait_until_read()
+        if self.lone is not None and self.edits.are_usual and self._updates_at_once:
+            # After the update, this rank could not give a reader its weights as the script would leave them.
+            self.rounds.receive_early()
+        with nullcontext() if self.lone is None else self.lone.lock:
+            if self.lone is not None:
+                self.lone.before_update()
+            self.edits.begin_update()
+        self._last_read = None
+
+    @untraced
+    def _after_step(self) -> None:
+        self.edits.end_update()
+        self._updates_at_once = script.rendezvous is not None and not script.rendezvous.counts[PASSES]
+        if self.lone is not None:
+            self.lone.after_update()
+
+    def _average(self, consensus_: Callable[[], None]) -> None:
+        if self.lone is not None:
+            with self.rounds.as_trained():
+                self.lone.adopt()
+        consensus_()
+        self.edits.end_average()
+
+
+def follow_reads(model: nn.Module, mixing: Any, is_sharded: bool = False) -> None:
+    """Show the average to reads of a model, whose optimizer has just been registered. This is a collective call."""
+    stop_watching(model)
+    if script.rendezvous is None:
+        return
+    script.reads[Reads(mixing, is_sharded)] = next(script.numbers)
+    atexit.unregister(_end_script)
+    atexit.register(_end_script)  # This runs before the rendezvous ends.
+    # The parts of a sharded model may be read in the middle of its forward pass, where it cannot be averaged.
+    for module in [model] if is_sharded else model.modules():
+        if module is model or any(parameter.requires_grad for parameter in module.parameters()):
+            script.habits[module] = {}
+
+
+@untraced
+def read(alone: bool = True) -> None:
+    """Put the average into the models. Without `alone`, do so only if all ranks take part."""
+    if not _may_read():
+        return
+    end_open_steps()
+    followed = list(script.reads)
+    if len(followed) == len(registered()) and all(reads.is_read() for reads in followed):
+        return
+    # Between a forward and a backward pass, autograd would reject the changed weights. It uses them instead.
+    tensors = [t for reads in followed for t in (*reads.edits.parameters, *reads.rounds.non_optimized.buffers())]
+    with torch.autograd._unsafe_preserve_version_counter(tuple(t for t in tensors if not t.is_inference())):
+        swapped = [reads for reads in followed if reads.is_swapped()]
+        if not average_if_all_arrive(bool(swapped)):
+            if not alone:
+                return
+            _read_alone([reads for reads in followed if reads in swapped or reads.mixing in script.stepped])
+    for reads in followed:
+        reads.end_read()
+
+
+def _may_read() -> bool:
+    is_script = threading.current_thread() is threading.main_thread() and os.getpid() == _PROCESS
+    return is_script and dist.is_initialized() and not is_own_wanted()
+
+
+def _read_alone(differing: list[Reads]) -> None:
+    shown = {reads.mixing for reads in differing if reads.lone is not None and reads.lone.show()}
+    if not (script.stepped <= shown or script.has_used_own_replica):
+        script.has_used_own_replica = True
+        logger.warning(
+            "Rank %d evaluates or saves its own replica, because the other ranks can neither join it nor send their "
+            "weights. To use the average, call a barrier on all ranks first.",
+            dist.get_rank(),
+        )
+
+
+# -- patches ---------------------------------------------------------------------------------------------------------
+
+
+def patch_reads() -> None:
+    """Patch the functions with which a script evaluates or saves a model."""
+    train = nn.Module.train
+    evaluate = _reading(train, "eval")
+
+    @functools.wraps(train)
+    def train_or_evaluate(self: nn.Module, mode: bool = True) -> Any:
+        return (train if mode else evaluate)(self, mode)
+
+    state_dict = _reading(nn.Module.state_dict, "state_dict")
+    get_state = _reading(nn.Module.__getstate__, "copy")
+    patch("torch.nn.Module", train=train_or_evaluate, state_dict=state_dict, __getstate__=get_state)
+    # `torch.save`, pickle and safetensors call these for each tensor, before they read any.
+    patch("torch.serialization", location_tag=_serializing(torch.serialization.location_tag, lambda storage: storage))
+    after_import("safetensors.torch", _patch_safetensors)
+    patch("torch.utils.data.DataLoader", __iter__=_reading_if_distributed(DataLoader.__iter__))
+    after_import("accelerate.data_loader", _patch_accelerate)
+    destroy = dist.destroy_process_group
+
+    @functools.wraps(destroy)
+    def read_and_destroy(group: dist.ProcessGroup | None = None) -> Any:
+        if script.rendezvous is not None and (group is None or group is dist.group.WORLD):
+            if script.stepped and script.reads and _is_ending_normally():  # The script may save afterward.
+                read(alone=dist.get_rank() == 0)
+            _end_script()
+        return destroy(group)
+
+    patch_everywhere("torch.distributed", "destroy_process_group", read_and_destroy)
+
+
+def _end_script() -> None:
+    """Keep answering requests for the average while another rank may still evaluate or save."""
+    if script.rendezvous is not None and script.stepped and script.reads and _is_ending_normally():
+        script.rendezvous.wait_for_end()
+    for reads in list(script.reads):
+        reads.close()
+
+
+def _is_ending_normally() -> bool:
+    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    return error is None or (isinstance(error, SystemExit) and not error.code)
+
+
+def _reading(method: Callable[..., Any], kind: str) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def call(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling() or self not in script.habits or not _may_read():
+            return method(self, *args, **kwargs)
+        if not _is_habit(script.habits[self], kind):
+            read()
+        with own_is_wanted():  # The method calls itself for the submodules.
+            return method(self, *args, **kwargs)
+
+    return call
+
+
+def _is_habit(habits: dict[str, deque[int]], kind: str) -> bool:
+    """Record a call, and return whether the script has been making it every few steps."""
+    step = 0 if script.rendezvous is None else script.rendezvous.steps
+    calls = habits.setdefault(kind, deque([0], maxlen=3))
+    if step != calls[-1]:
+        calls.append(step)
+    return len(calls) == 3 and all(0 < later - earlier <= _HABIT_STEPS[kind] for earlier, later in pairwise(calls))
+
+
+def _serializing(function: Callable[[Any], Any], storage_of: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    @functools.wraps(function)
+    def call(item: Any) -> Any:
+        whole = (p for reads in list(script.reads) if reads.lone is not None for p in reads.edits.parameters)
+        if _may_read() and any(p.untyped_storage() is storage_of(item) for p in whole):
+            read()
+        return function(item)
+
+    return call
+
+
+def _patch_safetensors(module: Any) -> None:
+    patch("safetensors.torch", storage_ptr=_serializing(module.storage_ptr, Tensor.untyped_storage))
+
+
+def _patch_accelerate(module: Any) -> None:
+    patch("accelerate.data_loader.DataLoaderShard", __iter__=_reading_around(module.DataLoaderShard.__iter__))
+
+
+def _reading_if_distributed(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    reading_iter = _reading_around(iterate)
+
+    @functools.wraps(iterate)
+    def __iter__(self: Any) -> Any:
+        return (reading_iter if isinstance(self.sampler, DistributedSampler) else iterate)(self)
+
+    return __iter__
+
+
+def _reading_around(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    @functools.wraps(iterate)
+    def __iter__(self: Any) -> Iterator[Any]:
+        read()
+        before = {id(rounds): rounds.group[STEP] for rounds in registered()}
+        batches = 0
+        for batch in iterate(self):
+            batches += 1
+            yield batch
+        # An epoch has a batch for each step. A loader that one rank samples from now and then has fewer.
+        if any(0 < rounds.group[STEP] - before.get(id(rounds), 0) <= batches for rounds in registered()):
+            average_replicas()
+        else:
+            read(alone=False)
+
+    return __iter__
