@@ -54,7 +54,8 @@ def find_private(of_ranks: Sequence[Sequence[Tensor]]) -> Tensor:
     sizes = samples.edit_sizes()
     largest = sizes.amax(0)
     is_one_sided = largest > _UNLIKE * sizes.amin(0)
-    have_parted = _spread(samples.edited) > _MARGIN * _spread(samples.after) + largest / _UNLIKE
+    is_unpruned = samples.edited.ne(0).all(0)  # Each replica's magnitudes may select other weights.
+    have_parted = _spread(samples.edited * is_unpruned) > _spread(samples.after) + largest / (_MARGIN * _UNLIKE)
     is_private = samples.are_swapped().any(0) & (is_one_sided | have_parted)
     # The sample of a parameter that is rarely updated, such as an embedding, may not show the swap of a whole model.
     return is_private | (is_private.float().mean() > 0.5)

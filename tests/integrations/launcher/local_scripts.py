@@ -36,6 +36,8 @@ def launched(method, **options):
             yield
             for rounds in registered():
                 rounds.finish_round()
+            for reads in list(script.reads):
+                reads.close()
             if script.rendezvous is not None:
                 script.rendezvous.close()
         finally:

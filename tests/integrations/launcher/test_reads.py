@@ -1,0 +1,276 @@
+"""Whatever an unmodified script evaluates or saves is the average of the replicas, on one rank or on all."""
+
+import copy
+import io
+import pickle
+import random
+import time
+from unittest import mock
+
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+
+from decent_opt.integrations._internal.launcher import lone_average, rendezvous
+from decent_opt.monitoring.report import RunReport
+from decent_opt.testing import RankPool
+from tests.helpers.combinations import quick
+from tests.integrations.launcher.local_scripts import launched
+
+pytestmark = pytest.mark.timeout(300)
+BOUND = 0.08
+
+
+@pytest.fixture(scope="module")
+def ranks():
+    with RankPool(timeout=100, patience=5) as pool:
+        yield pool
+
+
+class Script:
+    """A DDP script whose model is large enough for compressed averages."""
+
+    def __init__(self):
+        torch.manual_seed(0)
+        self.module = nn.Sequential(nn.Linear(64, 160), nn.Tanh(), nn.Linear(160, 64))
+        self.model = nn.parallel.DistributedDataParallel(self.module)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), 2e-3)
+        self.data = torch.Generator().manual_seed(dist.get_rank())
+        self.clamps = False
+        self.steps = 0
+        self.history = {}  # this rank's weights at the end of each step
+
+    def train(self, steps):
+        for _ in range(steps):
+            batch = torch.randn(8, 64, generator=self.data)
+            (self.model(batch) - batch).square().mean().backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            for parameter in self.module.parameters() if self.clamps else ():
+                parameter.data.clamp_(-BOUND, BOUND)
+            self.steps += 1
+            self.history[self.steps] = self.weights()
+
+    def weights(self):
+        return parameters_to_vector(self.module.parameters()).detach()
+
+    def assign(self, weights):
+        parameters = list(self.module.parameters())
+        for parameter, part in zip(parameters, weights.split([p.numel() for p in parameters]), strict=True):
+            parameter.data.copy_(part.view_as(parameter))
+
+    def read(self, how):
+        """Return the weights that the script evaluates or saves."""
+        file = io.BytesIO()
+        if how == "eval":
+            self.model.eval()
+            seen = self.weights()
+            self.model.train()
+            return seen
+        if how == "part":
+            self.module[0].state_dict()
+            return self.weights()
+        if how == "state_dict":
+            return parameters_to_vector(self.module.state_dict().values())
+        if how == "safetensors":
+            saved = safetensors.torch.load(safetensors.torch.save(dict(self.module.named_parameters())))
+            return parameters_to_vector(saved[name] for name, _ in self.module.named_parameters())
+        if how == "torch.save":
+            torch.save({"weights": list(self.module.parameters())}, file)
+            return parameters_to_vector(torch.load(io.BytesIO(file.getvalue()))["weights"]).detach()
+        saved = copy.deepcopy(self.module) if how == "deepcopy" else pickle.loads(pickle.dumps(self.module))
+        return parameters_to_vector(saved.parameters()).detach()
+
+
+READS = ["eval", "state_dict", "part", "torch.save", "safetensors", "pickle", "deepcopy"]
+
+
+def assert_is_average(seen, replicas):
+    """The codec's error is about a fifth of the replicas' distance from their mean."""
+    replicas = torch.stack(replicas)
+    mean = replicas.mean(0)
+    assert (seen - mean).norm() <= 0.4 * (replicas - mean).norm(dim=1).max() + 1e-6 * mean.norm()
+
+
+def quickly():
+    return mock.patch.multiple(lone_average, POLL_SECONDS=0.01)
+
+
+def counting_averages():
+    return mock.patch.object(RunReport, "add_average", autospec=True, side_effect=RunReport.add_average)
+
+
+# -- one rank reads ------------------------------------------------------------------------------------------------
+
+
+def read_while_others_wait(rank, method):
+    results = []
+    with launched(method), quickly(), counting_averages() as add_average:
+        script = Script()
+        for how in READS:
+            script.train(5)
+            own = script.weights()
+            add_average.reset_mock()
+            seen = script.read(how) if rank == 0 else None
+            dist.all_reduce(torch.zeros(1))
+            dist.barrier()
+            results.append((own, seen, script.weights(), add_average.call_count))
+    return results
+
+
+@pytest.mark.parametrize(("method", "size"), quick([("bare cpd", 4)], [("bare cpd", 4), ("onebit", 2), ("pd", 3)]))
+def test_rank_0_reads_the_average_that_a_barrier_then_adopts(ranks, method, size):
+    for of_ranks in zip(*ranks.run(read_while_others_wait, size, (method,)), strict=True):
+        replicas, (seen, *_), after_barrier, sent = zip(*of_ranks, strict=True)
+        assert_is_average(seen, replicas)
+        assert all(torch.equal(weights, seen) for weights in after_barrier)
+        assert max(sent) <= 1
+
+
+def read_while_others_train(rank, readers):
+    results = []
+    with launched("bare cpd"), quickly():
+        for reads in (False, rank in readers):
+            script = Script()
+            script.clamps = True
+            script.train(20)
+            seen = script.read("state_dict") if reads else None
+            script.train(6)
+            dist.barrier()
+            results.append(script.weights())
+    assert torch.equal(*results)
+    return seen, script.history
+
+
+@pytest.mark.parametrize(("size", "readers"), quick([(2, [0])], [(2, [0]), (4, [0]), (4, [0, 2]), (4, [0, 3])]))
+def test_a_lone_read_keeps_the_bounds_and_does_not_change_training(ranks, size, readers):
+    results = ranks.run(read_while_others_train, size, (readers,))
+    for reader in readers:
+        seen = results[reader][0]
+        assert seen.abs().max() <= torch.tensor(BOUND)
+        assert_is_some_average(seen, 20, [history for _, history in results])
+
+
+def assert_is_some_average(seen, step, histories):
+    """The other host may be up to two steps ahead of the reader's."""
+    first, second = histories[0], histories[-1]
+    pairs = [(step, step + lead) for lead in range(3)]
+    candidates = [[first[a], second[b]] for pair in pairs for a, b in (pair, pair[::-1]) if a in first and b in second]
+    assert_is_average(seen, min(candidates, key=lambda pair: (seen - sum(pair) / 2).norm()))
+
+
+def read_while_others_poll(rank, file):
+    with launched("bare cpd"), quickly(), mock.patch.multiple(rendezvous, STALL_SECONDS=0.2, CHECK_SECONDS=0.4):
+        script = Script()
+        script.train(5)
+        if rank == 0:
+            torch.save(script.module.state_dict(), file.with_suffix(".tmp"))
+            file.with_suffix(".tmp").rename(file)
+        while not file.exists():
+            time.sleep(0.05)
+        return script.history[5], parameters_to_vector(torch.load(file).values())
+
+
+@pytest.mark.long
+def test_the_others_may_wait_for_the_file(ranks, tmp_path):
+    replicas, (saved, _) = zip(*ranks.run(read_while_others_poll, 2, (tmp_path / "model.pt",)), strict=True)
+    assert_is_average(saved, replicas)
+
+
+# -- swapped weights and habits ------------------------------------------------------------------------------------
+
+
+def swaps(rank):
+    with launched("bare cpd"), quickly():
+        script = Script()
+        script.train(30)
+        own = script.weights()
+        moving_average = torch.stack([script.history[step] for step in range(10, 31)]).mean(0)
+        results = {"replica": own, "moving average": moving_average}
+
+        script.assign(moving_average)
+        results["on all"] = script.read("eval")
+        script.assign(script.history[5 + 10 * rank])
+        assert torch.equal(script.read("eval"), script.history[5 + 10 * rank])  # each rank's own checkpoint
+        script.assign(own)
+        results["swapped back"] = script.read("state_dict")
+
+        for wait in (dist.barrier, lambda: dist.all_reduce(torch.zeros(1))):
+            script.train(5)
+            own = script.weights()
+            if rank == 0:
+                script.assign(moving_average)
+                assert torch.equal(script.read("state_dict"), moving_average)
+                script.assign(own)
+            wait()
+        dist.barrier()
+        results["end"] = script.weights()
+    return results
+
+
+def test_swapped_weights_are_averaged_only_if_all_ranks_have_swapped_alike(ranks):
+    first, second = ranks.run(swaps, 2)
+    for seen, of in [("on all", "moving average"), ("swapped back", "replica")]:
+        assert torch.equal(first[seen], second[seen])
+        assert_is_average(first[seen], [first[of], second[of]])
+    assert torch.equal(first["end"], second["end"])
+
+
+def moving_average_and_save(rank, how):
+    with launched("bare cpd"), quickly(), counting_averages() as add_average:
+        script = Script()
+        for _ in range(20):
+            script.train(1)
+            script.read(how)
+        assert add_average.call_count <= 1
+        saved = safetensors.torch.load(safetensors.torch.save(script.module.state_dict()))
+        return script.history[20], parameters_to_vector(saved[name] for name, _ in script.module.named_parameters())
+
+
+@pytest.mark.parametrize("how", quick(["state_dict"], ["state_dict", "eval", "deepcopy"]))
+def test_a_read_in_every_step_is_cheap_and_does_not_hide_a_save(ranks, how):
+    replicas, saved = zip(*ranks.run(moving_average_and_save, 2, (how,)), strict=True)
+    assert torch.equal(*saved)
+    assert_is_average(saved[0], replicas)
+
+
+# -- any sequence --------------------------------------------------------------------------------------------------
+
+
+def random_script(rank, seed):
+    """Return each save with its step and this rank's weights before it, and the weights at the end of each step."""
+    draw = random.Random(seed)
+    saves = []
+    with launched(draw.choice(["bare cpd", "onebit"])), quickly():
+        script = Script()
+        script.clamps = draw.random() < 0.5
+        script.train(3)
+        dist.barrier()
+        checkpoint = copy.deepcopy((script.module.state_dict(), script.optimizer.state_dict()))
+        for _ in range(12):
+            script.train(draw.choice([1, 2, 5, 9]))
+            change = draw.choice(["none", "none", "prune", "load", "load all"])
+            if change == "prune":
+                script.module[0].weight.data[draw.randrange(4) :: 4] = 0
+            elif change != "none":
+                script.module.load_state_dict(checkpoint[0])
+            if change == "load all":
+                script.optimizer.load_state_dict(copy.deepcopy(checkpoint[1]))
+            script.history[script.steps] = script.weights()
+            readers = draw.choice([[0], [dist.get_world_size() - 1], range(dist.get_world_size())])
+            for how in [draw.choice(READS) for _ in range(draw.randrange(2))] + [draw.choice(READS[3:6])]:
+                seen = script.read(how) if rank in readers else None
+            saves.append((script.steps, seen))
+            draw.choice([dist.barrier, lambda: dist.all_reduce(torch.zeros(1)), lambda: script.train(3)])()
+        dist.barrier()
+    return saves, script.history
+
+
+@pytest.mark.parametrize(("seed", "size"), quick([(0, 2), (1, 4)], [(seed, 2 + seed % 2 * 2) for seed in range(12)]))
+def test_every_saved_model_is_the_average(ranks, seed, size):
+    saves, histories = zip(*ranks.run(random_script, size, (seed,)), strict=True)
+    for step, seen in (save for of_rank in saves for save in of_rank if save[1] is not None):
+        assert_is_some_average(seen, step, histories)
