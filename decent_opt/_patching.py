@@ -103,6 +103,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
             "Clip as DDP would, also in modules that have imported it by name.",
         ),
         ("torch.nn.Module", "train state_dict __getstate__", "Average the replicas before evaluation and saving."),
+        ("torch.nn.Module", "load_state_dict", "Let a slower rank read the weights first."),
         ("torch.serialization", "location_tag", "Average them before a parameter is pickled."),
         ("safetensors.torch", "storage_ptr", "Do the same for safetensors."),
         ("torch.distributed", "destroy_process_group", "Average them while the ranks are still connected."),

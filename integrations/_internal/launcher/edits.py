@@ -123,6 +123,11 @@ class Edits:
         taken += [now] * (len(Samples._fields) - len(taken))
         return Samples(*(one.to(now.dtype).float() for one in taken))  # A cast of the model is not an edit.
 
+    def swapped_since(self, step: int, now: Tensor) -> Tensor:
+        """Return for each parameter whether the script has swapped it after a later step, but not after that one."""
+        flags = [self.samples(now, one).are_swapped() for one in range(step, max(step, self.steps) + 1)]
+        return torch.stack(flags).any(0) & ~flags[0]
+
     def _new_parameters(self) -> list[Tensor]:
         known = set(self.parameters)
         trained = (p for p in parameters_of(self._optimizer) if p.requires_grad or p in self._optimizer.state)

@@ -26,14 +26,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.buckets.collectives import average_, broadcast_
+from decent_opt.buckets.collectives import broadcast_
 from decent_opt.buckets.host_copy import copying
 from decent_opt.communication import DistributedTransport
 from decent_opt.errors import PeerLost
-from decent_opt.integrations._internal.launcher.edits import Edits, Samples, find_private, sample
+from decent_opt.integrations._internal.launcher.edits import Edits, find_private, sample
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.state.checksums import checksums
 from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.worker.averaging import average_copies_
 from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
@@ -201,29 +202,32 @@ class LoneAverage:
         # This launches no kernel, and does not wait for the training stream, which may be waiting for the reader.
         with copying(self._rounds.replica.device):
             own = {index: parameter.detach().to("cpu", copy=True) for index, parameter in enumerate(parameters)}
-        now = _checksums(own)
+        present = _checksums(own)
         own |= {
-            index: value.clone() for index, value in self._own.items() if now[str(index)] == self._shown[str(index)]
+            index: value.clone() for index, value in self._own.items() if present[str(index)] == self._shown[str(index)]
         }
-        sums = _checksums(own) if self._own else now
-        samples = self._edits.samples(sample(own.values()), None if is_reader else step)
+        sums = _checksums(own) if self._own else present
+        now = sample(own.values())
+        step = self._edits.steps if is_reader else step
+        samples = self._edits.samples(now, step)
 
-        answers = transport.gather((list(samples), sums))
-        # A worker that is ahead may have further parameters.
-        count = min(len(other) for _, other in answers)
-        is_private = find_private([[one[:count] for one in other] for other, _ in answers])
+        answers = transport.gather((list(samples), self._edits.swapped_since(step, now), sums))
+        count = min(len(other) for *_, other in answers)  # A worker that is ahead may have further parameters.
+        is_private = find_private([[one[:count] for one in other] for other, *_ in answers])
+        for _, is_gone, _ in answers:
+            is_private |= is_gone[:count]
         shared = [index for index in range(count) if not (is_private[index] or is_ddp_ignored(parameters[index]))]
-        differing = [index for index in shared if len({other[str(index)] for _, other in answers}) > 1]
+        differing = [index for index in shared if len({other[str(index)] for *_, other in answers}) > 1]
         average = {index: _widened(own.pop(index)) for index in differing}
-        sent = average_(transport, list(average.values()), self._rounds.bucket_bytes, shows_progress=is_reader).sent
         if average:
+            copies = {parameters[index]: copy for index, copy in average.items()}
+            sent = average_copies_(transport, self._rounds.algorithm, copies)
             self._rounds.algorithm.monitor.report.add_average(sent, time.perf_counter() - began)
 
-        if is_reader or (self._edits.steps == step and not self._edits.is_updating):
+        if self._edits.steps == step and (is_reader or not self._edits.is_updating):
             self._average = average
             self._averaged = {str(index): sums[str(index)] for index in average}
-        is_own_swap = Samples(*(one[:count] for one in samples)).are_swapped()
-        return bool(is_own_swap.any() or not is_private.any())
+        return bool(samples.are_swapped().any() or not is_private.any())
 
 
 def _answer_requests(reference: ref[LoneAverage], requests: Requests) -> None:

@@ -51,7 +51,7 @@ from decent_opt.worker.averaging import restored
 logger = logging.getLogger(__name__)
 
 # A call is a habit if it is the third in a row after at most this many steps, counting the start as the first.
-_HABIT_STEPS = {"eval": 4, "state_dict": 16, "copy": 16}
+_HABIT_STEPS = {"eval": 4, "state_dict": 16, "copy": 16, "load": 16}
 _PROCESS = os.getpid()
 
 
@@ -203,7 +203,11 @@ def patch_reads() -> None:
 
     state_dict = _reading(nn.Module.state_dict, "state_dict")
     get_state = _reading(nn.Module.__getstate__, "copy")
-    patch("torch.nn.Module", train=train_or_evaluate, state_dict=state_dict, __getstate__=get_state)
+    # A slower rank may still read the weights that a load overwrites.
+    load = _reading(nn.Module.load_state_dict, "load", alone=False)
+    patch(
+        "torch.nn.Module", train=train_or_evaluate, state_dict=state_dict, __getstate__=get_state, load_state_dict=load
+    )
     # `torch.save`, pickle and safetensors call these for each tensor, before they read any.
     patch("torch.serialization", location_tag=_serializing(torch.serialization.location_tag, lambda storage: storage))
     after_import("safetensors.torch", _patch_safetensors)
@@ -235,13 +239,13 @@ def _is_ending_normally() -> bool:
     return error is None or (isinstance(error, SystemExit) and not error.code)
 
 
-def _reading(method: Callable[..., Any], kind: str) -> Callable[..., Any]:
+def _reading(method: Callable[..., Any], kind: str, alone: bool = True) -> Callable[..., Any]:
     @functools.wraps(method)
     def call(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling() or self not in script.habits or not _may_read():
             return method(self, *args, **kwargs)
-        if not _is_habit(script.habits[self], kind):
-            read()
+        if not _is_habit(script.habits[self], kind) and (alone or script.stepped):
+            read(alone)
         with own_is_wanted():  # The method calls itself for the submodules.
             return method(self, *args, **kwargs)
 
