@@ -67,10 +67,8 @@ def signs(x: list[Tensor], transport: Echo) -> Callable[[int], None]:
 
     def run(round: int) -> None:
         gossip.receive()
-        if gossip.can_run_in_thread(parts):
-            gossip.run_in_thread(parts, round, gamma=0.4)
-        else:
-            gossip.send(parts, round, gamma=0.4)
+        gossip.send(parts, round, gamma=0.4)
+        gossip.receive_in_thread()
         transport.message_thread(int).result()  # wait for the message thread, whose time belongs to this round
 
     return run

@@ -162,9 +162,6 @@ class Algorithm(ABC):
 
     # -- what an algorithm may override --------------------------------------------------------------------------
 
-    def wait_until_read(self) -> None:  # noqa: B027
-        """Wait until the message thread has finished reading the parameters, so that they may change."""
-
     def on_load(self, fresh: bool = False) -> None:
         """Adopt the optimizer's state after it was loaded, or at the start of a new run (`fresh`)."""
         self.own.know(self.replica.every_parameter().values())
@@ -240,7 +237,6 @@ class Algorithm(ABC):
         Only the transports and the topology are taken from `setup`. The options and gamma stay as they are.
         """
         # Drop the round in flight, since some of its peers are gone.
-        self.wait_until_read()
         self.transports = setup.transports
         self.matrix = digest_of(setup.topology)
         self.connect(setup.topology)

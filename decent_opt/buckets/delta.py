@@ -1,16 +1,13 @@
 """Messages that carry a compressed difference Q(x - xhat) between parameters and their public copy.
 
 `DeltaCodec` does the arithmetic on one bucket, with a fused kernel where there is one (`fused_ops.py`) and in torch
-otherwise. `BackgroundRound` hands the rest of a round to the message thread.
+otherwise.
 """
 
 from __future__ import annotations
 
 import math
-import threading
-import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
@@ -21,9 +18,7 @@ from decent_opt.buckets.fused_ops import CpuSignOps, TritonSignOps, mix_but_zero
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.message import HEADER_BYTES, flag_empty, payload, seal
 from decent_opt.buckets.stats import RoundStats
-from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import PHILOX, Key, Sign
-from decent_opt.monitoring.ranges import phase
 
 Norms = Tensor | tuple[float, float]
 """The squared norms ||x - xhat||^2 and ||x||^2 of one bucket."""
@@ -109,18 +104,16 @@ class DeltaCodec:
             state.compressor.decode_add_(total, state.layout, payload(message), weight * damping, key)
         return total
 
-    def add_correction(self, state: BucketState, gamma: float, self_weight: float) -> bool:
+    def add_correction(self, state: BucketState, gamma: float, self_weight: float) -> None:
         """Add gamma times `state.corrections` to the parameters.
 
         With sign compression, elements that are 0 on all workers stay 0. `fused_ops.py` explains how, and the role of
         `self_weight`.
-
-        Returns:
-            False if the parameters are not finite. Only the fused CPU kernel detects this.
         """
         bucket = state.bucket
         if isinstance(state.ops, (CpuSignOps, TritonSignOps)):
-            return state.ops.mix(bucket.pieces, state.corrections, gamma, state.copies, self_weight)
+            state.ops.mix(bucket.pieces, state.corrections, gamma, state.copies, self_weight)
+            return
         scratch = self._scratch.of(state)
         if isinstance(state.compressor, Sign):
             mix_but_zeros_(bucket, scratch, state.copies, state.corrections, gamma, self_weight)
@@ -129,59 +122,6 @@ class DeltaCodec:
         else:
             torch.cat(state.corrections, out=scratch)
             bucket.add(scratch.mul_(gamma))
-        return True
-
-
-class BackgroundRound:
-    """The part of a round that runs on the message thread while the next step computes."""
-
-    def __init__(self) -> None:
-        self._future: Future[None] | None = None
-        self._parameters_read = threading.Event()
-        self._parameters_read.set()
-
-    @property
-    def is_running(self) -> bool:
-        """Whether work was handed to the thread and `join` has not been called since."""
-        return self._future is not None
-
-    def start(
-        self, thread: MessageThread, receive: Callable[[], None], send: Callable[[], object] | None = None
-    ) -> None:
-        """Run `send`, if given, and then `receive` on the thread. Only `send` may read the parameters."""
-        if send is None:
-            self._future = thread(receive)
-            return
-
-        def send_and_receive() -> None:
-            try:
-                send()
-            finally:
-                self._parameters_read.set()
-            receive()
-
-        self._parameters_read.clear()
-        self._future = thread(send_and_receive)
-
-    def wait_until_read(self) -> None:
-        """Wait until the thread has finished reading the parameters."""
-        self._parameters_read.wait()
-
-    def join(self) -> float:
-        """Wait for the thread and re-raise its error, if any. Return the seconds spent waiting."""
-        assert self._future is not None
-        future = self._future
-        self._future = None
-        began = time.perf_counter()
-        with phase("wait"):
-            future.result()
-        return time.perf_counter() - began
-
-
-def can_encode_in_thread(transport: object, states: Sequence[BucketState]) -> bool:
-    """Return whether the message thread can encode these buckets, which takes the fused CPU kernel for signs."""
-    fused = bool(states) and all(isinstance(state.ops, CpuSignOps) for state in states)
-    return fused and getattr(transport, "message_thread", None) is not None
 
 
 def record_norms(stats: RoundStats, norms: Sequence[Norms]) -> None:

@@ -65,9 +65,9 @@ class CpuSignOps:
         gamma: float,
         copies: Sequence[Tensor],
         self_weight: float,
-    ) -> bool:
-        """Apply x <- x + gamma z and return whether x is finite."""
-        return cpu.mix_(x, corrections, gamma, copies, FEW, _reach(self_weight))
+    ) -> None:
+        """Apply x <- x + gamma z."""
+        cpu.mix_(x, corrections, gamma, copies, FEW, _reach(self_weight))
 
     def encode(
         self,
@@ -137,10 +137,9 @@ class TritonSignOps:
         gamma: float,
         copies: Sequence[Tensor],
         self_weight: float,
-    ) -> bool:
-        """Apply x <- x + gamma z. Always returns True, because x is not checked for non-finite values."""
+    ) -> None:
+        """Apply x <- x + gamma z."""
         gpu.correct_(x, self._remainders, corrections, gamma, copies, FEW, _reach(self_weight))
-        return True
 
     def encode(
         self,

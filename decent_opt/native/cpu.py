@@ -98,19 +98,18 @@ def mix_(
     copies: Sequence[Tensor],
     few: float,
     reach: float,
-) -> bool:
-    """Apply x <- x + gamma z, except for elements that stay 0, and return whether x and its squares are finite.
+) -> None:
+    """Apply x <- x + gamma z, except for elements that stay 0.
 
     Args:
         few: the threshold `FEW` of `buckets/fused_ops.py`.
         reach: the factor 1 / (1 - w_kk) in the neighbors' mean.
     """
     check_lengths(x, pulls, copies)
-    finite = kernel("mix", c_int)(
+    kernel("mix", None)(
         *_vector(x), _pointers(x), _pointers(pulls), _pointers(copies), *map(c_float, (gamma, few, reach))
     )
     torch.autograd.graph.increment_version(x)
-    return bool(finite)
 
 
 def signs_encode(

@@ -1,33 +1,21 @@
 /* Add the consensus term z to x, and keep the zeros that all workers share (buckets/fused_ops.py). */
 #include "signs.h"
 
-/* x <- x + gamma z. Returns the new |x| as bits, which are in the order of the values; infinite and NaN are above all. */
-INLINE Words move_lanes(float *x, Lanes z, float gamma) {
-    Lanes moved = multiply_add(all(gamma), z, load(x));
-    store(x, moved);
-    return (Words)size_of(moved);
-}
+/* x <- x + gamma z, with the same rounding in every position. */
+INLINE void move_lanes(float *x, Lanes z, float gamma) { store(x, multiply_add(all(gamma), z, load(x))); }
 
-/* `move_lanes` for n elements; returns the largest of each lane. */
-INLINE Words move_span(float *x, const float *z, int64_t n, float gamma) {
-    Words largest = {0};
+/* `move_lanes` for n elements. */
+INLINE void move_span(float *x, const float *z, int64_t n, float gamma) {
     int64_t k = 0;
     for (; k + LINE <= n; k += LINE) {
         prefetch(x + k);
-        for (int i = 0; i < LINE; i += LANES) largest = larger(largest, move_lanes(x + k + i, load(z + k + i), gamma));
+        for (int i = 0; i < LINE; i += LANES) move_lanes(x + k + i, load(z + k + i), gamma);
     }
     for (; k < n; k++) {
         float one[LANES] = {x[k]};
-        largest = larger(largest, move_lanes(one, (Lanes){z[k]}, gamma));
+        move_lanes(one, (Lanes){z[k]}, gamma);
         x[k] = one[0];
     }
-    return largest;
-}
-
-static int is_finite(Words largest) {
-    int finite = 1;
-    for (int i = 0; i < LANES; i++) finite &= largest[i] < (int32_t)bits_of(0x1p58f); /* else squares may overflow */
-    return finite;
 }
 
 static int has_zeros(const float *x, int64_t n) {
@@ -44,8 +32,8 @@ static int has_zeros(const float *x, int64_t n) {
 }
 
 /* `move_span` for a block, but for the elements that stay 0, if there are any. */
-static Words mix_block(float *x, const float *restrict z, const float *restrict copy, int64_t n, float gamma, float few,
-                       float reach) {
+static void mix_block(float *x, const float *restrict z, const float *restrict copy, int64_t n, float gamma, float few,
+                      float reach) {
     float off = 0;
     if (has_zeros(x, n)) {
 #pragma omp simd reduction(+ : off)
@@ -58,17 +46,13 @@ static Words mix_block(float *x, const float *restrict z, const float *restrict 
         }
         gamma = 0;
     }
-    return move_span(x, z, n, gamma);
+    move_span(x, z, n, gamma);
 }
 
-/* x <- x + gamma z for all pieces; returns whether x is finite. */
-int mix(int64_t pieces, const int64_t *lengths, float *const *x, const float *const *z, const float *const *copy,
-        float gamma, float few, float reach) {
-    Words largest = {0};
+/* x <- x + gamma z for all pieces. */
+void mix(int64_t pieces, const int64_t *lengths, float *const *x, const float *const *z, const float *const *copy,
+         float gamma, float few, float reach) {
     for (int64_t p = 0; p < pieces; p++)
-        for (int64_t i = 0; i < lengths[p]; i += BLOCK) {
-            int64_t n = least(BLOCK, lengths[p] - i);
-            largest = larger(largest, mix_block(x[p] + i, z[p] + i, copy[p] + i, n, gamma, few, reach));
-        }
-    return is_finite(largest);
+        for (int64_t i = 0; i < lengths[p]; i += BLOCK)
+            mix_block(x[p] + i, z[p] + i, copy[p] + i, least(BLOCK, lengths[p] - i), gamma, few, reach);
 }

@@ -255,9 +255,9 @@ class Decentralized(ConnectedOptimizer):
             self.base.eval()
 
     def before_change(self) -> None:
-        """Prepare for the base optimizer to modify the parameters outside a step."""
+        """Follow a model that was moved or cast, before the base optimizer modifies its parameters outside a step."""
         if self._rounds is not None:
-            self._rounds.wait_until_read()
+            self._rounds.follow_moves()
 
     # -- consensus -----------------------------------------------------------------------------------------------
 

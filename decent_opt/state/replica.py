@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain, count
-from weakref import WeakMethod, ref
+from weakref import ref
 
 import torch
 from torch import Tensor
@@ -52,15 +52,6 @@ def mixer_of(parameter: Tensor) -> Mixer | None:
     return None if mixer is None else mixer()
 
 
-def wait_for_mixers_of(parameters: Iterable[Tensor], besides: Mixer | None = None) -> None:
-    """Wait for the rounds that are still reading any of these parameters."""
-    if not _mixers:
-        return
-    for mixer in {mixer_of(parameter) for parameter in parameters} - {besides}:
-        if mixer is not None and (wait := mixer._wait_ref()) is not None:
-            wait()
-
-
 class Mixer:
     """Coordinates an optimizer's rounds with those of other optimizers that share some of its parameters."""
 
@@ -68,7 +59,6 @@ class Mixer:
         self.optimizer = optimizer
         self._shared: dict[int, Tensor] = {}
         self._last_turn = next(_turns)
-        self._wait_ref: Callable[[], Callable[[], object] | None] = lambda: None
 
     def claim(self) -> None:
         """Become the mixer of all of the optimizer's parameters."""
@@ -86,14 +76,6 @@ class Mixer:
             for parameter in group["params"]:
                 if mixer_of(parameter) is self:
                     del _mixers[parameter]
-
-    def wait_with(self, wait: Callable[[], object]) -> None:
-        """Register a bound method that blocks until the parameters may be modified."""
-        self._wait_ref = WeakMethod(wait)
-
-    def wait_for_mixers(self) -> None:
-        """Wait for other optimizers' rounds that are still reading shared parameters. Call it before a step."""
-        wait_for_mixers_of(self._shared.values(), besides=self)
 
     def take_turn(self) -> None:
         """Update which optimizer mixes the shared parameters. Call it after a step, the same one on all workers."""

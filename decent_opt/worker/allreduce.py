@@ -26,7 +26,7 @@ from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.initial_sync import COMPARE_EVERY, parameters_of
 from decent_opt.state.param_groups import HYPERPARAMETERS
-from decent_opt.state.replica import describe, mixer_of, wait_for_mixers_of
+from decent_opt.state.replica import describe, mixer_of
 from decent_opt.state.sharding import ShardedState, Transports, needs_closure
 from decent_opt.worker.base import Wrapper
 from decent_opt.worker.gradient_exchange import GradientExchange
@@ -117,7 +117,6 @@ class AllReduceWorker(ReplicaSync):
             return base.step()
         check_no_options_of_rounds(base, self.config)
         parameters = parameters_of(base)
-        wait_for_mixers_of(parameters)
         result = None
         if closure is not None:
             with suppress(_Skipped):
@@ -279,8 +278,8 @@ class AllReduceWorker(ReplicaSync):
     def finish_round(self) -> None:
         """Do nothing, because nothing is in flight between steps."""
 
-    def wait_until_read(self) -> None:
-        """Do nothing, because no other thread reads the parameters."""
+    def follow_moves(self) -> None:
+        """Do nothing, because the optimizer holds the model's own parameters."""
 
 
 def check_no_options_of_rounds(optimizer: torch.optim.Optimizer, config: DecentConfig) -> None:

@@ -9,10 +9,9 @@ Every training step counts: a rank that skips its update after an overflow still
 initializes state does not count. Islands change membership together, before a step, when collective calls such as
 `averaged()`, in which a new island cannot take part, have finished.
 
-Overlapped rounds run on a background thread (`communication/message_thread.py`), which on a CPU also encodes the 1-bit
-messages. Code that changes parameters between steps must therefore call `wait_until_read` first, and may read the
-public copies only after `finish_round`. The thread never changes the base optimizer's state,
-because users may hold those tensors. Values that the CPU needs from a GPU are copied asynchronously and read in the
+Overlapped rounds are received on a background thread (`communication/message_thread.py`), so read the public copies
+only after `finish_round`. The thread never touches the parameters or the base optimizer's state, because users may
+hold those tensors. Values that the CPU needs from a GPU are copied asynchronously and read in the
 next round.
 """
 
@@ -154,7 +153,6 @@ class Worker:
         if intra_node is not None and shard_state:
             self.sharded_state = ShardedState(self.replica, intra_node, bytes_of_buckets(config))
         self.algorithm = self._make_algorithm(setup)
-        self.replica.wait_with(self.wait_until_read)
         monitor.report.enabled = config.report
         monitor.report.asks_for_recovery = config.recovery
         monitor.report.connect(adapted(network, self.algorithm))
@@ -276,18 +274,17 @@ class Worker:
 
     @untraced
     def before_step(self) -> None:
-        """Wait until the parameters may change, and create our entries in the state if they are missing."""
+        """Follow moved parameters, and create our entries in the state if they are missing."""
         if self.replica.device.type == "cuda" and torch.cuda.is_current_stream_capturing() and not self.alone:
             raise DecentError(
                 "optimizer.step() is being captured into a CUDA graph, whose replays would never run a round: capture "
                 "the forward and backward pass, and call step() after each replay"
             )
-        self.wait_until_read()
+        self.follow_moves()
         self.scaled_steps.restore()  # The last step may have raised.
         self._placement = Placement(self.optimizer)
         if self.elastic is not None:
             self.elastic.before_step()
-        self.replica.wait_for_mixers()
         self.replica.note_gradients()
         if not self._state_created and not self.alone:
             # Parameters that were unfrozen may differ across workers, so the next round creates their entries.
@@ -359,9 +356,8 @@ class Worker:
         self.algorithm.on_synchronized(verified=False)
         self.local_step.end_learning()
 
-    def wait_until_read(self) -> None:
-        """Wait until the message thread has finished reading the parameters. Call this before changing them."""
-        self.algorithm.wait_until_read()
+    def follow_moves(self) -> None:
+        """Make the optimizer refer to the model's present weights, which the script may have moved or cast."""
         if not self._is_as_trained:
             follow_aliases(self.optimizer)
 
@@ -380,7 +376,7 @@ class Worker:
     @contextmanager
     def as_trained(self) -> Iterator[None]:
         """Put the parameters back where the last step had them, for work between two steps."""
-        self.wait_until_read()
+        self.follow_moves()
         was_as_trained = self._is_as_trained
         self._is_as_trained = True
         try:

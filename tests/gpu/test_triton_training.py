@@ -91,8 +91,6 @@ def train(rank: int, case: Case, device: str) -> Result:
         assert not (counts_syncs and counts.syncs), counts.syncs
         if case.optimizer == "capturable":
             optimizer.param_groups[0]["lr"] *= 0.9  # in place, as a scheduler does
-        else:
-            optimizer.before_change()
         if case.event == "mask":
             x.detach().mul_(mask)
         if (case.event, step) == ("jump", EVENT_STEP - 1):

@@ -38,7 +38,7 @@ def test_mixing_matches_torch_and_keeps_shared_zeros() -> None:
     x[0][3000:9000:7] = 0
     zeros = int((x[0] == 0).sum())
     in_torch = [piece.clone() for piece in x]
-    assert CpuSignOps(Sign(), Layout.join(RUNS)).mix(x, z, 0.7, copies, self_weight=0.5)
+    CpuSignOps(Sign(), Layout.join(RUNS)).mix(x, z, 0.7, copies, self_weight=0.5)
     bucket = Bucket(torch.float32, torch.device("cpu"), in_torch, numel=sum(LENGTHS))
     mix_but_zeros_(bucket, torch.empty(bucket.numel), copies, z, 0.7, self_weight=0.5)
 

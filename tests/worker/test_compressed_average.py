@@ -32,7 +32,6 @@ def train(rank, weight, optimizer, steps, after_step=lambda weight: None):
         weight.grad = torch.randn(SHAPE, generator=torch.Generator().manual_seed(1000 * rank + step)).to(weight.dtype)
         weight.grad[:45] = 0
         optimizer.step()
-        optimizer.rounds.wait_until_read()
         after_step(weight.data)
 
 

@@ -106,7 +106,7 @@ class CPDSGDMAlgorithm(Algorithm):
         else:
             if self.parts == 1 and not self.group[OUTER]:
                 # 1. and 2. Nothing comes between them, so they can be fused.
-                self._mix_and_send(buckets, round, draws)
+                self._send(buckets, round, draws, self.gamma)
             else:
                 # 1. Mix the fragment whose messages have just arrived.
                 self._mix(self._buckets.of(self.fragment_of(round - 1)), tensors, round)
@@ -122,15 +122,6 @@ class CPDSGDMAlgorithm(Algorithm):
         self.gossip.mix(buckets, self.gamma)
         if self.fragment_of(round).ends_pass:
             self.outer_step(list(tensors.values()))
-
-    def _mix_and_send(self, buckets: list[BucketState], round: int, draws: str) -> None:
-        gamma = self.gamma
-        # Tuning gamma needs this round's norms at once, so it cannot leave the encoding to the message thread.
-        if self.config.gamma == "auto" or not self.gossip.can_run_in_thread(buckets):
-            self._send(buckets, round, draws, gamma)
-        elif not self.gossip.run_in_thread(buckets, round, gamma, draws):
-            # Mixing is done and found non-finite values, which only this thread can restore.
-            self._send(buckets, round, draws)
 
     def _send(self, buckets: list[BucketState], round: int, draws: str, gamma: float = 0.0) -> None:
         stats = self.gossip.send(buckets, round, gamma, draws)
@@ -171,9 +162,6 @@ class CPDSGDMAlgorithm(Algorithm):
         self.recovery.handle(restored, stats, self.transport, round, not stats.empty_from)
 
     # -- the rest of the interface -------------------------------------------------------------------------------
-
-    def wait_until_read(self) -> None:
-        self.gossip.wait_until_read()
 
     def flush_state(self) -> None:
         """Complete the round in flight. Its result is in the consensus terms, which are part of the state."""

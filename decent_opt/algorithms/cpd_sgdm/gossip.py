@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 
 import torch
@@ -19,7 +20,7 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import ALL, Fragment
 from decent_opt.buckets.compressed import BucketState, Mixable, cut
-from decent_opt.buckets.delta import BackgroundRound, DeltaCodec, Norms, Term, can_encode_in_thread, record_norms
+from decent_opt.buckets.delta import DeltaCodec, Norms, Term, record_norms
 from decent_opt.buckets.fused_ops import CpuSignOps, TritonOps
 from decent_opt.buckets.message import is_empty, say_the_same, seal, stamp
 from decent_opt.buckets.send_recv import SendRecv
@@ -62,7 +63,7 @@ class CompressedGossip:
         self.trailer = torch.zeros(0, dtype=torch.uint8)
         self.trailers: list[Tensor] = []
         self._codec = DeltaCodec(transport.rank, seed)
-        self._background = BackgroundRound()
+        self._receiving: Future[None] | None = None  # on the message thread
         self._posted: list[_Posted] = []
         self._round = -1
         self._stats = RoundStats()
@@ -70,17 +71,17 @@ class CompressedGossip:
     @property
     def in_flight(self) -> int | None:
         """The number of the round that was sent and not yet received, or None."""
-        return self._round if self._posted or self._background.is_running else None
+        return self._round if self._posted else None
 
     def cut(self, mixables: Sequence[Mixable], fragment: Fragment = ALL) -> list[BucketState]:
         """Split the parameters, or one fragment of them, into buckets."""
         return cut(mixables, self.bucket_bytes, fragment)
 
-    def mix(self, states: Sequence[BucketState], gamma: float) -> bool:
-        """Apply x <- x + gamma z. Return False if x is not finite, which only the fused CPU kernel detects."""
+    def mix(self, states: Sequence[BucketState], gamma: float) -> None:
+        """Apply x <- x + gamma z."""
         self._codec.reserve(states)
-        finite = [self._codec.add_correction(state, gamma, self.peers.self_weight) for state in states]
-        return all(finite)
+        for state in states:
+            self._codec.add_correction(state, gamma, self.peers.self_weight)
 
     # -- sending -------------------------------------------------------------------------------------------------
 
@@ -138,47 +139,27 @@ class CompressedGossip:
             torch._foreach_add_(state.corrections, own, alpha=self.peers.self_weight - 1.0)
         return norms
 
-    def can_run_in_thread(self, states: Sequence[BucketState]) -> bool:
-        """Return whether `run_in_thread` supports these buckets."""
-        return can_encode_in_thread(self.transport, states)
-
-    def run_in_thread(self, states: Sequence[BucketState], round: int, gamma: float, draws: str = PHILOX) -> bool:
-        """Mix, then send and receive on the message thread.
-
-        x must not change until `wait_until_read` returns, and xhat and z may be read only after `receive`.
-
-        Returns:
-            False if x is not finite. Nothing was sent then, and the caller must call `send`.
-        """
-        if not self.mix(states, gamma):
-            return False
-        self._round = round
-        thread = self.transport.message_thread  # type: ignore[attr-defined]
-        self._background.start(thread, self._receive, send=lambda: self.send(states, round, draws=draws))
-        return True
-
-    def wait_until_read(self) -> None:
-        """Wait until the message thread has finished reading x."""
-        self._background.wait_until_read()
-
     # -- receiving -----------------------------------------------------------------------------------------------
 
     def receive_in_thread(self) -> None:
         """Let the message thread wait for the messages. With the fused CPU kernel, it also adds them to z."""
         thread = getattr(self.transport, "message_thread", None)
-        if thread is None or self._background.is_running:
+        if thread is None:
             return
         if self._posted and all(isinstance(posted.state.ops, CpuSignOps) for posted in self._posted):
-            self._background.start(thread, self._receive)
+            self._receiving = thread(self._receive)
             return
         for posted in self._posted:
             posted.transfer.fetch()
 
     def receive(self) -> RoundStats:
         """Wait for the neighbors' messages and add them to z. Return the statistics of the round."""
-        if self._background.is_running:
-            waited = self._background.join()  # first: the thread may still replace the statistics
-            self._stats.limit_wait(waited)
+        receiving, self._receiving = self._receiving, None
+        if receiving is not None:
+            began = time.perf_counter()
+            with phase("wait"):
+                receiving.result()
+            self._stats.limit_wait(time.perf_counter() - began)
         else:
             self._receive()
         self._posted = []

@@ -92,7 +92,6 @@ class ShardedLoop(Loop):
         super().__init__(members)
         for optimizer in list(script.optimizers):
             self.replace_step(optimizer)
-        model.register_load_state_dict_pre_hook(lambda *_: self.rounds.wait_until_read())
         with torch.enable_grad():
             count_pass(model)  # This pass has begun without the hook.
 

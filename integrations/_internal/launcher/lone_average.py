@@ -155,7 +155,6 @@ class LoneAverage:
         return bool(self._average) and _checksums({i: parameters[i] for i in self._average}) == self._averaged
 
     def _write(self, values: dict[int, Tensor]) -> None:
-        self._rounds.wait_until_read()
         for index, value in values.items():
             self._parameters()[index].data.copy_(value)  # Autograd may be between a forward and a backward pass.
 

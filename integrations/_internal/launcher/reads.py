@@ -76,7 +76,7 @@ class Reads:
 
     def samples(self) -> Samples:
         """Return the samples of the last step."""
-        self.rounds.wait_until_read()
+        self.rounds.follow_moves()
         return self.edits.samples(sample(self.edits.parameters).cpu())
 
     def is_swapped(self) -> bool:
@@ -113,7 +113,7 @@ class Reads:
     def _before_step(self) -> None:
         if self.rounds in script.open_steps:  # Another of the model's optimizers has begun this step.
             return
-        self.rounds.wait_until_read()
+        self.rounds.follow_moves()
         if self.lone is not None and self.edits.are_usual and self._updates_at_once:
             # After the update, this rank could not give a reader its weights as the script would leave them.
             self.rounds.receive_early()
