@@ -4,7 +4,10 @@ import copy
 import io
 import pickle
 import random
+import subprocess
+import sys
 import time
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -180,6 +183,18 @@ def test_the_others_may_wait_for_the_file(ranks, tmp_path):
     assert_is_average(saved, replicas)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("ending", ["exit", "destroy first", "destroy last"])
+def test_rank_0_may_save_when_the_others_have_finished(ending, tmp_path):
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+    script = [str(Path(__file__).with_name("scripts") / "last_save.py"), ending, str(tmp_path)]
+    command = [*launcher, "--nproc-per-node", "2", "-m", "decent_opt.run", "--config", "cpd", *script]
+    subprocess.run(command, check=True, timeout=200)
+    first, second, saved = (torch.load(tmp_path / f"{name}.pt") for name in (0, 1, "saved"))
+    assert not torch.equal(first, second)
+    torch.testing.assert_close(saved, (first + second) / 2)
+
+
 # -- swapped weights and habits ------------------------------------------------------------------------------------
 
 
@@ -193,8 +208,8 @@ def swaps(rank):
 
         script.assign(moving_average)
         results["on all"] = script.read("eval")
-        script.assign(script.history[5 + 10 * rank])
-        assert torch.equal(script.read("eval"), script.history[5 + 10 * rank])  # each rank's own checkpoint
+        script.assign(script.history[5 + 20 * rank])
+        assert torch.equal(script.read("eval"), script.history[5 + 20 * rank])  # each rank's own checkpoint
         script.assign(own)
         results["swapped back"] = script.read("state_dict")
 

@@ -529,7 +529,7 @@ def test_a_plateau_is_judged_by_the_mean_metric(ranks: RankPool, tmp_path: Path)
 def test_eval_averages_the_replicas_unless_it_is_frequent(ranks: RankPool, tmp_path: Path, framework: str) -> None:
     late = json.dumps(ONEBIT_CONFIG)
     first, second = (json.loads(printed) for printed, _ in decisions(ranks, tmp_path, "evaluate", framework, late))
-    assert [one == other for one, other in zip(first, second, strict=True)] == [False, True, False]
+    assert [one == other for one, other in zip(first, second, strict=True)] == [False, True, True, True, False]
 
 
 def test_eval_leaves_swapped_weights_alone(ranks: RankPool, tmp_path: Path) -> None:
@@ -558,9 +558,10 @@ def test_rank_0_alone_may_pass_over_a_distributed_loader(ranks: RankPool, tmp_pa
     assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]
 
 
-def test_save_state_on_rank_0_alone_is_rejected_on_all_ranks(ranks: RankPool, tmp_path: Path) -> None:
-    for _, notices in decisions(ranks, tmp_path, "save_state_on_rank_0", "Accelerate"):
-        assert "save_state must be called on all ranks with local steps" in notices
+def test_all_ranks_resume_from_save_state_on_rank_0_alone(ranks: RankPool, tmp_path: Path) -> None:
+    first, second = observed(ranks, tmp_path, "save_state_on_rank_0", "Accelerate")
+    assert first["loaded"] == second["loaded"] == pytest.approx(first["mean"], abs=1e-6)
+    assert first["steps"] == second["steps"] == 5
 
 
 @pytest.mark.long

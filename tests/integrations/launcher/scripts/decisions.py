@@ -115,14 +115,14 @@ def plateau(training):
 
 
 def evaluate(training):
-    """Return the loss of this rank's replica, and those after a rare and after a frequent call of `eval()`."""
+    """Return the loss of this rank's replica, and those after rare and then frequent calls of `eval()`."""
     training.steps(20)
     losses = [training.evaluate()]
-    for _ in range(2):
+    for steps in (10, 2, 2, 0):
         training.wrapped.eval()
         losses.append(training.evaluate())
         training.wrapped.train()
-        training.steps(2)
+        training.steps(steps)
     return losses
 
 
@@ -195,6 +195,20 @@ def skip_alone_and_reduce(training):
     dist.all_reduce(torch.zeros(1))
 
 
+def save_state_on_rank_0(training, accelerator, folder):
+    training.steps(3)
+    bias = training.model[0].bias
+    mean = accelerator.reduce(bias.detach(), "mean")
+    if training.rank == 0:
+        accelerator.save_state(folder)
+    dist.all_reduce(torch.zeros(1))
+    training.steps(4)
+    accelerator.load_state(folder)
+    loaded = bias.tolist()
+    training.steps(2)
+    return {"mean": mean.tolist(), "loaded": loaded, "steps": int(training.optimizer.state[bias]["step"])}
+
+
 def main(kind, folder=None):
     if not dist.is_initialized():
         dist.init_process_group("gloo")
@@ -205,8 +219,7 @@ def main(kind, folder=None):
         accelerator = Accelerator()
     training = Training(accelerator)
     if kind == "save_state_on_rank_0":
-        training.steps(3)
-        result = accelerator.save_state(folder) if training.rank == 0 else None
+        result = save_state_on_rank_0(training, accelerator, folder)
     else:
         result = globals()[kind](training)
     dist.barrier()
