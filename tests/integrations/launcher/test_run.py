@@ -502,13 +502,13 @@ def test_all_ranks_skip_the_bad_batch_of_one(ranks: RankPool, tmp_path: Path, ki
     first, second = observed(ranks, tmp_path, kind, framework)
     assert first["norms"] == second["norms"]
     assert first["skipped"] == second["skipped"] == [40]
-    # The part of the bad gradient that lies along the momentum is not divided by sqrt(2) a second time.
-    assert float(first["norms"][40]) == pytest.approx(first["ddp"], rel=0.25, nan_ok=True)
+    # A bad gradient of norm b gives a root mean square of b / sqrt(2), and a mean gradient of norm b / 2.
+    assert float(first["norms"][40]) == pytest.approx(2**0.5 * first["ddp"], rel=0.01, nan_ok=True)
 
 
 def test_rank_0_alone_may_measure_and_read_the_norm(ranks: RankPool, tmp_path: Path) -> None:
     logged, _ = observed(ranks, tmp_path, "log_on_rank_0")
-    assert logged[0::2] == pytest.approx(logged[1::2], rel=0.25)  # Its own estimate, and that of both ranks.
+    assert logged[0::2] == pytest.approx(logged[1::2], rel=0.25)  # Its own norm, and that of both ranks.
 
 
 @FRAMEWORKS
