@@ -87,7 +87,6 @@ class Algorithm(ABC):
 
     Attributes:
         state_keys: the per-parameter entries that the algorithm keeps in the optimizer's state.
-        spread: how far the workers' estimates of their average may differ; see `CompressedAverage`.
         step_scale: measures the factor on the local steps; None if they are not scaled.
         matrix: a digest of the mixing matrices in force.
         last_round: the parameters that the last round exchanged. During a round, it describes the previous one.
@@ -96,7 +95,6 @@ class Algorithm(ABC):
     """
 
     state_keys: ClassVar[tuple[str, ...]] = ()
-    spread: float = 0.0
     step_scale: StepScale | None = None
 
     def __init__(

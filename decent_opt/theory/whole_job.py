@@ -11,7 +11,7 @@ from decent_opt.theory import memory
 from decent_opt.theory.methods import CPD, Method
 from decent_opt.theory.time import Job, Link
 
-COMPRESSED_AVERAGE_BITS = 4.3  # per parameter, of `worker/compressed_average.py` on two hosts
+COMPRESSED_AVERAGE_BITS = 4.7  # per parameter, of `worker/compressed_average.py` on two hosts
 
 # Round trips in which our control messages are awaited, from `benchmarks/whole_job.py --long-link`. A start connects
 # about four groups between the hosts, and gloo connects their ranks one after the other.

@@ -12,12 +12,13 @@ from torch import Tensor
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.buckets.bucket import flatten, make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
+from decent_opt.buckets.host_copy import copying
 from decent_opt.communication import Transport
 from decent_opt.state import outer_momentum
 from decent_opt.state.checksums import checksums
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
 from decent_opt.state.sharding import ShardedState
-from decent_opt.worker.compressed_average import CompressedAverage, Estimate
+from decent_opt.worker.compressed_average import CompressedAverage, Hinted
 from decent_opt.worker.peer_loss import Surviving
 
 Remainders = Sequence[Tensor | None]
@@ -118,17 +119,18 @@ class Consensus:
         transport = algorithm.transport
         began = time.perf_counter()
         values = [tensor.detach() for tensor in (*tensors, *remainders) if tensor is not None and tensor.numel()]
-        estimates = self._estimates(tensors, remainders) if self.compresses else {}
+        hints = self._hints(tensors) if self.compresses else {}
         own = checksums({str(index): tensor for index, tensor in enumerate(values)})
-        answers = transport.gather((own, list(estimates)))
+        answers = transport.gather((own, list(hints)))
         if all(other == own for other, _ in answers):
             return
-        if any(indices != list(estimates) for _, indices in answers):
-            estimates = {}
+        if any(indices != list(hints) for _, indices in answers):
+            hints = {}
 
         host = algorithm.transports.intra_node if algorithm.transports.each_holds_all else None
-        sent = CompressedAverage(transport, algorithm.spread, host).run_([*estimates.values()]) if estimates else 0
-        exact = [index for index in range(len(tensors)) if index not in estimates]
+        hinted = [Hinted(tensors[index], remainders[index], terms) for index, terms in hints.items()]
+        sent = CompressedAverage(transport, host).run_(hinted) if hinted else 0
+        exact = [index for index in range(len(tensors)) if index not in hints]
         tensors = [tensors[index] for index in exact]
         remainders = [remainders[index] for index in exact]
         sent += average_(transport, tensors, algorithm.bucket_bytes, remainders, shows_progress=True).sent
@@ -136,26 +138,20 @@ class Consensus:
             sent = sum(host.gather(sent)) // host.size
         algorithm.monitor.report.add_average(sent, time.perf_counter() - began)
 
-    def _estimates(self, tensors: list[Tensor], remainders: Remainders) -> dict[int, Estimate]:
-        """Return, by index, the tensors whose average can be compressed."""
-        algorithm = self.algorithm
-        states = algorithm.optimizer.state if COPY in algorithm.state_keys else {}
-        estimates = {}
+    def _hints(self, tensors: list[Tensor]) -> dict[int, list[Tensor]]:
+        """Return, by index, the terms of `Hinted` for the tensors whose average can be compressed."""
+        hints = {}
         index_of = {tensor: index for index, tensor in enumerate(tensors)}
-        for index, (tensor, remainder) in enumerate(zip(tensors, remainders, strict=True)):
-            state = states.get(tensor, {})
-            if COPY not in state or tensor.numel() < _SMALL_TENSOR or flatten(tensor)[1]:
+        for index, tensor in enumerate(tensors):
+            terms = _hint_terms(self.algorithm, tensor)
+            if not terms or terms[0].device != tensor.device or tensor.numel() < _SMALL_TENSOR or flatten(tensor)[1]:
                 continue
-            copy = state[COPY]
-            if (copy.dtype, copy.device, copy.shape) == (torch.float32, tensor.device, tensor.shape):
-                term = state[CONSENSUS_TERM]
-                estimates[index] = Estimate(tensor, remainder, copy, term)
-                if (previous := state.get(outer_momentum.X_PREV)) in index_of:
-                    velocity = state[outer_momentum.VELOCITY]
-                    zeros = torch.zeros_like(velocity)
-                    estimates[index_of[previous]] = Estimate(previous, None, copy, term)
-                    estimates[index_of[velocity]] = Estimate(velocity, None, zeros, zeros)
-        return estimates if sum(tensors[index].numel() for index in estimates) >= _SMALL_MODEL else {}
+            hints[index] = terms
+            state = self.algorithm.optimizer.state[tensor]
+            if (previous := state.get(outer_momentum.X_PREV)) in index_of:
+                hints[index_of[previous]] = terms
+                hints[index_of[state[outer_momentum.VELOCITY]]] = []
+        return hints if sum(tensors[index].numel() for index in hints) >= _SMALL_MODEL else {}
 
     def _shared_tensors(self) -> tuple[list[Tensor], list[Tensor | None]]:
         """Return the tensors to average, and the remainder of each."""
@@ -185,7 +181,25 @@ def average_copies_(transport: Transport, algorithm: Algorithm, copies: Mapping[
 
     Any thread may call this, even during a round. It launches no kernel and does not change the algorithm's state.
     """
-    return average_(transport, [*copies.values()], algorithm.bucket_bytes).sent
+    large = {parameter: copy for parameter, copy in copies.items() if copy.numel() >= _SMALL_TENSOR}
+    if COPY not in algorithm.state_keys or sum(copy.numel() for copy in large.values()) < _SMALL_MODEL:
+        large = {}
+    hinted = []
+    for parameter, copy in large.items():
+        with copying(parameter.device):  # Other tensors are read one bucket at a time.
+            terms = [t if t.is_contiguous() else t.to("cpu").contiguous() for t in _hint_terms(algorithm, parameter)]
+        hinted.append(Hinted(copy, None, terms))
+    sent = CompressedAverage(transport, hints_move=True).run_(hinted) if hinted else 0
+    exact = [copy for parameter, copy in copies.items() if parameter not in large]
+    return sent + average_(transport, exact, algorithm.bucket_bytes).sent
+
+
+def _hint_terms(algorithm: Algorithm, parameter: Tensor) -> list[Tensor]:
+    """Return xhat and z, whose sum estimates the workers' average, or nothing if this rank does not have them."""
+    state = algorithm.optimizer.state.get(parameter, {}) if COPY in algorithm.state_keys else {}
+    terms = [state.get(COPY), state.get(CONSENSUS_TERM)]
+    usable = [term for term in terms if term is not None and term.is_floating_point() and term.shape == parameter.shape]
+    return usable if len(usable) == len(terms) else []
 
 
 @contextmanager

@@ -1,223 +1,143 @@
-"""Average replicas at about 4 bits per parameter, for the evaluations, saves and barriers that integrations insert.
+"""Average replicas at 4 to 6 bits per parameter, for the evaluations, saves and barriers that integrations insert.
 
-Each worker k has an estimate R_k of the average, from the state of its rounds. For each bucket, the workers
-
-    1. find the weights that are equal on all of them, which stay bit-exact;
-    2. agree on one reference R near the R_k, bit for bit;
-    3. set x_k <- R + mean_j Q(x_j - R), with the quantized all-reduce;
-    4. repeat step 3 from its result where R was outdated, for example because the script has edited the weights.
-
-CPD-SGDM's R_k = xhat_k + z_k differ, on a complete graph only by rounding.
-In step 2, one worker then rounds its R_k to a grid and sends only the lowest bits, from which the others find the same
-grid point near their own R_k, as in Moniqua (arXiv 2002.11787). So no reference is stored, and a resumed run computes
-the same average. If a checksum shows that the workers have not agreed, they average that bucket exactly.
+`grid_average.py` has the steps for one bucket. This file runs each step for all buckets at once, and the workers take
+turns as reducers. The number of round trips therefore does not depend on the model's size. The messages wait in host
+memory, and an accelerator holds the scratch memory of only one bucket.
 """
 
 from __future__ import annotations
 
-import math
-import zlib
-from collections.abc import Sequence
-from functools import reduce
-from itertools import accumulate
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Bucket, make_buckets
+from decent_opt.buckets.bucket import Bucket, flatten, make_buckets
 from decent_opt.buckets.collectives import average_
-from decent_opt.buckets.compressed import cut_alike, memory_row
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.state import ExchangeState
-from decent_opt.communication import Transport
+from decent_opt.buckets.host_copy import copying
+from decent_opt.communication import Transport, objects
 from decent_opt.communication.transport import send_and_receive
-from decent_opt.compression import lossless
-from decent_opt.compression.hadamard_reference import BLOCK
+from decent_opt.compression.integer_codes import from_bytes
 from decent_opt.monitoring.progress import Progress
+from decent_opt.worker.grid_average import REFINEMENTS, GridAverage
 
-_BUCKET_BYTES = 2**26  # A bucket takes about ten round trips, and scratch memory of six times its float32 size.
-_SHORTEST_ROW = 32  # The checksums of shorter rows would cost too much.
-_SAMPLED_BLOCKS = 1024
-_ROUNDING_MARGIN = 8  # from a sample's largest rounding error to twice the largest of all
-_ROUNDING_LIMITS = (2.0**-21, 2.0**-11)  # float32 cannot resolve a finer grid, and larger errors are not from rounding
-_NEGLIGIBLE = 2.0**-9  # A difference of this relative size leaves an error far below the precision of bf16.
-# R was outdated where step 3 has reduced the squared distance to every worker by _GAIN, from _OUTLIER times the usual.
-# The codec's gain is 28 on average, but only a fraction of that in a few blocks.
-_GAIN = 3
-_OUTLIER = 8
-_MAX_PASSES = 4
+_BUCKET_BYTES = 2**25  # of all workers together, since a reducer holds the cells of all
+_LEAST_BUCKET_BYTES = 2**16
+_BUCKETS_PER_WORKER = 2  # at least, so that all reduce about equally much
+_CPU = torch.device("cpu")
 
 
-class Estimate(NamedTuple):
-    """A tensor to average with its remainder, and this worker's R_k = copy + term. All are dense in memory."""
+class Hinted(NamedTuple):
+    """A tensor to average, its remainder, and the terms whose sum is this worker's estimate of the average.
+
+    All are dense, with the same order in memory. For CPD-SGDM, the terms are xhat and z.
+    """
 
     tensor: Tensor
     remainder: Tensor | None
-    copy: Tensor
-    term: Tensor
+    terms: Sequence[Tensor]
 
 
 class CompressedAverage:
-    """One average of a model. Construction and `run_` are collective.
+    """One average of a model.
 
     Args:
-        spread: A factor c such that |R_j - R_k| <= c max_i |z_i| apart from rounding.
         host: The transport to the ranks that hold copies of this replica. They divide the buckets among them.
+        hints_move: Whether another thread may run a round meanwhile.
     """
 
-    def __init__(self, transport: Transport, spread: float, host: Transport | None) -> None:
+    def __init__(self, transport: Transport, host: Transport | None = None, hints_move: bool = False) -> None:
         self._transport = transport
-        self._spread = spread
         self._host = host
-        self._grid_bits = next((bits for bits in (1, 2, 4) if 2 * spread <= 2**bits), 8)
-        # Two workers quantize only once, so they can spare the bit that step 2 costs.
-        bits = 3 if transport.size == 2 else 4
-        self._allreduce = QuantizedAllReduce(transport, bits, state=ExchangeState(bits))
+        self._least_low_bits = 4 if hints_move else 2
+        self._peers = [peer for peer in range(transport.size) if peer != transport.rank]
         self._sent = 0
 
-    def run_(self, estimates: Sequence[Estimate]) -> int:
-        """Replace the tensors with their bit-identical average, and return the bytes that this rank has sent."""
-        tensors, remainders, copies, terms = zip(*estimates, strict=True)
-        rows = [memory_row(tensor) for tensor in tensors]
-        buckets = make_buckets(tensors, _BUCKET_BYTES, remainders, rows)
+    def run_(self, model: Sequence[Hinted]) -> int:
+        """Replace the tensors with their bit-identical average, and return the bytes sent. Collective."""
+        tensors, remainders, terms = zip(*model, strict=True)
+        workers = self._transport.size
+        limit = min(_BUCKET_BYTES, sum(tensor.nbytes for tensor in tensors) // _BUCKETS_PER_WORKER) // workers
+        buckets = make_buckets(tensors, max(limit + 1024 - limit % 1024, _LEAST_BUCKET_BYTES), remainders)
         host = self._host
         own = buckets if host is None else buckets[host.rank :: host.size]
-        progress = Progress("averaging the replicas", sum(bucket.numel // 2 for bucket in own))
-        for bucket in own:
-            own_rows = [rows[index] for index, _, _ in bucket.spans]
-            self._average_bucket_(bucket, cut_alike(bucket, copies), cut_alike(bucket, terms), own_rows)
-            progress.advance(bucket.numel // 2, bucket.device)
+        if own:
+            self._average_([GridAverage(one, partial(_add_terms, one, terms), self._least_low_bits) for one in own])
         if host is not None:
             for index, bucket in enumerate(buckets):
                 host.broadcast_([*bucket.pieces, *bucket.remainders], index % host.size)
-        return self._sent + sum(self._allreduce.meter.costs.traffic.sent.values())
+        return self._sent
 
-    def _average_bucket_(self, bucket: Bucket, copies: list[Tensor], terms: list[Tensor], rows: list[int]) -> None:
-        x = _to_blocks(bucket.pieces)
-        is_zero = x == 0
-        if bucket.remainders:
-            torch._foreach_add_(_pieces_of(x, bucket.pieces), bucket.remainders)
-        reference = _to_blocks(copies)
-        z = _to_blocks(terms)
-
-        # 1. These are pruned weights, weights that no round has moved, and rows that the script resets.
-        is_unmoved = (x == reference) & (z == 0)
-        is_fixed = self._on_all(is_unmoved | is_zero)
-        self._mark_equal_rows_(_pieces_of(is_fixed, bucket.pieces), _pieces_of(x, bucket.pieces), rows)
-        if bucket.remainders:  # A pruning mask leaves them behind.
-            x.masked_fill_(is_fixed & is_zero, 0)
-
-        # 2. Adding 0 makes -0 equal to 0.
-        self._agree_on_reference_(reference.add_(z), z)
-        torch.where(is_fixed, x, reference, out=reference).add_(0)
-        is_finite = math.isfinite(x.sum() + reference.sum())
-        checksums = set(self._transport.gather(int(lossless.checksum(reference.view(-1))) if is_finite else None))
-        if len(checksums) > 1 or None in checksums:
-            self._sent += average_(self._transport, bucket.pieces, _BUCKET_BYTES, bucket.remainders or None).sent
+    def _average_(self, parts: list[GridAverage]) -> None:
+        self._step(parts, GridAverage.survey, GridAverage.plan, GridAverage.apply_plan)
+        if not all(part.is_finite for part in parts):  # The exact average leaves out workers that have diverged.
+            pieces = [piece for part in parts for piece in part.bucket.pieces]
+            remainders: list[Tensor | None] = []
+            for part in parts:
+                remainders += part.bucket.remainders or [None] * len(part.bucket.pieces)
+            self._sent += average_(self._transport, pieces, _BUCKET_BYTES, remainders, shows_progress=True).sent
             return
+        progress = Progress("averaging the replicas", sum(2 * (part.bucket.numel // 4) for part in parts))
+        self._step(parts, GridAverage.locate, GridAverage.combine, GridAverage.apply_result, progress)
+        for bits in REFINEMENTS:
+            refine = partial(GridAverage.refine, bits=bits)
+            self._step(parts, refine, partial(GridAverage.combine_refined, bits=bits), GridAverage.apply_result)
+        self._step(parts, GridAverage.remaining, GridAverage.finish, GridAverage.apply_remaining)
 
-        is_due = ~is_fixed.all(1)
-        negligible = (_NEGLIGIBLE * torch.linalg.vector_norm(x, dim=1)).square()
-        difference = torch.sub(x, reference, out=z)
-        for _ in range(_MAX_PASSES):
-            if not len(due := is_due.nonzero()[:, 0]):
-                break
-            # 3. The codec would spend bits on the positions of zeros, which all workers know.
-            before = torch.linalg.vector_norm(difference, dim=1).square()
-            torch.where(is_fixed, (before / BLOCK).sqrt()[:, None], difference, out=difference)
-            mean = difference[due]
-            self._allreduce.average_([mean])
-            reference.index_add_(0, due, mean.masked_fill_(is_fixed[due], 0))
-            # 4.
-            after = torch.linalg.vector_norm(torch.sub(x, reference, out=difference), dim=1).square()
-            is_due = self._on_all(before > _GAIN * after + _OUTLIER * after.median() + negligible)
-        bucket.write(torch.cat(_pieces_of(reference, bucket.pieces), out=x.view(-1)[: bucket.numel]))
+    def _step(
+        self,
+        parts: list[GridAverage],
+        ask: Callable[[GridAverage], object],
+        answer: Callable[[GridAverage, list[Any]], Sequence[object]],
+        apply: Callable[[GridAverage, Any], None],
+        progress: Progress | None = None,
+    ) -> None:
+        """Send each bucket's question to its reducer, and its answers back."""
+        rank = self._transport.rank
+        reducers = [index % self._transport.size for index in range(len(parts))]
+        questions = [
+            {} if reducer == rank else {reducer: _encode(ask(part))}
+            for part, reducer in zip(parts, reducers, strict=True)
+        ]
+        answers = []
+        for part, received in zip(parts, self._exchange(questions), strict=True):
+            answers.append(
+                dict(zip(self._peers, map(_encode, answer(part, received)), strict=True)) if received else {}
+            )
+            if progress is not None:
+                progress.advance(part.bucket.numel // 4)
+        for part, received in zip(parts, self._exchange(answers), strict=True):
+            if received:
+                apply(part, received[0])
+            if progress is not None:
+                progress.advance(part.bucket.numel // 4)
 
-    def _agree_on_reference_(self, reference: Tensor, z: Tensor) -> None:
-        """Move each worker's estimate to the same nearby point of a grid. Each worker decides a share of the blocks."""
-        bits = self._grid_bits
-        modulus = 2**bits
-        sizes = _largest(reference)
-        spreads = self._spread * _largest(z)
-        bound = spreads + self._rounding(sizes, spreads) * sizes
-        exponents = (2 * bound / modulus).log2().ceil().nan_to_num().clamp(-100, 100).to(torch.int8)
-        exponents = self._gather(exponents).amax(0)
-        # A power of two from its bits, so that all devices compute the same.
-        spacing = ((exponents.int() + 127) << 23).view(torch.float32)[:, None]
-        shares = reference.div_(spacing).tensor_split(self._transport.size)
-
-        own = shares[self._transport.rank].round_()
-        shifts = torch.arange(0, 8, bits, dtype=torch.uint8, device=own.device)[:, None]
-        residues = (own.int() & (modulus - 1)).to(torch.uint8).view(len(shifts), own.numel() // len(shifts))
-        packed = reduce(torch.bitwise_or, residues << shifts)
-        received = {peer: packed.new_empty(shares[peer].numel() // len(shifts)) for peer in self._peers}
-        self._exchange(packed, received)
-        for peer, message in received.items():
-            residues = ((message >> shifts) & (modulus - 1)).view_as(shares[peer]).float()
-            shares[peer].sub_(residues).div_(modulus).round_().mul_(modulus).add_(residues)
-        reference.mul_(spacing)
-
-    def _rounding(self, sizes: Tensor, spreads: Tensor) -> Tensor:
-        """Estimate a bound on the rounding errors that xhat and z have accumulated, relative to a block's size.
-
-        They grow with the number of rounds. A fixed bound would add more noise than a small learning rate's updates.
-        """
-        sample = torch.stack([sizes, spreads])[:, :: len(sizes) // _SAMPLED_BLOCKS + 1]
-        sizes, spreads = self._gather(sample.contiguous().view(-1)).unflatten(1, (2, -1)).unbind(1)
-        errors = (sizes.amax(0) - sizes.amin(0) - spreads.amax(0)) / sizes.amax(0)
-        return (_ROUNDING_MARGIN * errors.nan_to_num().amax()).clamp(*_ROUNDING_LIMITS)
-
-    def _mark_equal_rows_(self, flags: list[Tensor], pieces: list[Tensor], rows: list[int]) -> None:
-        """Set the flags of the rows whose 32-bit checksums match. Step 2 detects a collision."""
-        pairs = zip(pieces, rows, strict=True)
-        matrices = [x.view(-1, row if row >= _SHORTEST_ROW and len(x) % row == 0 else len(x)) for x, row in pairs]
-        own = torch.cat([_row_checksums(matrix) for matrix in matrices])
-        is_equal = (self._gather(own) == own).all(0).split([len(matrix) for matrix in matrices])
-        for flag, of_rows in zip(flags, is_equal, strict=True):
-            flag.view(len(of_rows), -1).logical_or_(of_rows[:, None])
-
-    def _on_all(self, mask: Tensor) -> Tensor:
-        """Return where a mask is set on all workers. It costs next to nothing unless it is irregular."""
-        own = zlib.compress(np.packbits(mask.cpu().numpy()).tobytes(), 1)
-        self._sent += len(own) * len(self._peers)
-        masks = (np.frombuffer(zlib.decompress(one), np.uint8) for one in self._transport.gather(own))
-        common = np.unpackbits(reduce(np.bitwise_and, masks), count=mask.numel())
-        return torch.from_numpy(common).view(torch.bool).view(mask.shape).to(mask.device)
-
-    def _gather(self, own: Tensor) -> Tensor:
-        gathered = own.repeat(self._transport.size, 1)
-        self._exchange(own, {peer: gathered[peer] for peer in self._peers})
-        return gathered
-
-    def _exchange(self, own: Tensor, received: dict[int, Tensor]) -> None:
-        self._allreduce.use_device(own.device)
-        self._sent += sum(send_and_receive(self._transport, dict.fromkeys(received, own), received).sent.values())
-
-    @property
-    def _peers(self) -> list[int]:
-        return [peer for peer in range(self._transport.size) if peer != self._transport.rank]
+    def _exchange(self, sends: list[dict[int, Tensor]]) -> Iterator[list[Any]]:
+        """Send all buckets' messages at once, after their sizes. Yield what arrives for each bucket, in rank order."""
+        sizes = {peer: torch.tensor([len(one.get(peer, ())) for one in sends], device=_CPU) for peer in self._peers}
+        expected = {peer: torch.empty_like(sizes[peer]) for peer in self._peers}
+        self._sent += sum(send_and_receive(self._transport, sizes, expected).sent.values())
+        posted = []
+        for index, messages in enumerate(sends):
+            lengths = {peer: int(expected[peer][index]) for peer in self._peers}
+            buffers = {peer: torch.empty(n, dtype=torch.uint8, device=_CPU) for peer, n in lengths.items() if n}
+            posted.append((self._transport.post(messages, buffers, round=-1), buffers))
+        sends.clear()  # Each message is freed once it has been handled.
+        while posted:
+            pending, buffers = posted.pop(0)
+            self._sent += sum(pending.wait().sent.values())
+            yield [objects.decode(buffer.numpy().tobytes()) for buffer in buffers.values()]
 
 
-def _to_blocks(pieces: list[Tensor]) -> Tensor:
-    """Copy the pieces into a float32 matrix. Each starts a new row, because the codec has one scale per row."""
-    blocks = pieces[0].new_zeros(sum(math.ceil(len(piece) / BLOCK) for piece in pieces), BLOCK, dtype=torch.float32)
-    torch._foreach_copy_(_pieces_of(blocks, pieces), pieces)
-    return blocks
+def _encode(message: object) -> Tensor:
+    return from_bytes(objects.encode(message), torch.uint8, _CPU)
 
 
-def _pieces_of(blocks: Tensor, like: list[Tensor]) -> list[Tensor]:
-    starts = accumulate((len(piece) + -len(piece) % BLOCK for piece in like), initial=0)
-    return [blocks.view(-1)[start : start + len(piece)] for start, piece in zip(starts, like, strict=False)]
-
-
-def _row_checksums(matrix: Tensor) -> Tensor:
-    """Return a quick int32 hash of each row. On CPUs, `lossless.checksums` would make one call per row."""
-    words = matrix.view(torch.int32)
-    factors = torch.arange(matrix.shape[1], dtype=torch.int32, device=matrix.device) * 0x3C6EF372 + 1
-    return (words >> 16).add_(words).mul_(factors).sum(1, dtype=torch.int32)
-
-
-def _largest(blocks: Tensor) -> Tensor:
-    return torch.maximum(blocks.amax(1), -blocks.amin(1))
+def _add_terms(bucket: Bucket, terms: Sequence[Sequence[Tensor]], hint: Tensor) -> None:
+    for piece, (index, start, stop) in zip(bucket.split(hint), bucket.spans, strict=True):
+        for term in terms[index]:
+            with nullcontext() if term.device == hint.device else copying(term.device):
+                piece.add_(flatten(term)[0][start:stop].to(hint.device))

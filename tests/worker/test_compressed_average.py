@@ -1,9 +1,10 @@
-"""The averages that integrations insert are bit-identical on all workers, small, and close to the exact average."""
+"""The averages that integrations insert are bit-identical, small, near the exact one and within the workers' range."""
 
 from __future__ import annotations
 
 import copy
 import math
+import random
 from contextlib import nullcontext
 
 import pytest
@@ -11,8 +12,11 @@ import torch
 from torch import nn
 
 from decent_opt import Decentralized
-from decent_opt.state.optimizer_state import COPY, REMAINDER
+from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
 from decent_opt.testing import run_ranks, seeded
+from decent_opt.worker import compressed_average
+from decent_opt.worker.averaging import average_copies_
+from decent_opt.worker.compressed_average import CompressedAverage, Hinted
 
 CPD = {"algorithm": "cpd", "period": 8}
 PAPER = {"algorithm": "cpd-paper"}
@@ -55,27 +59,39 @@ def average(rank, options, dtype=torch.float32, after_step=lambda weight: None, 
     return own, exact, values(), 8 * (counts.total.sent_bytes - before) / weight.numel()
 
 
-def check(workers, *args, **kwargs):
+def assert_within_range(results, values):
+    """Check that the results are bit-identical, and that each element lies between the workers' values."""
+    assert all(torch.equal(other.view(torch.uint8), results[0].view(torch.uint8)) for other in results)
+    values = torch.stack(values)
+    assert ((values.amin(0) <= results[0]) & (results[0] <= values.amax(0))).all()
+
+
+def relative_error(result, values):
+    """Return the squared distance to the exact mean, relative to that of a worker."""
+    values = torch.stack(values).double()
+    return float((result - values.mean(0)).square().sum() / values.var(0, correction=0).sum())
+
+
+def check(workers, *args, most_error=0.05, **kwargs):
     results = run_ranks(lambda rank: average(rank, *args, **kwargs), workers, "loopback")
-    own, exact, compressed, _ = results[0]
-    assert all(torch.equal(other.view(torch.int32), compressed.view(torch.int32)) for _, _, other, _ in results)
-    # The codec's relative squared error is 0.036 at 3 bits.
-    assert (compressed - exact).square().sum() <= 0.05 * (own - exact).square().sum()
-    return own, exact, compressed, sum(bits for *_, bits in results) / workers
+    own, exact, compressed, bits = zip(*results, strict=True)
+    assert_within_range(compressed, own)
+    assert relative_error(compressed[0], own) <= most_error
+    return own[0], exact[0], compressed[0], sum(bits) / workers
 
 
 @pytest.mark.parametrize(
     ("workers", "options", "dtype", "most_bits"),
     [
-        (2, CPD, torch.float32, 4),
-        (2, CPD, torch.bfloat16, 4),
-        (2, PAPER, torch.float32, 4),
-        (2, PAPER | {"compressor": "topk"}, torch.float32, 4),
-        (2, PAPER | {"outer_momentum": 0.5}, torch.float32, 12),  # three tensors
-        (4, CPD, torch.float32, 8),
-        (2, ONEBIT, torch.float32, 4),
-        (8, CPD, torch.float32, 14),  # The exact average takes 56.
-        (8, PAPER | {"topology": "ring"}, torch.float32, 17),
+        (2, CPD, torch.float32, 5),
+        (2, CPD, torch.bfloat16, 5),
+        (2, PAPER, torch.float32, 5),
+        (2, PAPER | {"compressor": "topk"}, torch.float32, 5),
+        (2, PAPER | {"outer_momentum": 0.5}, torch.float32, 14),  # three tensors
+        (4, CPD, torch.float32, 6.5),
+        (2, ONEBIT, torch.float32, 5),
+        (8, CPD, torch.float32, 10),  # The exact average takes 56.
+        (8, PAPER | {"topology": "ring"}, torch.float32, 11),
     ],
 )
 def test_the_average_is_small_and_keeps_unchanged_rows(workers, options, dtype, most_bits):
@@ -97,20 +113,31 @@ def test_pruned_weights_and_rows_that_the_script_resets_stay_exact(options):
     assert torch.equal(compressed[60:63], exact[60:63])
 
 
-def test_weights_far_from_the_reference_take_further_passes():
-    *_, bits = check(2, CPD, edit=lambda rank, weight, state: weight[100:200].add_(1))
-    assert 4.5 < bits < 8
+def test_weights_that_all_workers_have_pruned_lose_their_remainders():
+    def run(rank):
+        return average(rank, CPD, torch.bfloat16, edit=lambda rank, weight, state: weight[:, ::2].zero_())
+
+    for own, _, compressed, _ in run_ranks(run, 2, "loopback"):
+        assert own[:, ::2].any() and not compressed[:, ::2].any()
 
 
-@pytest.mark.parametrize("options", [CPD, ONEBIT])
-@pytest.mark.parametrize("fault", ["reference", "nan"])
-def test_an_unusable_bucket_is_averaged_exactly(options, fault):
-    def damage(rank, weight, state):
-        if rank == 1:
-            (weight if fault == "nan" else state[COPY])[50, 50] += math.nan if fault == "nan" else 1
+def test_weights_far_from_their_hints_take_finer_grids():
+    *_, bits = check(2, CPD, edit=lambda rank, weight, state: weight[100:200].add_(0.1))
+    assert 5 < bits < 8
 
-    _, exact, compressed, bits = check(2, options, edit=damage)
-    assert torch.equal(compressed, exact) and bits > 32
+
+@pytest.mark.parametrize("wrong", [1, 1e30, math.nan])
+def test_a_wrong_hint_costs_only_its_block(wrong):
+    *_, bits = check(2, CPD, edit=lambda rank, weight, state: state[COPY][50, 50:60].add_(wrong if rank else 0))
+    assert bits < 5.2
+
+
+def test_a_worker_that_has_diverged_is_left_out():
+    def edit(rank, weight, state):
+        weight[50, 50] += math.nan if rank else 0
+
+    (own, _, compressed, _), _ = run_ranks(lambda rank: average(rank, CPD, edit=edit), 2, "loopback")
+    assert torch.equal(compressed, own)
 
 
 def test_pd_averages_exactly():
@@ -151,12 +178,12 @@ def test_frequent_averages_keep_updates_that_are_tiny_against_the_weights(worker
         return weight.data - start
 
     exact, compressed = (run_ranks(update, workers, "loopback", (flag,))[0] for flag in (False, True))
-    assert (compressed - exact).norm() < 0.2 * exact.norm()  # the codec's relative error at 3 bits
+    assert (compressed - exact).norm() < 0.2 * exact.norm()  # the root of the usual relative squared error
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("workers", [2, 4, 6])
-def test_the_workers_still_find_one_reference_after_2000_steps(workers):
+def test_the_hints_still_agree_after_2000_steps(workers):
     def bits(rank):
         weight, optimizer = build(CPD)
         train(rank, weight, optimizer, range(2000))
@@ -168,8 +195,158 @@ def test_the_workers_still_find_one_reference_after_2000_steps(workers):
     assert sum(run_ranks(bits, workers, "loopback", timeout=250)) / workers < exact_bits / 4
 
 
-@pytest.mark.parametrize("blocks", [1023, 1024, 1025, 2049])
-def test_a_large_bucket_is_sampled_for_its_rounding_errors(monkeypatch, blocks):
-    monkeypatch.setitem(globals(), "SHAPE", (blocks, 256))
-    *_, bits = check(2, CPD)
-    assert bits < 4.5
+def restriction(kind, seed):
+    """Return an edit that a script might make after each step."""
+    generator = torch.Generator().manual_seed(seed)
+    bounds = 0.02 * torch.rand(SHAPE, generator=generator)
+    mask = torch.rand(SHAPE, generator=generator) < 0.1
+    signs = torch.arange(SHAPE[1]) % 2 * 2 - 1
+    return {
+        "box": lambda w: w.clamp_(-0.01, 0.01),
+        "rows": lambda w: w.copy_(w.clamp(max=bounds[:, :1])),
+        "columns": lambda w: w.copy_(w.clamp(min=-bounds[:1])),
+        "elements": lambda w: w.copy_(w.clamp(-bounds, bounds)),
+        "signs": lambda w: w.mul_(signs).clamp_(min=1e-12).mul_(signs),
+        "nonnegative": lambda w: w.clamp_(min=0),
+        "mask": lambda w: w.masked_fill_(mask, 0),
+        "simplex": lambda w: w.clamp_(min=0).div_(w.sum(1, keepdim=True)),
+        "sphere": lambda w: w.div_(w.norm(dim=1, keepdim=True)),
+    }[kind]
+
+
+@pytest.mark.parametrize(
+    ("seed", "kind"),
+    [*enumerate(["box", "rows", "columns", "elements", "signs", "nonnegative", "mask", "simplex", "sphere"])],
+)
+def test_what_a_script_enforces_holds_for_the_average(seed, kind):
+    dtype = torch.bfloat16 if kind in ("columns", "sphere") else torch.float32
+    *_, bits = check((2, 3)[seed % 2], CPD, dtype, after_step=restriction(kind, seed), most_error=0.1)
+    assert bits < 32
+
+
+def transport_of_this_rank():
+    return build({"algorithm": "pd"})[1].rounds.transport
+
+
+def draw_replicas(seed):
+    """Return the workers' values and hints, and which elements have an ordinary size."""
+    draw = random.Random(seed)
+    generator = torch.Generator().manual_seed(seed)
+    workers = draw.choice([2, 2, 3, 4, 5, 8])
+    rows, columns = draw.choice([(1, 257), (300, 7), (700, 64), (129, 300)])
+    dtype = draw.choice([torch.float32, torch.float32, torch.float64])
+
+    def normal(*shape):
+        return torch.randn(*shape, rows, columns, generator=generator, dtype=dtype)
+
+    center = draw.choice([0, 0.02, 1]) * normal()
+    step = draw.choice([1e-6, 1e-3, 0.1])
+    values = center + step * normal(workers)
+    hints = center + step * draw.choice([0, 0, 1, 1e3]) * normal(draw.choice([1, workers])).expand_as(values)
+    is_huge = normal() > draw.choice([1.3, 3, 9])
+    for tensor in (values, hints):
+        tensor[:, is_huge] = draw.choice([-1e9, 1e6, -3e38, 1e3])
+    if draw.random() < 0.5:  # They train too.
+        values[:, is_huge] *= 1 + 1e-3 * normal(workers)[:, is_huge]
+    if draw.random() < 0.5:
+        values[:, normal() > 1] = draw.choice([0, 1e-42, 0.01])
+    if draw.random() < 0.5:
+        values[:, ~is_huge] = values[:, ~is_huge].clamp(min=draw.choice([0, 1e-30, -0.01]))
+    is_small = torch.zeros_like(is_huge)
+    if draw.random() < 0.3:
+        is_small[::2] = True
+        values[:, is_small] *= 1e-4
+        hints[:, is_small] *= 1e-4
+    return values, hints, [~is_huge & is_small, ~is_huge & ~is_small]
+
+
+@pytest.mark.parametrize("seed", [*range(24), *(pytest.param(n, marks=pytest.mark.long) for n in range(24, 72))])
+def test_any_values_and_hints_give_an_average_within_the_workers_range(seed):
+    values, hints, ordinary = draw_replicas(seed)
+
+    def run(rank):
+        result = values[rank].clone()
+        CompressedAverage(transport_of_this_rank()).run_([Hinted(result, None, [hints[rank]])])
+        return result
+
+    results = run_ranks(run, len(values), "loopback")
+    assert_within_range(results, [*values])
+    for chosen in ordinary:
+        # Any point between two workers has an error of 1/3 on average. Rounding to the dtype may add to it.
+        if values[:, chosen].numel() and values[:, chosen].var(0).sum() > 0:
+            assert relative_error(results[0][chosen], [*values[:, chosen]]) < 0.4
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+def test_the_round_trips_do_not_depend_on_the_number_of_buckets(monkeypatch, workers):
+    monkeypatch.setattr(compressed_average, "_BUCKET_BYTES", 2**16)
+
+    class Counting:
+        """Counts a round trip whenever a rank waits for something that it has posted since the last one."""
+
+        def __init__(self, transport):
+            self.transport, self.rank, self.size = transport, transport.rank, transport.size
+            self.round_trips = 0
+
+        def post(self, *args, **kwargs):
+            pending = self.transport.post(*args, **kwargs)
+            wait, posted_in = pending.wait, self.round_trips
+
+            def counted():
+                self.round_trips = max(self.round_trips, posted_in + 1)
+                return wait()
+
+            pending.wait = counted
+            return pending
+
+    def round_trips(rank, buckets):
+        values = torch.randn(buckets * 2**14, generator=torch.Generator().manual_seed(rank))
+        transport = Counting(transport_of_this_rank())
+        CompressedAverage(transport).run_([Hinted(values, None, [])])
+        return transport.round_trips
+
+    assert {count for n in (1, 20) for count in run_ranks(round_trips, workers, "loopback", (n,))} == {20}
+
+
+@pytest.mark.parametrize(("lag", "has_state", "most_bits"), [(0, True, 6), (3, True, 6.5), (0, False, 14)])
+def test_copies_are_averaged_whatever_the_state_of_the_rounds(lag, has_state, most_bits):
+    def run(rank):
+        weight, optimizer = build(ONEBIT)
+        train(rank, weight, optimizer, range(20))
+        own = weight.detach().clone()
+        state = optimizer.state[weight]
+        optimizer.rounds.finish_round()
+        earlier = {key: state[key].clone() for key in (COPY, CONSENSUS_TERM)}
+        train(rank, weight, optimizer, range(20, 20 + lag))
+        optimizer.rounds.finish_round()
+        if rank == 1:
+            state.update(earlier)
+        if rank == 1 and not has_state:
+            del state[COPY]
+        before = copy.deepcopy(state)
+        result = own.clone()
+        sent = average_copies_(optimizer.rounds.transport, optimizer.rounds.algorithm, {weight: result})
+        assert all(torch.equal(state[key], before[key]) for key in before)
+        return own, result, 8 * sent / own.numel()
+
+    own, results, bits = zip(*run_ranks(run, 2, "loopback"), strict=True)
+    assert_within_range(results, own)
+    assert relative_error(results[0], own) < 0.1
+    assert sum(bits) / 2 < most_bits
+
+
+def test_swapped_in_weights_are_averaged_without_a_restart():
+    def run(rank):
+        weight, optimizer = build(CPD)
+        train(rank, weight, optimizer, range(20))
+        optimizer.rounds.finish_round()
+        public_copy = optimizer.state[weight][COPY].clone()
+        own = weight.data.mul_(0.5).clone()
+        with optimizer.rounds.compressed_averages(restarts=False):
+            optimizer.consensus_()
+        assert torch.equal(optimizer.state[weight][COPY], public_copy)
+        return own, weight.data
+
+    own, results = zip(*run_ranks(run, 2, "loopback"), strict=True)
+    assert_within_range(results, own)
+    assert relative_error(results[0], own) < 0.1

@@ -34,7 +34,7 @@ from decent_opt.algorithms.cpd_sgdm.reference_copies import (
     found_nonfinite,
     transport_for_deltas,
 )
-from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma, spread_of
+from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma
 from decent_opt.algorithms.step_scale import StepScale
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.stats import RoundStats
@@ -84,7 +84,6 @@ class CPDSGDMAlgorithm(Algorithm):
     def connect(self, topology: Topology) -> None:
         transport = transport_for_deltas(self.transports)
         self.gossip = CompressedGossip(transport, topology, self.bucket_bytes, self.config.seed)
-        self.spread = spread_of(topology)
         self._stale_gamma = stale_gamma(topology)
 
     # -- one round -----------------------------------------------------------------------------------------------

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -57,13 +56,3 @@ def compressor_and_gamma(
         gamma = compressor.gamma
     # With copies that are a round old, a gamma of 1 is unstable where the loss is steep, even without compression.
     return compressor, gamma if config.order == "fresh" else min(gamma, stale_gamma(topology))
-
-
-def spread_of(topology: Topology) -> float:
-    """Return a factor c such that the workers' xhat + z differ by at most c max_k |z_k|. It is 0 on a complete graph.
-
-    Since z = (W - I) xhat, the deviation of xhat + z = W xhat from the workers' mean is W (W - I)^+ z.
-    """
-    matrix = np.asarray(topology.matrix(0))
-    deviations = matrix @ np.linalg.pinv(matrix - np.eye(len(matrix)), 1e-9, hermitian=True)
-    return round(2 * float(np.abs(deviations).sum(1).max()), 3)  # All hosts must get the same, whatever their BLAS.
