@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     )
     from decent_opt.recipes.support.models import (
         classifier,
+        freeze_random_factors,
         image_classifier,
         new_model,
         pretrained,
@@ -51,7 +52,6 @@ if TYPE_CHECKING:
     from decent_opt.recipes.support.text import batch as text_batch
     from decent_opt.recipes.support.trainer_report import Start, parse_flags, run_of_trainer
     from decent_opt.recipes.support.workers import device_of, leave_together, one_first, process_group, shards_of, world
-    from decent_opt.state.lora import freeze_random_factors
 
 _NAMES = {
     "recipes.support.chats": "is_raw",
@@ -66,7 +66,9 @@ _NAMES = {
         "ALGORITHMS AllReduce compressor_flag counted_all_reduce default_method describe is_periodic "
         "method_flag method_of name_of options_of order_flag period_flag topology_flag"
     ),
-    "recipes.support.models": "classifier image_classifier new_model pretrained side_of with_adapters with_padding",
+    "recipes.support.models": (
+        "classifier freeze_random_factors image_classifier new_model pretrained side_of with_adapters with_padding"
+    ),
     "recipes.support.preferences": "to_preference",
     "recipes.support.progress": "progress_bar",
     "recipes.support.report": "Run report",
@@ -75,7 +77,6 @@ _NAMES = {
     "recipes.support.text": "Corpus load_corpus read_text split text_batch",
     "recipes.support.trainer_report": "Start parse_flags run_of_trainer",
     "recipes.support.workers": "device_of leave_together one_first process_group shards_of world",
-    "state.lora": "freeze_random_factors",
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
 _ORIGINAL_NAMES = {"labelled_batch": "batch", "text_batch": "batch"}

@@ -145,7 +145,7 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
     if settings.model:
         model: Any = pretrained(AutoModelForCausalLM, settings.model, dtype=getattr(torch, settings.dtype))
         if settings.lora:
-            model = with_adapters(model, settings.lora, "CAUSAL_LM")
+            model = with_adapters(model, settings.lora, "CAUSAL_LM", freeze_lora_a=False)
     else:
         sizes = {name: getattr(settings, name) for name in ("arch", "layers", "width", "heads", "context")}
         model = new_model(**sizes, tokenizer=corpus.tokenizer)

@@ -63,7 +63,7 @@ def train(settings: Settings, arguments: Arguments) -> None:
         callbacks=[FreeSavedWeights()],
     )
     if settings.freeze_lora_a:
-        freeze_random_factors(trainer.model.named_parameters())  # (*)
+        freeze_random_factors(trainer.model.named_parameters())
     if len(trainer.train_dataset) == 0:
         raise ConfigError(f"--max_length must leave room for an answer, got {arguments.max_length}. Increase it.")
     noun = "pair" if len(trainer.train_dataset) == 1 else "pairs"

@@ -78,7 +78,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
     encoder = classifier(AutoModelForSequenceClassification, path, train_set.names)
     train_set, test_set = (part.in_order(encoder.config.id2label.values()) for part in (train_set, test_set))
     with_padding(tokenizer, encoder)
-    model = with_adapters(encoder, settings.rank, "SEQ_CLS", settings.target_modules)  # (*) freezes LoRA's A
+    model = with_adapters(encoder, settings.rank, "SEQ_CLS", settings.target_modules)  # freezes LoRA's A
 
     def encoded(part: Labelled) -> list[dict[str, Any]]:
         tokens = tokenizer(part.inputs, truncation=True, max_length=settings.length)

@@ -44,7 +44,6 @@ from decent_opt.monitoring.estimate import Costs, Method
 from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.initial_sync import digests
-from decent_opt.state.lora import warn_if_both_factors_train
 from decent_opt.state.moves import Placement, follow_aliases
 from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
@@ -164,8 +163,6 @@ class Worker:
         self.enter_hyperparameters()
         if transport.rank == 0 and not self.alone:
             warn_about_options(self.replica, self.config, self.group[GAMMA])
-            if intra_node is None or intra_node.rank == 0:
-                warn_if_both_factors_train(self.replica.parameters().items())
         self.algorithm.on_load(fresh)
 
         self.elastic: ElasticGroup | None = None
@@ -536,8 +533,6 @@ class Worker:
         """Continue with a new set of islands, from their exact average and with a new gamma. Collective among them."""
         if self.alone and self._in_warmup:
             self.local_step.end_learning()
-        if self.alone and transport.size > 1:  # An island starts alone, so its constructor has not warned.
-            warn_if_both_factors_train(self.replica.parameters().items())
         setup = self._setup_for(transport, self.method.config)
         if self.group[GAMMA] == self._default_gamma:
             self.group[GAMMA] = None  # the user has not edited it, and the new topology has its own

@@ -89,7 +89,7 @@ class _OwnSettings:
     target_modules: list[str] = field(
         default_factory=list, metadata={"help": "layers that get adapters; default: all linear layers but the head"}
     )
-    freeze_lora_a: bool = field(default=False, metadata={"help": "train only LoRA's B; advised for onebit, pd and cpd"})
+    freeze_lora_a: bool = field(default=False, metadata={"help": "train only LoRA's B, which needs a higher rate"})
     skip_invalid_rows: bool = field(default=False, metadata={"help": "count and skip invalid rows instead of stopping"})
     save_dtype: str | None = field(
         default=None,

@@ -1,12 +1,12 @@
 """Create language models and image classifiers of a given size, and load pretrained ones."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from textwrap import shorten
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from transformers import (
     AutoConfig,
     AutoModelForCausalLM,
@@ -17,7 +17,14 @@ from transformers import (
 )
 
 from decent_opt.errors import ConfigError
-from decent_opt.state.lora import freeze_random_factors
+
+# The name of an adapter's random factor, and of the one that starts at zero and must therefore be trained.
+_LORA_FACTORS = {
+    "lora_A": "lora_B",
+    "lora_embedding_B": "lora_embedding_A",  # PEFT initializes an embedding's adapter the other way around.
+    "lora_a": "lora_b",
+    "lora_down": "lora_up",
+}
 
 
 def new_model(arch: str, layers: int, width: int, heads: int, context: int, tokenizer: Any) -> Any:
@@ -129,15 +136,24 @@ def with_padding(tokenizer: Any, model: Any) -> None:
         model.config.pad_token_id = tokenizer.pad_token_id
 
 
-def with_adapters(model: Any, rank: int, task: str, targets: Sequence[str] | None = None) -> Any:
-    """Add LoRA adapters to the model and freeze its base weights.
+def freeze_random_factors(named_parameters: Iterable[tuple[str, Tensor]]) -> None:
+    """Freeze the random factor of every adapter. Call it before wrapping the model and creating the optimizer."""
+    trained = {f".{name}.": parameter for name, parameter in named_parameters if parameter.requires_grad}
+    for name, parameter in trained.items():
+        for factor, partner in _LORA_FACTORS.items():
+            if f".{factor}." in name and name.replace(f".{factor}.", f".{partner}.") in trained:
+                parameter.requires_grad_(False)
 
-    An adapter is a product B A. A is frozen at its initial value on all workers, so averaging B averages the products.
-    Training both matrices gave a higher test loss.
+
+def with_adapters(
+    model: Any, rank: int, task: str, targets: Sequence[str] | None = None, freeze_lora_a: bool = True
+) -> Any:
+    """Add LoRA adapters to the model and freeze its base weights.
 
     Args:
         task: peft's task type, "SEQ_CLS" or "CAUSAL_LM".
         targets: The names of the layers to adapt, or None for peft's default for this architecture.
+        freeze_lora_a: Whether to train only B of each adapter's product B A, which needs a higher learning rate.
 
     Raises:
         ConfigError: If peft is not installed or does not support the model.
@@ -152,7 +168,8 @@ def with_adapters(model: Any, rank: int, task: str, targets: Sequence[str] | Non
         adapted = get_peft_model(model, config)
     except ValueError as error:
         raise ConfigError(f"peft cannot add LoRA to {type(model).__name__} ({shorten(str(error), 150)})") from None
-    freeze_random_factors(adapted.named_parameters())
+    if freeze_lora_a:
+        freeze_random_factors(adapted.named_parameters())
     return adapted
 
 

@@ -145,21 +145,18 @@ def test_dpo_learns_to_prefer_the_chosen_answer(lora: int, ranks: RankPool, mode
     assert last_log(tmp_path / "out", "decent/compression_ratio") > 4
 
 
-def count_lora_warnings(rank: int, folder: Path, flags: list[str]) -> int:
-    with mock.patch("decent_opt.state.lora.logger") as logger:
-        on_a_host(rank, "ab", folder, flags)
-    return int(logger.warning.call_count)
-
-
 @pytest.mark.long
-@pytest.mark.timeout(300)
-def test_lora_with_local_steps_warns_unless_a_is_frozen(model: str, tmp_path: Path) -> None:
-    given = flags(model, tmp_path, lora=4, decent_opt="pd", max_steps=2)
-    with RankPool(timeout=200) as pool:  # The other tests' ranks have enabled another method.
-        assert pool.run(count_lora_warnings, 2, (tmp_path, given)) == [1, 0]
-        assert pool.run(count_lora_warnings, 2, (tmp_path, [*given, "--freeze_lora_a"])) == [0, 0]
-    saved = load_file(tmp_path / "out" / "adapter_model.safetensors")
-    assert any("lora_A" in name for name in saved) and all(matrix.any() for matrix in saved.values())
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_lora_trains_a_unless_it_is_frozen(is_frozen: bool, ranks: RankPool, model: str, tmp_path: Path) -> None:
+    saved = []
+    for steps in (2, 3):
+        folder = tmp_path / str(steps)
+        folder.mkdir()
+        given = flags(model, folder, lora=4, freeze_lora_a=is_frozen, max_steps=steps)
+        ranks.run(on_a_host, 2, ("ab", folder, given))
+        saved.append(load_file(folder / "out" / "adapter_model.safetensors"))
+    for name, matrix in saved[0].items():
+        assert matrix.equal(saved[1][name]) == (is_frozen and "lora_A" in name), name
 
 
 def sharded(rank: int, layout: str, folder: Path, flags: list[str]) -> float:

@@ -36,7 +36,6 @@ from decent_opt.integrations._internal.deepspeed.private_api import (
 )
 from decent_opt.monitoring import RoundRecord
 from decent_opt.state.initial_sync import broadcast_differing_
-from decent_opt.state.lora import warn_if_both_factors_train
 from decent_opt.state.param_groups import DUE, ROUND
 from decent_opt.worker.local_step import Scaling
 from decent_opt.worker.worker import Worker
@@ -99,8 +98,6 @@ class DecentEngine(EngineExtension):
         if nbytes := sum(weight.nbytes for weight in weights):
             numel = sum(weight.numel() for weight in weights)
             self.monitor.report.plain_scale = numel * engine.communication_data_type.itemsize / nbytes
-        if masters.shares and engine.global_rank == 0 and not self.rounds.alone:  # The worker sees only flat shards.
-            warn_if_both_factors_train(engine.module.named_parameters())
         untrained = untrained_parameters(engine) if masters.shares else {}
         share_engine_edits(engine, identical=untrained.values() if config.sync_init else ())
         if config.sync_init and not self.rounds.alone:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 from torch import nn
@@ -19,15 +17,13 @@ pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 NUMEL = 6 * 8 + 8 * 2
 
 
-def train(rank: int, cell: Cell, more: dict[str, Any]) -> tuple[list[tuple[str, int]], int]:
-    model = nn.Sequential(OrderedDict(lora_A=nn.Linear(6, 8, bias=False), lora_B=nn.Linear(8, 2, bias=False)))
+def train(rank: int, cell: Cell, more: dict[str, Any]) -> list[tuple[str, int]]:
+    model = nn.Sequential(nn.Linear(6, 8, bias=False), nn.Linear(8, 2, bias=False))
     block = {"algorithm": "pd", "period": 1, "warmup_steps": 1} | ({"shard_group_size": 1} if cell.stage else {})
-    with mock.patch("decent_opt.state.lora.logger") as logger:
-        engine = small.engine_of(cell, small.settings(cell, block, **more), model)
+    engine = small.engine_of(cell, small.settings(cell, block, **more), model)
     list(small.train(engine, cell, rank, range(2)))
     engine.decent.close()
-    baselines = [(record.kind, record.allreduce_bytes) for record in engine.decent.monitor.records]
-    return baselines, logger.warning.call_count
+    return [(record.kind, record.allreduce_bytes) for record in engine.decent.monitor.records]
 
 
 @pytest.mark.parametrize(
@@ -41,9 +37,11 @@ def train(rank: int, cell: Cell, more: dict[str, Any]) -> tuple[list[tuple[str, 
     ],
     ids=str,
 )
-def test_baseline_and_lora_warning(deepspeed_ranks: RankPool, cell: Cell, more: dict[str, Any], itemsize: int) -> None:
+def test_baseline_has_the_gradients_dtype(
+    deepspeed_ranks: RankPool, cell: Cell, more: dict[str, Any], itemsize: int
+) -> None:
     baselines = [("gradient", itemsize * NUMEL), ("gossip", itemsize * NUMEL)]
-    assert deepspeed_ranks.run(train, 2, (cell, more)) == [(baselines, 1), (baselines, 0)]
+    assert deepspeed_ranks.run(train, 2, (cell, more)) == [baselines] * 2
 
 
 def count_saves(rank: int, algorithm: str, folder: Path) -> int:
