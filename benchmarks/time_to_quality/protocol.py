@@ -131,7 +131,7 @@ def methods_of(job: Job) -> dict[str, Method]:
         "bits2": Method("`allreduce`, 2 bits", {"algorithm": "allreduce", "bits": 2}),
         "sparse": Method("`sparse`", {"algorithm": "sparse"}),
         "onebit": Method("`onebit`", {"algorithm": "onebit"}),
-        "cpd": Method("`cpd`", {"algorithm": "cpd"}),
+        "cpd": Method("`cpd`", {"algorithm": "cpd", "period": 8}),  # "auto" would choose 1 on these unlimited links.
         "pd": Method("`pd`", {"algorithm": "pd"}, seeds=SEEDS[:1]),
         "blocks": Method("`blocks`", {"algorithm": "blocks"}, seeds=SEEDS[:1]),
     }
