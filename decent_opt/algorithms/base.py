@@ -25,6 +25,7 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -47,9 +48,10 @@ from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
 from decent_opt.state.consistency import LastMixed, digest_of
+from decent_opt.state.extremes import finite_masks, with_masks
 from decent_opt.state.last_round import LastRound
 from decent_opt.state.nonfinite import NonFiniteRecovery, nothing_left
-from decent_opt.state.optimizer_state import REMAINDER, OwnState
+from decent_opt.state.optimizer_state import OF_ROUNDS, REMAINDER, OwnState
 from decent_opt.state.param_groups import DUE, GAMMA, GLOBAL, MATRIX, OUTER, ROUND, STEP, SYNC, period_now
 from decent_opt.state.period_fit import fit_in_force
 from decent_opt.state.replica import Replica
@@ -88,6 +90,7 @@ class Algorithm(ABC):
     Attributes:
         state_keys: the per-parameter entries that the algorithm keeps in the optimizer's state.
         step_scale: measures the factor on the local steps; None if they are not scaled.
+        masked: the parameters that had entries of -inf at the start or the last load.
         matrix: a digest of the mixing matrices in force.
         last_round: the parameters that the last round exchanged. During a round, it describes the previous one.
         no_exchange_before: a step number. After the loss of a peer, some workers are ahead of others, and nothing is
@@ -114,6 +117,7 @@ class Algorithm(ABC):
         self.recovery = NonFiniteRecovery(replica, raises=setup.config.on_nonfinite == "raise")
         self.last_mixed = LastMixed(replica.trainable(), self.bucket_bytes)
         self.last_round = LastRound(replica)
+        self.masked: list[Tensor] = []
         self._identical_workers = IdenticalWorkersCheck()
         non_optimized.rounds = 0
         replica.on_change = self.own.fit
@@ -164,6 +168,7 @@ class Algorithm(ABC):
         """Adopt the optimizer's state after it was loaded, or at the start of a new run (`fresh`)."""
         self.own.know(self.replica.every_parameter().values())
         self.own.fit(self.replica.trainable())
+        self.masked = with_masks([*self.replica.parameters().values()])
         self.last_round.on_load()
         if self.last_round.is_recorded:
             # The next round must average the parameters that were frozen since the saved run's last round.
@@ -209,10 +214,11 @@ class Algorithm(ABC):
         self._check_mixed_tensors(tensors, round, exact)
         self.set_entry(ROUND, round + 1)
         checksums = self.non_optimized.look(exact, self.overlaps)
-        if exact:
-            self._run_exact_round(tensors, round, checksums)
-        else:
-            self.exchange(tensors, round, checksums)
+        with self.finite_masks():
+            if exact:
+                self._run_exact_round(tensors, round, checksums)
+            else:
+                self.exchange(tensors, round, checksums)
         # A round that took an exact average instead of its exchange has made the unfrozen parameters equal too.
         if names := self.uninitialized(tensors):
             unfrozen = self.last_round.left_out()
@@ -253,7 +259,8 @@ class Algorithm(ABC):
         self.replica.agree(self.transport, now=True)
         tensors = self._mixed_tensors()
         parameters = list(self.replica.trainable().values())
-        stats = self.average_(tensors, round)
+        with self.finite_masks():
+            stats = self.average_(tensors, round)
         self.non_optimized.agree(self.transport)
         self.non_optimized.make_equal_(self.transport, self.bucket_bytes)
         self.restart_outer_momentum()
@@ -329,6 +336,11 @@ class Algorithm(ABC):
         current = {id(t) for t in tensors.values()}
         known = {id(t) for t in self.replica.parameters().values()}  # a parameter may have been replaced
         return [t for t in self.last_mixed.tensors.values() if id(t) in known - current]
+
+    def finite_masks(self) -> AbstractContextManager[None]:
+        """Return a context in which the entries of -inf in `masked` parameters do not count as divergence."""
+        states = [self.optimizer.state.get(parameter, {}) for parameter in self.masked]
+        return finite_masks(self.masked, [state[key] for state in states for key in OF_ROUNDS & state.keys()])
 
     def compare_non_optimized(self, checksums: Checksums | None) -> None:
         """Find out which non-optimized tensors training has changed. Collective in some rounds."""

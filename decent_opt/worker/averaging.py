@@ -16,6 +16,7 @@ from decent_opt.buckets.host_copy import copying
 from decent_opt.communication import Transport
 from decent_opt.state import outer_momentum
 from decent_opt.state.checksums import checksums
+from decent_opt.state.extremes import finite_masks
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
 from decent_opt.state.sharding import ShardedState
 from decent_opt.worker.compressed_average import CompressedAverage, Hinted
@@ -129,11 +130,12 @@ class Consensus:
 
         host = algorithm.transports.intra_node if algorithm.transports.each_holds_all else None
         hinted = [Hinted(tensors[index], remainders[index], terms) for index, terms in hints.items()]
-        sent = CompressedAverage(transport, host).run_(hinted) if hinted else 0
         exact = [index for index in range(len(tensors)) if index not in hints]
         tensors = [tensors[index] for index in exact]
         remainders = [remainders[index] for index in exact]
-        sent += average_(transport, tensors, algorithm.bucket_bytes, remainders, shows_progress=True).sent
+        with algorithm.finite_masks():
+            sent = CompressedAverage(transport, host).run_(hinted) if hinted else 0
+            sent += average_(transport, tensors, algorithm.bucket_bytes, remainders, shows_progress=True).sent
         if host is not None:
             sent = sum(host.gather(sent)) // host.size
         algorithm.monitor.report.add_average(sent, time.perf_counter() - began)
@@ -164,9 +166,9 @@ class Consensus:
     def _distance(self) -> float:
         algorithm = self.algorithm
         tensors = list(algorithm.replica.stepped().values())
-        shard_distance = distance(
-            algorithm.transport, tensors, algorithm.own.remainders(tensors), algorithm.bucket_bytes
-        )
+        remainders = algorithm.own.remainders(tensors)
+        with algorithm.finite_masks():
+            shard_distance = distance(algorithm.transport, tensors, remainders, algorithm.bucket_bytes)
         shards = algorithm.transports.shards
         if shards is None:
             return shard_distance
@@ -189,9 +191,10 @@ def average_copies_(transport: Transport, algorithm: Algorithm, copies: Mapping[
         with copying(parameter.device):  # Other tensors are read one bucket at a time.
             terms = [t if t.is_contiguous() else t.to("cpu").contiguous() for t in _hint_terms(algorithm, parameter)]
         hinted.append(Hinted(copy, None, terms))
-    sent = CompressedAverage(transport, hints_move=True).run_(hinted) if hinted else 0
     exact = [copy for parameter, copy in copies.items() if parameter not in large]
-    return sent + average_(transport, exact, algorithm.bucket_bytes).sent
+    with finite_masks([copies[parameter] for parameter in algorithm.masked if parameter in copies]):
+        sent = CompressedAverage(transport, hints_move=True).run_(hinted) if hinted else 0
+        return sent + average_(transport, exact, algorithm.bucket_bytes).sent
 
 
 def _hint_terms(algorithm: Algorithm, parameter: Tensor) -> list[Tensor]:

@@ -168,7 +168,7 @@ class GridAverage:
         hint = self._scaled_hint(grid)
         _, unknown = _distances(grid, hint)
         own = grid.cells.masked_fill(unknown, 0).int()
-        guess = hint.nan_to_num_().clamp_(-2 * _LARGEST, 2 * _LARGEST).sub_(0.5)
+        guess = hint.clamp_(-2 * _LARGEST, 2 * _LARGEST).sub_(0.5)
         modulus = 2**self._low_bits
         offsets = own.new_empty(len(messages), len(own))
         for row, message in zip(offsets, messages, strict=True):
@@ -260,7 +260,7 @@ class GridAverage:
     def _hint(self) -> Tensor:
         hint = torch.zeros(self.bucket.numel, dtype=self._dtype, device=self._device)
         self._read_hint(hint)
-        return hint
+        return hint.nan_to_num_()
 
     def _scaled_hint(self, grid: _Grid) -> Tensor:
         return self._hint().index_select(0, grid.places).div_(grid.sizes)

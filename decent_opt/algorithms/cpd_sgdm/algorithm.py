@@ -90,7 +90,7 @@ class CPDSGDMAlgorithm(Algorithm):
 
     def exchange(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
         self.compare_non_optimized(checksums)
-        draws = self._copies.agree_on_draws(self.transport)
+        draws = self._copies.agree_on_codec(self.transport, self._buckets)
         self.initialize_unfrozen(tensors, round)
         buckets = self._buckets.of(self.fragment_of(round))
         if self.step_scale is not None:

@@ -30,6 +30,7 @@ from decent_opt.compression import PHILOX, Compressor, Identity, Key, Layout, Si
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.state.consistency import ask_everyone
+from decent_opt.state.extremes import with_huge_entries
 from decent_opt.state.nonfinite import restore_from_copies_
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
 from decent_opt.state.param_groups import DRAWS, GAMMA, MATRIX, in_force
@@ -122,13 +123,16 @@ class ReferenceCopies:
                 )
         return self._valid
 
-    def agree_on_draws(self, transport: Transport) -> str:
+    def agree_on_codec(self, transport: Transport, buckets: ModelBuckets) -> str:
         """Return the generator of random compressors. Collective in the first round after a start or load.
 
         Receivers must draw the same numbers as the sender, so if loaded states disagree, all ranks follow rank 0.
+        They also agree on the parameters that are sent uncompressed because of their huge entries.
         """
         if not self._draws_agreed:
-            draws = str(transport.gather(in_force(self._optimizer)[DRAWS])[0])
+            answers = transport.gather((in_force(self._optimizer)[DRAWS], with_huge_entries(self._replica.trainable())))
+            buckets.leave_uncompressed({name for _, names in answers for name in names})
+            draws = str(answers[0][0])
             for group in self._optimizer.param_groups:
                 group[DRAWS] = draws
             self._draws_agreed = True
@@ -174,6 +178,7 @@ class ModelBuckets:
         self._replica = replica
         self._compressor = compressor
         self._dense = dense
+        self._huge: set[str] = set()
         self._bucket_bytes = bucket_bytes
         self._trainable: dict[str, Tensor] = {}
         self._signature: list[object] = []
@@ -203,6 +208,12 @@ class ModelBuckets:
             self._cache[fragment] = cut(self.mixables(trainable), self._bucket_bytes, fragment)
         return self._cache[fragment]
 
+    def leave_uncompressed(self, names: set[str]) -> None:
+        """Treat these parameters like those of `dense`."""
+        if names != self._huge:
+            self._huge = names
+            self._cache = {}
+
     def restore_entries(self) -> None:
         """Put the tensors that a round has just updated back into the state, if the script has offloaded it since."""
         for (parameter, key), entry in zip(product(self._trainable.values(), _KEYS), self._entries, strict=True):
@@ -222,7 +233,8 @@ class ModelBuckets:
         ]
 
     def _compressor_of(self, name: str) -> Compressor:
-        return Identity() if any(fnmatchcase(name, pattern) for pattern in self._dense) else self._compressor
+        is_dense = name in self._huge or any(fnmatchcase(name, pattern) for pattern in self._dense)
+        return Identity() if is_dense else self._compressor
 
 
 class ErrorMonitor:
