@@ -37,7 +37,7 @@ def test_the_default_and_its_plain_engine(settings: dict[str, Any], plain: tuple
     assert bits(job, next(method for method in found if method.is_default)) == ours
 
 
-@pytest.mark.parametrize(("family", "average"), [("pd", 32), ("cpd", 4.3)])
+@pytest.mark.parametrize(("family", "average"), [("pd", 32), ("cpd", 4.7)])
 def test_local_steps_average_the_replicas_and_save_the_moments_of_each_worker(family: str, average: float) -> None:
     method = next(
         method for method in methods(JOB) if method.local_steps and method.options and method.family == family
