@@ -35,12 +35,9 @@ INLINE float from_bfloat16(uint16_t h) { return float_of((uint32_t)h << 16); }
 
 #ifdef __AVX2__
 INLINE Lanes multiply_add(Lanes a, Lanes b, Lanes c) { return _mm256_fmadd_ps(a, b, c); }
-INLINE Words larger(Words a, Words b) { return (Words)_mm256_max_epi32((__m256i)a, (__m256i)b); }
 #else
 #define EACH(value) ({ Lanes each = {0}; for (int i = 0; i < LANES; i++) each[i] = (value); each; })
 INLINE Lanes multiply_add(Lanes a, Lanes b, Lanes c) { return EACH(fmaf(a[i], b[i], c[i])); }
-INLINE Lanes choose_lanes(Words mask, Lanes a, Lanes b) { return (Lanes)((mask & (Words)a) | (~mask & (Words)b)); }
-INLINE Words larger(Words a, Words b) { return (Words)choose_lanes(a > b, (Lanes)a, (Lanes)b); }
 #endif
 
 INLINE Lanes all(float x) { return x - (Lanes){0}; }

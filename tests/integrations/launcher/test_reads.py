@@ -36,9 +36,9 @@ def ranks():
 class Script:
     """A DDP script whose model is large enough for compressed averages."""
 
-    def __init__(self):
+    def __init__(self, device="cpu"):
         torch.manual_seed(0)
-        self.module = nn.Sequential(nn.Linear(64, 160), nn.Tanh(), nn.Linear(160, 64))
+        self.module = nn.Sequential(nn.Linear(64, 160), nn.Tanh(), nn.Linear(160, 64)).to(device)
         self.model = nn.parallel.DistributedDataParallel(self.module)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), 2e-3)
         self.data = torch.Generator().manual_seed(dist.get_rank())
@@ -48,7 +48,7 @@ class Script:
 
     def train(self, steps):
         for _ in range(steps):
-            batch = torch.randn(8, 64, generator=self.data)
+            batch = torch.randn(8, 64, generator=self.data).to(self.module[0].weight.device)
             (self.model(batch) - batch).square().mean().backward()
             self.optimizer.step()
             self.optimizer.zero_grad()
