@@ -1,20 +1,24 @@
 """A rank that saves alone gets the average, although the other ranks' streams are waiting for it."""
 
+from unittest import mock
+
 import pytest
 import torch
 import torch.distributed as dist
 from emulated_gpu.checks import counted
 
+from decent_opt.integrations._internal.launcher import lone_average
 from decent_opt.integrations._internal.launcher.edits import Edits
 from tests.gpu.frameworks import on_hosts
 from tests.integrations.launcher.local_scripts import launched
-from tests.integrations.launcher.test_reads import Script, assert_is_some_average, quickly
+from tests.integrations.launcher.test_reads import Script, assert_is_some_average
 
 pytestmark = pytest.mark.emulated
 
 
 def save_on_rank_0():
-    with launched("bare cpd"), quickly():
+    # The emulator completes an event only after many polls.
+    with launched("bare cpd"), mock.patch.multiple(lone_average, POLL_SECONDS=0.001, STALL_SECONDS=60):
         script = Script("cuda")
         script.clamps = True
         saves = []

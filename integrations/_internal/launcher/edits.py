@@ -123,6 +123,11 @@ class Edits:
         taken += [now] * (len(Samples._fields) - len(taken))
         return Samples(*(one.to(now.dtype).float() for one in taken))  # A cast of the model is not an edit.
 
+    def has_reached(self, step: int) -> bool:
+        """Return whether the device has finished the update of a step."""
+        _, after, *_ = dict(self._past).get(step, [self._before, self._after])
+        return self.steps >= step and after.is_ready()
+
     def swapped_since(self, step: int, now: Tensor) -> Tensor:
         """Return for each parameter whether the script has swapped it after a later step, but not after that one."""
         flags = [self.samples(now, one).are_swapped() for one in range(step, max(step, self.steps) + 1)]

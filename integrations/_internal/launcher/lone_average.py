@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import cast
 from weakref import ref
@@ -80,8 +80,7 @@ class LoneAverage:
         self.lock = threading.RLock()
         self._rounds = rounds
         self._edits = edits
-        device = rounds.replica.device
-        self._stream = torch.cuda.current_stream(device) if device.type == "cuda" else None
+        self._has_settled: Callable[[], bool] = _yes
         self._average: dict[int, Tensor] = {}  # by the parameter's index, on the CPU
         self._averaged: dict[str, int] = {}  # the checksums of the weights that this rank has put into it
         self._own: dict[int, Tensor] = {}  # those weights, while the model shows the average
@@ -127,10 +126,19 @@ class LoneAverage:
                 tensors = [self._parameters()[index].data for index in indices]
                 broadcast_(transports.intra_node, tensors, self._rounds.bucket_bytes, source)
 
+    def settle(self) -> None:
+        """Note that the script has made its own edits after the last update, such as a clamp."""
+        device = self._rounds.replica.device
+        if not self._edits.is_updating:
+            self._has_settled = (
+                torch.cuda.current_stream(device).record_event().query if device.type == "cuda" else _yes
+            )
+
     def before_update(self) -> None:
         """Forget the average of the last step. Hold `lock` until the update has been recorded as begun."""
         self.hide()
         self._average = {}
+        self._has_settled = lambda: False
 
     def after_update(self) -> None:
         """Follow a change of the workers, such as from hosts to ranks. Collective in that case."""
@@ -176,18 +184,11 @@ class LoneAverage:
                     return
                 if position != (position := (self._edits.steps, self._edits.is_updating)):
                     since = time.monotonic()
-                if self._is_ready(step, is_stalled=time.monotonic() - since > STALL_SECONDS):
+                is_due = self._edits.has_reached(step) or (script.rendezvous and script.rendezvous.is_waiting)
+                if is_due and (self._has_settled() or time.monotonic() - since > STALL_SECONDS):
                     self._take_part(step, is_reader=False)
                     return
             time.sleep(POLL_SECONDS / 10)
-
-    def _is_ready(self, step: int, is_stalled: bool) -> bool:
-        """Return whether the script has finished that step or a later one, with its own edits such as a clamp."""
-        rendezvous = script.rendezvous
-        is_waiting = rendezvous is None or rendezvous.is_waiting
-        has_gone_on = (is_waiting or bool(rendezvous.counts)) and not self._edits.is_updating
-        is_settled = has_gone_on and (self._stream is None or self._stream.query())
-        return (self._edits.steps >= step or is_waiting) and (is_settled or is_stalled)
 
     # -- both ----------------------------------------------------------------------------------------------------
 
@@ -257,6 +258,10 @@ def _ending(requests: Requests) -> Iterator[None]:
 
 def _checksums(tensors: dict[int, Tensor]) -> dict[str, int]:
     return checksums({str(index): tensor.detach() for index, tensor in tensors.items()})
+
+
+def _yes() -> bool:
+    return True
 
 
 def _widened(tensor: Tensor) -> Tensor:

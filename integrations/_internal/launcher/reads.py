@@ -43,7 +43,7 @@ from decent_opt.integrations._internal.launcher.averaging import (
 from decent_opt.integrations._internal.launcher.edits import Edits, Samples, find_private, sample
 from decent_opt.integrations._internal.launcher.lone_average import LoneAverage
 from decent_opt.integrations._internal.launcher.rendezvous import PASSES
-from decent_opt.integrations._internal.launcher.skips import end_open_steps
+from decent_opt.integrations._internal.launcher.skips import end_open_steps, settle
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.state.param_groups import STEP
 from decent_opt.worker.averaging import restored
@@ -158,6 +158,7 @@ def read(alone: bool = True) -> None:
     if not _may_read():
         return
     end_open_steps()
+    settle()
     followed = list(script.reads)
     if len(followed) == len(registered()) and all(reads.is_read() for reads in followed):
         return
@@ -229,6 +230,7 @@ def patch_reads() -> None:
 def _end_script() -> None:
     """Keep answering requests for the average while another rank may still evaluate or save."""
     if script.rendezvous is not None and script.stepped and script.reads and _is_ending_normally():
+        settle()
         script.rendezvous.wait_for_end()
     for reads in list(script.reads):
         reads.close()

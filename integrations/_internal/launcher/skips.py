@@ -107,6 +107,7 @@ def count_pass(model: nn.Module, *_: object) -> None:
             if reads.lone is not None:
                 reads.lone.hide()
         skip_tracker().count_pass(script.rendezvous)
+        settle()
 
 
 @untraced
@@ -114,6 +115,14 @@ def reach(*kinds: str) -> None:
     """Count a point that all ranks reach after the same step, and complete that step if this rank has not."""
     end_open_steps()
     skip_tracker().reach(script.rendezvous, *kinds)
+    settle()
+
+
+def settle() -> None:
+    """Let other ranks have the weights, because the script has got past its own edits."""
+    for reads in script.reads:
+        if reads.lone is not None:
+            reads.lone.settle()
 
 
 def end_open_steps() -> None:
