@@ -59,9 +59,8 @@ class CompressedAverage:
     def run_(self, model: Sequence[Hinted]) -> int:
         """Replace the tensors with their bit-identical average, and return the bytes sent. Collective."""
         tensors, remainders, terms = zip(*model, strict=True)
-        workers = self._transport.size
-        limit = min(_BUCKET_BYTES, sum(tensor.nbytes for tensor in tensors) // _BUCKETS_PER_WORKER) // workers
-        buckets = make_buckets(tensors, max(limit + 1024 - limit % 1024, _LEAST_BUCKET_BYTES), remainders)
+        limit = _bucket_bytes(sum(tensor.nbytes for tensor in tensors), self._transport.size)
+        buckets = make_buckets(tensors, limit, remainders)
         host = self._host
         own = buckets if host is None else buckets[host.rank :: host.size]
         if own:
@@ -130,6 +129,12 @@ class CompressedAverage:
             pending, buffers = posted.pop(0)
             self._sent += sum(pending.wait().sent.values())
             yield [objects.decode(buffer.numpy().tobytes()) for buffer in buffers.values()]
+
+
+def _bucket_bytes(model_bytes: int, workers: int) -> int:
+    largest = _BUCKET_BYTES // min(workers, 8)  # Smaller buckets would take too many kernel launches.
+    limit = min(largest, model_bytes // (_BUCKETS_PER_WORKER * workers))
+    return max(limit + 1024 - limit % 1024, _LEAST_BUCKET_BYTES)
 
 
 def _encode(message: object) -> Tensor:

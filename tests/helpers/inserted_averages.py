@@ -21,5 +21,5 @@ def check_barriers(folder, method, engines, hosts, gpu=False):
             assert 0 < error < 0.036 * (own[0] - start[0]).square().sum(), engine
             assert error < 0.1 * (own[0] - exact).square().sum(), engine  # far closer than a replica
             # The counters include control messages, and what is left to send of the last round.
-            assert 3 < 8 * sent[0] / 2 / len(exact) < 5.5, engine
+            assert 3 < 8 * sent[0] / 2 / len(exact) < (5.2 if method == "cpd" else 6.2), engine
         assert method != "cpd" or 8 * ranks[0]["later steps"] / 2 / len(exact) < 3, engine
