@@ -22,6 +22,7 @@ its samples were sent: the host then never waits for a GPU, and saving between t
 from __future__ import annotations
 
 import base64
+import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -51,7 +52,7 @@ class Measured(NamedTuple):
 
     Attributes:
         ratio: r.
-        rms: the size of the weights.
+        rms: the size of the weights; NaN if an update had just spoiled them, until they are measured again.
         device_rate: the largest of the learning rates that are tensors on a GPU, which the host cannot read in time.
     """
 
@@ -62,7 +63,7 @@ class Measured(NamedTuple):
     def factor(self, rate: float | Tensor, update_rms: float = 1.0) -> float:
         """Return a for a parameter group's learning rate, and the size of the update that this rate multiplies."""
         rate = update_rms * (self.device_rate if _is_on_device(rate) else float(rate))
-        return max(1.0, min(LIMIT * self.rms / rate, self.ratio)) if rate > 0 else 1.0
+        return max(1.0, min(LIMIT * self.rms / rate, self.ratio)) if rate > 0 and self.rms > 0 else 1.0
 
 
 class StepScale:
@@ -89,11 +90,11 @@ class StepScale:
     def _reset(self) -> None:
         self.measured = Measured()
         self._gradients: dict[Tensor, Tensor] = {}  # this step's values at those elements
-        self._squares = torch.zeros(0)  # v
+        self._squares = torch.zeros(0, dtype=torch.float32)  # v
         self._samples = 0  # in v
-        self._terms = torch.zeros(3, device=self._replica.device)  # P, M and rms
+        self._terms = torch.zeros(3, dtype=torch.float32, device=self._replica.device)  # P, M and rms
         self._rms_tensors = 0  # the number of trainable tensors for which rms was computed
-        self._next = HostCopy(torch.tensor(Measured()))
+        self._next = HostCopy(torch.tensor(Measured(), dtype=torch.float32))
         self._is_stored = False
 
     # -- the steps of the rule -----------------------------------------------------------------------------------
@@ -118,7 +119,7 @@ class StepScale:
         self._publish(len(trainable))
         self._choose_coordinates(trainable)
         count = sum(map(len, self._slices.values()))
-        zeros = torch.zeros(count, device=self._replica.device)
+        zeros = torch.zeros(count, dtype=torch.float32, device=self._replica.device)
         if len(self._squares) != count:
             self._squares = torch.zeros_like(zeros)
             self._samples = 0
@@ -152,7 +153,7 @@ class StepScale:
         self.measured = Measured(*self._next.read().tolist())
         device = self._replica.device
         self._terms = self._terms.to(device)
-        if self._rms_tensors != trainable_tensors:
+        if self._rms_tensors != trainable_tensors or math.isnan(self.measured.rms):
             self._rms_tensors = trainable_tensors
             self._terms[2] = weight_rms(self._replica)
         own, mean, rms = self._terms
@@ -187,9 +188,9 @@ class StepScale:
     def store(self) -> None:
         """Write the state into the parameter groups, as text, which every framework can save."""
         if self._rms_tensors:
-            counts = torch.tensor([*self.measured, self._samples, self._rms_tensors])
+            counts = torch.tensor([*self.measured, self._samples, self._rms_tensors], dtype=torch.float32)
             values = torch.cat([part.cpu() for part in (counts, self._next.read(), self._terms, self._squares)])
-            set_observed(self._replica.optimizer, _TOPIC, base64.b64encode(values.float().numpy().tobytes()).decode())
+            set_observed(self._replica.optimizer, _TOPIC, base64.b64encode(values.numpy().tobytes()).decode())
             self._is_stored = True
 
     def load(self) -> None:
@@ -212,11 +213,13 @@ def weight_rms(replica: Replica) -> Tensor:
     that holds a shard of each weight gets nearly the same value from those. Quantized weights do not count.
     """
     weights = [(weight, is_trained) for weight, is_trained in replica.weights() if _has_plain_values(weight)]
-    squares = [torch.zeros((), device=replica.device)]
-    for weight, _ in weights:
+    squares = [torch.zeros((), dtype=torch.float32, device=replica.device)]
+    for weight, is_trained in weights:
         values = flatten(weight)[0]
         square = torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32)).square()
-        squares.append(square.where(square <= len(values) * _LARGEST_WEIGHTS**2, 0).to(squares[0]))
+        if not is_trained:  # No round repairs a frozen NaN.
+            square = square.nan_to_num(0.0)
+        squares.append(square.masked_fill(square > len(values) * _LARGEST_WEIGHTS**2, 0).to(squares[0]))
     trained = sum(weight.numel() for weight, is_trained in weights if is_trained)
     return (torch.stack(squares).sum() / trained).sqrt() if trained else squares[0]
 

@@ -97,12 +97,14 @@ class ScaledSteps:
         if algorithm.transport.size > 1:  # Otherwise rank 0 of this island measures.
             gradients = ((p, p.grad) for group in optimizer.param_groups for p in group["params"])
             algorithm.step_scale.observe(gradients, scaling.grad_scale)
+        factors = []  # Groups may share one tensor as their rate, so all are read before any is changed.
         for group in optimizer.param_groups:
             if group.get("lr") is None or not algorithm.step_scale.normalizes[optimizer]:
                 continue
             if all(map(is_ddp_ignored, group["params"])):  # DDP would not average their gradients either.
                 continue
-            factor = self._factor(algorithm.step_scale, group["lr"])
+            factors.append((group, self._factor(algorithm.step_scale, group["lr"])))
+        for group, factor in factors:
             self._largest_factor = max(self._largest_factor or 1.0, factor)
             if factor > 1:
                 self._change(group, "lr", factor)
@@ -129,7 +131,8 @@ class ScaledSteps:
     def _change(self, group: dict[str, Any], key: str, factor: float) -> None:
         value = group[key]
         if isinstance(value, Tensor):  # A compiled or captured step refers to this very tensor.
-            self._changes.append(_Change(group, key, value.clone(), value.mul_(factor)))
+            if not any(change.scaled is value for change in self._changes):
+                self._changes.append(_Change(group, key, value.clone(), value.mul_(factor)))
         else:
             group[key] = value * factor
             self._changes.append(_Change(group, key, value, group[key]))

@@ -451,6 +451,7 @@ class Worker:
 
     def flush_state(self) -> None:
         """Write everything in flight into the optimizer's state. Call this before saving or copying the state."""
+        self.scaled_steps.restore()  # The last step may have raised.
         with self.as_trained():
             self.algorithm.flush_state()
 

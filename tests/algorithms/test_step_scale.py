@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from decent_opt import Decentralized
 from decent_opt.algorithms.step_scale import weight_rms
+from decent_opt.integrations.ddp import GossipState
 from decent_opt.state.replica import Replica
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.theory.step_size import BLOCK
@@ -25,6 +26,7 @@ from tests.reference.step_scale import ScaledAdamW
 CPD = {"algorithm": "cpd", "period": 1, "report": False}
 STEPS = 16
 SIZE = 200  # so few that all coordinates are sampled
+NOISE = torch.randn(2, STEPS, 2, SIZE, generator=torch.Generator().manual_seed(0))  # (rank, step, tensor, element)
 
 
 def gradient(rank: int, step: int, size: int = SIZE, signal: float = 0.3) -> Tensor:
@@ -202,6 +204,80 @@ def test_hooks_and_closures_see_the_scripts_values_even_after_an_error() -> None
     run_ranks(seen_by_script, 2, "loopback")
 
 
+def saved_after_error(rank: int) -> tuple[float, float]:
+    x = nn.Parameter(torch.ones(SIZE))
+    base = RecordingAdamW([x], 1e-4)
+    state = GossipState(base, **CPD)  # It has only hooks, so nothing of ours runs when the step raises.
+    for step in range(STEPS):
+        x.grad = gradient(rank, step)
+        base.step()
+    x.grad = x.grad.to_sparse()
+    with pytest.raises(RuntimeError, match="sparse"):
+        base.step()
+    assert base.used[-1][0] > 1.2e-4
+    saved = base.state_dict()["param_groups"][0]
+    state.rounds.close()
+    return saved["lr"], saved["weight_decay"]
+
+
+def test_a_save_after_an_interrupted_step_has_the_scripts_values(ranks: RankPool) -> None:
+    assert ranks.run(saved_after_error, 2) == [(1e-4, 0.01)] * 2
+
+
+def factors_in_two_groups(rank: int, is_tensor: bool = False, first_gradient: float = 1.0) -> list[float]:
+    x, y = (nn.Parameter(torch.full((SIZE,), 0.5, dtype=torch.float32)) for _ in range(2))
+    base = RecordingAdamW([{"params": [x]}, {"params": [y]}], torch.tensor(1e-4) if is_tensor else 1e-4)
+    optimizer = Decentralized(base, **CPD)
+    for step in range(STEPS):
+        x.grad, y.grad = NOISE[rank, step].clone()
+        if (rank, step) == (1, 0):
+            x.grad *= first_gradient
+            y.grad *= first_gradient
+        optimizer.step()
+        if step == STEPS // 2:
+            optimizer.load_state_dict(optimizer.state_dict())
+    optimizer.close()
+    return base.factors()
+
+
+def test_groups_that_share_a_tensor_as_their_rate_get_the_factor_once() -> None:
+    shared, plain = (run_ranks(factors_in_two_groups, 2, "loopback", (is_tensor,))[0] for is_tensor in (True, False))
+    assert shared == pytest.approx(plain)
+    assert plain[-1] > 1.3
+
+
+def test_a_worker_gets_the_factor_after_its_first_step_was_not_finite() -> None:
+    found = run_ranks(partial(factors_in_two_groups, first_gradient=math.nan), 2, "loopback")
+    assert found[1][-1] == found[0][-1] > 1.3
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16], ids=str)
+def test_the_default_dtype_does_not_change_the_factor(dtype: torch.dtype) -> None:
+    expected = run_ranks(factors_in_two_groups, 2, "loopback")
+    torch.set_default_dtype(dtype)
+    try:
+        assert run_ranks(factors_in_two_groups, 2, "loopback") == expected
+    finally:
+        torch.set_default_dtype(torch.float32)
+
+
+def complex_factor(rank: int) -> float:
+    x = nn.Parameter(torch.full((SIZE,), 0.5 + 0.5j))
+    base = RecordingAdamW([x], 1e-4)
+    optimizer = Decentralized(base, **CPD)
+    for step in range(STEPS):
+        x.grad = torch.complex(*NOISE[rank, step])
+        optimizer.step()
+        if step == STEPS // 2:
+            optimizer.load_state_dict(optimizer.state_dict())
+    optimizer.close()
+    return base.factors()[-1]
+
+
+def test_complex_parameters_resume_and_get_the_factor() -> None:
+    assert run_ranks(complex_factor, 2, "loopback") == pytest.approx([2**0.5] * 2, rel=0.05)
+
+
 def with_compiled_step(rank: int, is_tensor: bool) -> list[Tensor]:
     results = []
     for is_compiled in (False, True):
@@ -261,6 +337,7 @@ def test_a_changing_loss_scale_does_not_change_the_factor(fused: bool) -> None:
 def test_weight_rms_counts_frozen_weights_but_no_masks_or_codes() -> None:
     model = nn.ParameterList([torch.full((4,), 3.0), torch.full((7,), 2.0), torch.tensor([0.0, -1e9, -math.inf])])
     model.append(nn.Parameter(torch.full((9,), 200, dtype=torch.uint8), requires_grad=False))
+    model.append(nn.Parameter(torch.full((2,), math.nan), requires_grad=False))
     model[1].requires_grad = model[2].requires_grad = False
     assert weight_rms(Replica(torch.optim.AdamW([model[0]]), model)) == math.sqrt((4 * 9 + 7 * 4) / 4)
 

@@ -151,7 +151,7 @@ class ReferenceCopies:
     def _have_loaded_one_state(self, transport: Transport) -> bool:
         """Return whether all workers have one worker's consensus terms, which would move their average for good."""
         terms = (state[CONSENSUS_TERM] for state in self._optimizer.state.values() if CONSENSUS_TERM in state)
-        total = float(sum(term.sum().to(self._replica.device) for term in terms))
+        total = float(sum(term.sum().real.to(self._replica.device) for term in terms))
         is_shared = len(set(transport.gather(total))) == 1 and total != 0  # The workers' own terms sum to zero.
         return is_shared if self._shard_owners is None else any(self._shard_owners.gather(is_shared))
 
