@@ -11,7 +11,7 @@ from decent_opt.integrations._internal.launcher import lone_average
 from decent_opt.integrations._internal.launcher.edits import Edits
 from tests.gpu.frameworks import on_hosts
 from tests.integrations.launcher.local_scripts import launched
-from tests.integrations.launcher.test_reads import Script, assert_is_some_average
+from tests.integrations.launcher.reading_script import Script, assert_is_some_average
 
 pytestmark = pytest.mark.emulated
 
