@@ -17,6 +17,9 @@ MaxOverRanks: TypeAlias = Callable[[list[float]], list[float]]
 _SMALLEST_BYTES = 8
 _LARGEST_BYTES = 2**25
 _FIRST_SHARE = 1 / 128  # of the bytes in question, so that the first message is harmless on any usable link
+# The first measurement stays within this share, or it would send more than a run's first steps together.
+_FIRST_LIMIT = 1 / 16
+_NEGLIGIBLE_BYTES = 2**12
 _MAX_GROWTH = 16
 _MIN_SECONDS = 0.02  # Shorter transfers mostly measure the scheduler, and the bursts that a shaped link allows.
 _MAX_SECONDS = 0.25
@@ -77,6 +80,8 @@ class LinkProbe:
 
         self.sent_bytes = 0
         largest = max(_SMALLEST_BYTES, min(nbytes, _LARGEST_BYTES))
+        if not self._nbytes:
+            largest = min(largest, max(_NEGLIGIBLE_BYTES, round(nbytes * _FIRST_LIMIT)))
         latency = time_exchanges(_SMALLEST_BYTES, 2)  # a round trip, since a peer's earlier message arrives at once
         while True:
             size = min(largest, max(_SMALLEST_BYTES, round(self._nbytes or nbytes * _FIRST_SHARE)))

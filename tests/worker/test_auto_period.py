@@ -372,3 +372,17 @@ def test_processes_agree_on_a_real_link(ranks, options):
 def test_invalid_period_string_raises(period):
     with pytest.raises(ConfigError, match=r'period must be an integer .* or "auto", got'):
         DecentConfig(algorithm="pd", period=period)
+
+
+def test_the_first_measurement_sends_a_fraction_of_the_model():
+    nbytes = 2**20
+
+    def measure(transport):
+        probe = link_probe.LinkProbe()
+        peers = [1 - transport.rank]
+        probe.measure(transport, peers, peers, nbytes, 1.0, torch.device("cpu"), lambda _: [0.0, 0.0])
+        return probe.sent_bytes
+
+    loopback = LoopbackWorld(2)
+    sent = run_ranks(lambda rank: measure(LoopbackTransport(loopback, rank)), 2, "loopback")
+    assert max(sent) < 0.15 * nbytes
