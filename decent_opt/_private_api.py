@@ -358,11 +358,11 @@ LAUNCHER_DDP = PrivateApi(
     {
         "torch.nn.parallel": (
             "DistributedDataParallel._lazy_init",
+            "DistributedDataParallel._pre_forward",
+            "DistributedDataParallel()._delay_all_reduce_params",
             "DistributedDataParallel._register_builtin_comm_hook",
             "DistributedDataParallel()._comm_hooks",
         ),
-        "torch.autograd": ("Variable._execution_engine",),
-        "torch.distributed": ("_register_comm_hook", "Logger._set_comm_hook_name"),
     },
 )
 

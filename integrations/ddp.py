@@ -28,12 +28,13 @@ from decent_opt import islands
 from decent_opt._private_api import GOSSIP_HOOK
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
-from decent_opt.config import Source, resolve
+from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.integration import DDPIntegration
 from decent_opt.integrations._internal.ddp.pipeline_stages import reject_pipeline_stages
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
+from decent_opt.monitoring.optimizer_events import notify_decentralize
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import CombinedOptimizer, together
 from decent_opt.state.initial_sync import parameters_of
@@ -163,8 +164,6 @@ class GossipState:
         monitor: The `Monitor` that receives the records.
     """
 
-    _hosts: Hosts | None = None  # Set by a subclass whose hook averages gradients within each host.
-
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
@@ -180,8 +179,6 @@ class GossipState:
                 "optimizer must be a plain torch optimizer, got one that is already decentralized. Pass its `.base`, "
                 "or do not register gossip_hook."
             )
-        members = optimizer.joined if isinstance(optimizer, CombinedOptimizer) else [optimizer]
-        GOSSIP_HOOK.check(*members)
         if isinstance(optimizer, LearnsFromAverages):
             raise ConfigError(
                 f"{type(optimizer).__name__} is not supported with a communication hook, because it needs the "
@@ -196,20 +193,35 @@ class GossipState:
                     "hook. Build DDP with find_unused_parameters=False, or use decentralize()."
                 )
             ddp.broadcast_buffers = False
-        self.optimizer, self.monitor = optimizer, Monitor(sinks)
-        self.monitor.report.info = engine_info.DDP
+        notify_decentralize(optimizer)
         module = None if ddp is None else ddp.module
-        buffers = [] if module is None else list(module.buffers())
-        resolved = resolve(config, options, "cpd")
-        if getattr(resolved, "shard_state", False):  # An unmodified script would save only one rank's shard.
-            resolved = ConfigError("shard_state must be False in a training loop without decentralize(), got True.")
-        timeout, intra_node = getattr(resolved, "timeout", None), None
-        if self._hosts is not None:
-            intra_node, process_group = connect(self._hosts.intra_node, timeout), self._hosts.inter_node
-        transport = connect(process_group, timeout)
-        self.rounds = Worker(optimizer, resolved, transport, self.monitor, buffers, module, intra_node)
+        self._connect(optimizer, module, resolve(config, options, "cpd"), sinks, process_group)
         if ddp is not None:
             wait_as_long_as(ddp.process_group, self.rounds)
+
+    def _connect(
+        self,
+        optimizer: torch.optim.Optimizer,
+        module: nn.Module | None,
+        config: DecentConfig | ConfigError,
+        sinks: Iterable[Callable[[RoundRecord], object]] = (),
+        process_group: dist.ProcessGroup | None = None,
+        hosts: Hosts | None = None,
+    ) -> None:
+        """Start the worker, and hook the optimizer. Collective."""
+        members = optimizer.joined if isinstance(optimizer, CombinedOptimizer) else [optimizer]
+        GOSSIP_HOOK.check(*members)
+        self.optimizer = optimizer
+        self.monitor = Monitor(sinks)
+        self.monitor.report.info = engine_info.DDP
+        buffers = [] if module is None else list(module.buffers())
+        if getattr(config, "shard_state", False):  # An unmodified script would save only one rank's shard.
+            config = ConfigError("shard_state must be False in a training loop without decentralize(), got True.")
+        timeout = getattr(config, "timeout", None)
+        intra_node = None if hosts is None else connect(hosts.intra_node, timeout)
+        transport = connect(process_group if hosts is None else hosts.inter_node, timeout)
+        self.rounds = Worker(optimizer, config, transport, self.monitor, buffers, module, intra_node)
+        self._depth = 0
         self._hidden: AbstractContextManager[None] | None = None
         self._overflowed: list[tuple[Tensor, Tensor]] = []
         self._warmup_bytes = self._backwards = 0
@@ -226,8 +238,8 @@ class GossipState:
                 member.register_load_state_dict_pre_hook(self._before_load),
                 member.register_load_state_dict_post_hook(self._after_load),
                 member.register_step_pre_hook(self._call_closure),
-                member.register_step_pre_hook(self._before_step),
-                member.register_step_post_hook(self._after_step),
+                member.register_step_pre_hook(self._enter_step),
+                member.register_step_post_hook(self._leave_step),
             ]
         self.rounds.scaled_steps.attach()
 
@@ -250,9 +262,22 @@ class GossipState:
             return None
         return with_closure(args, kwargs, called(closure))
 
+    def _enter_step(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Begin a step once, although torch runs the hooks again if a subclass calls its parent's `step`."""
+        hooked = sum(getattr(vars(kind).get("step"), "hooked", False) for kind in type(optimizer).__mro__)
+        self._depth = self._depth + 1 if self._depth < hooked else 1  # In the latter case, the last step has raised.
+        return self._before_step(optimizer, args, kwargs) if self._depth == 1 else None
+
+    def _leave_step(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        is_outermost = self._depth == 1
+        self._depth = max(0, self._depth - 1)
+        if is_outermost:
+            self._after_step(optimizer, args, kwargs)
+
     def _before_step(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         closure = closure_in(args, kwargs)
         self._probe = is_state_probe(optimizer, closure)
+        self.rounds.replica.note_update(optimizer)
         self.rounds.before_step()
         scaling = Scaling.of(optimizer)
         if not self._probe:
@@ -329,8 +354,6 @@ def gossip_hook(state: GossipState, bucket: dist.GradBucket) -> torch.futures.Fu
         state.note_backward()
     if state.rounds.averages_gradients:
         return state.all_reduce(bucket)
-    if (hosts := state._hosts) is not None:
-        return all_reduced(bucket.buffer(), hosts.intra_node, hosts.intra_node.size())
     future: torch.futures.Future[Tensor] = torch.futures.Future()
     future.set_result(bucket.buffer())
     return future

@@ -142,14 +142,14 @@ def apply_all() -> None:
     from decent_opt.integrations._internal.fsdp1.adapter import _patch_collectives as patch_fsdp1
     from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
     from decent_opt.integrations._internal.launcher.install import apply_patches
-    from decent_opt.integrations._internal.launcher.loops import patch_local_steps
+    from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
 
     if HAS_HOROVOD:
         importlib.import_module("decent_opt.integrations._internal.horovod.unnamed").patch_operations()
     from decent_opt.collectives.sparse.method import _follow_optimizers
 
     apply_patches()
-    patch_local_steps()
+    enable_local_steps()
     load_on_every_host()
     _patch_gathered_parameters()
     _patch_reduce()
@@ -181,7 +181,8 @@ def apply_and_revert() -> None:
     from decent_opt._patching import PATCHES, replaced, revert_patches
 
     # tests/programs and the tests of the exports cover the patches of these packages. Only Ray's workers patch os.
-    left_out = {"ray", "verl", "trl", "os"} | (set() if HAS_HOROVOD else {"horovod"})
+    left_out = {"ray", "verl", "trl", "lightning", "pytorch_lightning", "os"}
+    left_out |= set() if HAS_HOROVOD else {"horovod"}
     *permanent, temporary = (
         {
             (resolve_name(owner), name)

@@ -42,6 +42,12 @@ def make_setup_after_regrouping(replica: Replica, config: DecentConfig, transpor
 
 def _check_weight_like_state(replica: Replica, config: DecentConfig) -> None:
     """Raise `ConfigError` for rounds that would mix the parameters but not the optimizer's weight-like state."""
+    replica.may_keep_weights = config.algorithm == "pd"
+    if replica.recomputed and not (replica.weight_like or replica.may_keep_weights):
+        raise ConfigError(
+            f'algorithm must be "allreduce" with {replica.kind}, whose step would undo the rounds because it does not '
+            f"compute the parameters from their previous values, got {config.algorithm!r}"
+        )
     if not replica.weight_like:
         return
     supported = {"algorithm": "pd", "overlap_steps": 0, "outer_momentum": 0.0, "parts": 1}

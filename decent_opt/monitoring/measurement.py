@@ -124,12 +124,6 @@ class Measurement:
         if self.host is not None:
             self.host.end_step(self._progress())
 
-    def count_plain_step(self, nbytes: int) -> None:
-        """Count a step that the engine took before the clock and the count of the host's traffic started."""
-        self.steps += 1
-        self._covered_steps += 1
-        self.total.include(Costs(steps=1, sent_bytes=nbytes, plain_bytes=nbytes))
-
     def count_average(self, nbytes: int, seconds: float) -> None:
         """Count an average of the replicas, which belongs to no step."""
         self.count_probe(nbytes)

@@ -2,6 +2,7 @@
 
     event            listener's arguments      when
     create           optimizer                 it has been constructed, perhaps to replace another
+    decentralize     optimizer                 the script is about to give it a method of its own choice
     before_step      optimizer, has_closure    `step` begins, before the optimizer's own hooks
     before_update    optimizer                 after those hooks and the closure, so the gradients are complete
     after_update     optimizer                 the weights are updated, and no other hook has seen them
@@ -34,7 +35,15 @@ from decent_opt._patching import add_global_hook, on_revert, once, patch
 from decent_opt._private_api import OPTIMIZER_UPDATES
 
 Event = Literal[
-    "create", "before_step", "before_update", "after_update", "after_step", "zero_grad", "load", "load_weights"
+    "create",
+    "decentralize",
+    "before_step",
+    "before_update",
+    "after_update",
+    "after_step",
+    "zero_grad",
+    "load",
+    "load_weights",
 ]
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and keyword arguments of `step`. The first is the optimizer."""
@@ -67,6 +76,11 @@ def subscribe(event: Event, order: Order, listener: Callable[..., None]) -> None
         _patch_methods(event)
     # A new list, because a listener may subscribe another.
     _listeners[event] = sorted([*_listeners[event], (order.value, listener)], key=lambda entry: entry[0])
+
+
+def notify_decentralize(optimizer: Optimizer) -> None:
+    """Let the launcher end its own method for an optimizer's parameters. Collective."""
+    _notify("decentralize", optimizer)
 
 
 def members_of(optimizer: Optimizer) -> list[Optimizer]:

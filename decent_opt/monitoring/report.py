@@ -188,10 +188,6 @@ class RunReport:
         count_compiled_step()
         self._include(self._measurement.count_exchange(costs, transfer_seconds, is_round))
 
-    def add_plain_step(self, nbytes: int) -> None:
-        """Count a step that ended before `connect`, in which the engine itself sent `nbytes`."""
-        self._measurement.count_plain_step(round(nbytes * self.plain_scale))
-
     def add_average(self, nbytes: int, seconds: float) -> None:
         """Count an average of the replicas between two steps."""
         (self._leader or self)._measurement.count_average(nbytes, seconds)

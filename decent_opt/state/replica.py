@@ -109,6 +109,7 @@ class Replica(Mixer):
         kind: The class names of these optimizers, for messages.
         weight_like: The keys of the optimizer state that are mixed together with the parameters.
         recomputed: Whether the optimizer's step undoes changes that a round makes to the parameters alone.
+        may_keep_weights: Whether the method can mix weight-like state.
         on_change: A callback that receives the trainable parameters when they, or the memory of one, have changed.
         keeps: A predicate for whether this rank steps and mixes a parameter. With `shard_state`, another rank of the
             host may do so instead.
@@ -123,6 +124,7 @@ class Replica(Mixer):
         # The parameters that were assigned a gradient manually: on this worker, and on any worker as of `agree`.
         self._manual_grad_local: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._manual_grad_any: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        self._had_requires_grad: dict[int, bool] = {}  # by id, at the last update by one of several optimizers
         self._calls = 0
         self._trainable: dict[str, Tensor] = {}
         self._signature: list[object] = []
@@ -137,6 +139,7 @@ class Replica(Mixer):
         self._following = [entry for weight_like in found if weight_like is not None for entry in weight_like.following]
         self.recomputed = any(weight_like is not None and weight_like.recomputed for weight_like in found)
         self._probe_failed = None in found
+        self.may_keep_weights = True
         self.claim()
 
     @property
@@ -155,6 +158,12 @@ class Replica(Mixer):
                 "optimizer must have parameters that are replicated across workers, got only parameters on "
                 f"{self.device} that DDP ignores. Use this optimizer without decent_opt."
             )
+
+    def note_update(self, optimizer: torch.optim.Optimizer) -> None:
+        """Record which parameters one of several optimizers trains. Scripts freeze them during the others' updates."""
+        if len(self.stepping) > 1:
+            for group in optimizer.param_groups:
+                self._had_requires_grad.update((id(p), p.requires_grad) for p in group["params"])
 
     def note_gradients(self) -> None:
         """Record the parameters that do not require a gradient but were assigned one manually.
@@ -181,7 +190,10 @@ class Replica(Mixer):
 
     def is_stepped(self, parameter: Tensor) -> bool:
         """Return whether the optimizer steps a parameter on any worker and the parameter is not worker-local."""
-        return (parameter.requires_grad or parameter in self._manual_grad_any) and not is_ddp_ignored(parameter)
+        return (self._requires_grad(parameter) or parameter in self._manual_grad_any) and not is_ddp_ignored(parameter)
+
+    def _requires_grad(self, parameter: Tensor) -> bool:
+        return parameter.requires_grad or self._had_requires_grad.get(id(parameter), False)
 
     def parameters(self) -> dict[str, Tensor]:
         """Return the parameters by name, including frozen ones but excluding worker-local ones.
@@ -218,7 +230,9 @@ class Replica(Mixer):
     def trainable(self) -> dict[str, Tensor]:
         """Return the parameters that rounds mix, by name. The same dict object is returned until something changes."""
         seen = [p for group in self.optimizer.param_groups for p in group["params"]]
-        signature: list[object] = [(id(p), p.data_ptr(), p.requires_grad, p.dtype, p.shape, p.stride()) for p in seen]
+        signature: list[object] = [
+            (id(p), p.data_ptr(), self._requires_grad(p), p.dtype, p.shape, p.stride()) for p in seen
+        ]
         signature += [group.get(KEEPERS) for group in self.optimizer.param_groups]
         signature += [len(self._manual_grad_any), *map(self.mixes, self._shared.values())]
         if signature != self._signature:
@@ -255,7 +269,7 @@ class Replica(Mixer):
             following: Whether to include running averages of the parameters.
         """
         if self._probe_failed:
-            self._warn_if_weight_like()
+            self._check_unprobed_state()
         names = [*self.weight_like, *(self._following if following else [])]
         if not momenta and not names:
             return {}
@@ -263,8 +277,8 @@ class Replica(Mixer):
         everywhere = set.intersection(*map(set, transport.gather(list(found))))
         return {name: tensor for name, tensor in found.items() if name in everywhere}
 
-    def _warn_if_weight_like(self) -> None:
-        """Warn if an optimizer that could not be probed appears to hold weight-like state."""
+    def _check_unprobed_state(self) -> None:
+        """Warn, or raise if that would not help, if an optimizer that could not be probed appears to hold weights."""
         parameters = self.stepped()
         entries = dict[str, list[tuple[Tensor, Tensor]]]()
         for name, tensor in self.momenta().items():
@@ -272,6 +286,12 @@ class Replica(Mixer):
             entries.setdefault(key, []).append((tensor, parameters[parameter]))
         self._probe_failed = not entries
         if names := tuple(key for key, found in entries.items() if near(found)):
+            if not self.may_keep_weights:
+                raise ConfigError(
+                    f'algorithm must be "allreduce" with {self.kind}, which keeps values close to the parameters in '
+                    f"{' and '.join(names)}. If its steps do not continue from those, set "
+                    f"decent_opt.optim.WEIGHT_LIKE_STATE[{type(self.stepping[0]).__name__!r}] = () instead."
+                )
             logger.warning(
                 "%s keeps %s in its state, with values close to the parameters. If its steps continue from those "
                 "values, the replicas diverge unless they are averaged too. Before wrapping the optimizer, set "

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from decent_opt._compile import untraced
+from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import DistributedTransport
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import DecentConfig
@@ -21,7 +22,7 @@ from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
 from decent_opt.state.checksums import checksums
-from decent_opt.state.param_groups import PER_RANK, STEP
+from decent_opt.state.param_groups import AUTO, MATRIX, PER_RANK, STEP
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports, needs_closure
 from decent_opt.topology import make_topology
@@ -50,6 +51,7 @@ class DefaultHosts:
         self._config = config
         self._world = cast(DistributedTransport, given.inter_node)
         self._steps = 0
+        self._is_resumed = False
         self.connections: list[DistributedTransport] = []
         self.is_active = False
         self.is_possible = (
@@ -64,6 +66,7 @@ class DefaultHosts:
     def choose(self, config: DecentConfig, current: Transports) -> Transports:
         """Return the transports for a new or loaded state of this method. Collective."""
         self._steps = 0
+        self._is_resumed = bool(self._replica.optimizer.param_groups[0].get(STEP))
         is_wanted = config.algorithm in CPD_PRESETS and PER_RANK not in self._replica.optimizer.param_groups[0]
         if is_wanted and self.is_possible and not self.connections:
             self._connect(config)
@@ -86,6 +89,33 @@ class DefaultHosts:
         """Count a step, and return whether `find_obstacle` should precede it."""
         self._steps += 1
         return self._steps <= FIRST_STEPS or self._replica.optimizer.param_groups[0][STEP] % EVERY == 0
+
+    @torch.no_grad()
+    def merge_resumed_(self) -> bool:
+        """Make each host one worker if its ranks have resumed from several, and return whether any has. Collective.
+
+        They average their parameters, and take the first rank's optimizer state, which may not have a meaningful mean.
+        """
+        if not self._is_resumed:
+            return False
+        self._is_resumed = False
+        _, across, inside = self.connections
+        optimizer = self._replica.optimizer
+        parameters = self._replica.parameters()
+        entries = ((name, optimizer.state.get(p, {})) for name, p in parameters.items())
+        state = {f"{name}:{key}": value for name, one in entries for key, value in sorted(one.items())}
+        tensors = {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
+        first, *others = inside.gather(checksums(tensors))
+        if not any(across.gather(any(other != first for other in others))):
+            return False
+        bucket_bytes = bytes_of_buckets(self._config)
+        average_(inside, list(self._replica.stepped().values()), bucket_bytes)
+        if all(other.keys() == first.keys() for other in others):  # Otherwise the next comparison ends the grouping.
+            broadcast_(inside, list(tensors.values()), bucket_bytes)
+        observed = inside.gather([group.get(AUTO) for group in optimizer.param_groups])[0]
+        for group, entry in zip(optimizer.param_groups, observed, strict=True):
+            group.update({AUTO: entry, MATRIX: None})  # The public copies are those of other workers.
+        return True
 
     def find_obstacle(self) -> str | None:
         """Return why the ranks of some host cannot remain one worker, or None. Collective."""

@@ -33,14 +33,14 @@ from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
 from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
 from decent_opt.buckets.collectives import broadcast_
-from decent_opt.communication import DistributedTransport, Transport, agreement, ring_all_reduce_bytes
+from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.communication.survey import one_worker_per_host, survey
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod, resolve_method
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.estimate import Costs, Method
+from decent_opt.monitoring.estimate import Method
 from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.initial_sync import digests
@@ -230,6 +230,7 @@ class Worker:
         """Take a local step with the wrapper's base optimizer, and run a round if one is due."""
         base = wrapper.base
         probe = is_state_probe(base, closure)
+        self.replica.note_update(base)
         self.before_step()
         if not probe:
             closure = self.average_within_host(scaling, closure)
@@ -262,8 +263,12 @@ class Worker:
             for wrapper in wrappers:
                 self.skip_step(wrapper)
 
+        return self.join_with(skip)
+
+    def join_with(self, empty_step: Callable[[], object]) -> AbstractContextManager[None]:
+        """Like `join`, for a caller that takes the empty steps itself."""
         self._check_hosts(JOIN, averages=True)
-        return self.data.until_all_are_done(skip)
+        return self.data.until_all_are_done(empty_step)
 
     def clip_grad_norm_(self, parameters: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Clip by the norm of this worker's own gradient, or with SGD, as DDP would clip the mean."""
@@ -303,6 +308,8 @@ class Worker:
 
     def _check_hosts(self, obstacle: str | None = None, averages: bool = False) -> None:
         """Continue with one worker per rank if default hosts have met an obstacle. Collective."""
+        if self.hosts.is_active and self.hosts.merge_resumed_():
+            self.algorithm.on_load()
         if self.hosts.is_active and (obstacle := obstacle or self.hosts.find_obstacle()):
             self.flush_state()
             self.hosts.give_up(obstacle)
@@ -385,17 +392,6 @@ class Worker:
     def record_gradient_average(self, sent: int, began: float, gradients: Sequence[Tensor]) -> None:
         """Record an exact average of gradients that an integration started at `began` and has just finished."""
         self.algorithm.record("gradient", -1, exact_average_stats(sent, began), gradients)
-
-    def report_plain_step(self, sent: int | None = None, has_ended: bool = True) -> None:
-        """Report a step whose gradients were averaged before this worker existed: exactly, or with `sent` bytes."""
-        nbytes = sum(p.nbytes for p in self.replica.parameters().values() if p.requires_grad)
-        plain = ring_all_reduce_bytes(nbytes, self.transport.size)
-        if sent is not None:
-            self._monitor.report.add(Costs(sent_bytes=sent, plain_bytes=plain), None)
-            if has_ended:
-                self._monitor.report.end_step(self._method, is_steady=False)
-        elif has_ended:
-            self._monitor.report.add_plain_step(plain)
 
     # -- averages; all are collective ----------------------------------------------------------------------------
 

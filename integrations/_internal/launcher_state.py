@@ -24,10 +24,8 @@ class LauncherState:
         self.trainer_accelerators: WeakSet[Any] = WeakSet()  # What these prepare belongs to the Trainer integration.
 
         # models
-        self.ddp_models: WeakSet[DistributedDataParallel] = WeakSet()
+        self.ddp_models: WeakKeyDictionary[DistributedDataParallel, None] = WeakKeyDictionary()  # oldest first
         self.pending_hooks: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # their states
-        self.first_gradients: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # until a step
-        self.first_hooks: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # until another hook
         self.hooked_models: WeakSet[DistributedDataParallel] = WeakSet()
         self.has_trained: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # FSDP1 roots after a forward pass
         self.export_choices: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()
@@ -36,7 +34,6 @@ class LauncherState:
         # optimizers
         self.inspected_optimizers: WeakSet[Optimizer] = WeakSet()
         self.resumed_optimizers: WeakSet[Optimizer] = WeakSet()  # These have loaded a state of local steps.
-        self.in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyDictionary()
 
         # local steps, in `launcher/averaging.py`
         self.registered: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # optimizers and engines, oldest first
@@ -55,6 +52,13 @@ class LauncherState:
         self.optimizers: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # oldest first
         self.open_steps: dict[object, Callable[[], None]] = {}  # by worker, the function that ends its step
         self.skips: Any = None  # `launcher.skips.SkipTracker`
+
+        # local steps under DDP, in `launcher/loops.py` and `launcher/ddp_passes.py`
+        self.ddp_loops: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # oldest first
+        self.passes: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()
+        self.plain_passes: WeakKeyDictionary[DistributedDataParallel, int] = WeakKeyDictionary()  # before their loop
+        self.all_reduced = 0  # the elements in the script's own all-reduces
+        self.is_uneven = False  # inside `Join`, where the ranks cannot meet
 
         # local steps under FSDP2, in `launcher/fsdp_loops.py`
         self.pending_loops: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()

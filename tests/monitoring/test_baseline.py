@@ -24,10 +24,8 @@ NUMEL = WIDTH * WIDTH
 SEND_SECONDS = 0.01
 
 
-def train(model: nn.Module, steps: int, after_plain_step: bool = False) -> Summary:
+def train(model: nn.Module, steps: int) -> Summary:
     optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm="pd", period=2)
-    if after_plain_step:
-        optimizer.rounds.report_plain_step()
     for _ in range(steps):
         optimizer.step()
     optimizer.close()
@@ -41,16 +39,6 @@ def test_sinks_totals_and_report_share_the_baseline() -> None:
     monitor.emit(RoundRecord("gradient", 1, -1, {1: 50}, {1: 50}, 400))
     assert seen[0].allreduce_bytes == monitor.totals["gradient"].allreduce_bytes == 200
     assert monitor.report._measurement.step.plain_bytes == 200
-
-
-def after_a_plain_step(rank: int) -> Summary:
-    return train(nn.Linear(WIDTH, WIDTH, bias=False), 4, after_plain_step=True)
-
-
-def test_a_plain_first_step_counts(ranks: RankPool) -> None:
-    summary = ranks.run(after_a_plain_step, 2)[0]
-    assert (summary.steps, summary.plain_bytes) == (5, 5 * 4 * NUMEL)
-    assert summary.sent_bytes > 3 * 4 * NUMEL  # that step, and two rounds with headers
 
 
 def with_blocking_sends(rank: int) -> Summary:

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decent_opt import Decentralized, LocalAdamW
+from decent_opt import ConfigError, Decentralized, LocalAdamW
 from decent_opt.state.weight_like import WeightLikeState, find_weight_like
 from decent_opt.testing import run_ranks
 from tests.helpers.optimizers import Base, ScheduleFree
@@ -174,11 +174,11 @@ class WithItsModel(ScheduleFree):
         self.model = nn.Linear(1, 1)
 
 
-def trained(rank: int, kind: Callable[[Any], torch.optim.Optimizer]) -> dict[str, float]:
+def trained(rank: int, kind: Callable[[Any], torch.optim.Optimizer], method: str = "pd") -> dict[str, float]:
     """Optima 8 and 12, so that the common one is 10."""
     x = nn.Parameter(torch.full((), 10.0 + rank))
     base = kind([x])
-    optimizer = Decentralized(base, algorithm="pd", period=4, topology="complete")
+    optimizer = Decentralized(base, algorithm=method, period=4, topology="complete")
     for _ in range(100):
         x.grad = (x - 8.0 - 4.0 * rank).detach()
         optimizer.step()
@@ -206,6 +206,15 @@ def test_unprobeable_optimizer_is_inspected_in_first_round(
     run_ranks(trained, 2, "loopback", (kind,))
     result = [line for line in caplog.messages if "WEIGHT_LIKE_STATE['With" in line and "('fast',)" in line]
     assert len(result) == 2  # once on each worker
+
+
+@pytest.mark.parametrize("kind", [WithResources, WithItsModel, MastersElsewhere])
+def test_cpd_rejects_an_optimizer_that_may_undo_its_rounds(kind: Callable[[Any], torch.optim.Optimizer]) -> None:
+    def train(rank: int) -> None:
+        with pytest.raises(ConfigError, match='algorithm must be "allreduce"'):
+            trained(rank, kind, "cpd")
+
+    run_ranks(train, 2, "loopback")
 
 
 def test_ineffective_rounds_warn_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
@@ -22,11 +24,19 @@ def disable_grad_sync(ddp: DistributedDataParallel) -> None:
         # It would fail, because the flags keep the `Reducer` from being prepared, so mark it as already queued.
         ddp._static_graph_delay_allreduce_enqueued = True
     ddp.join_hook = _no_join  # type: ignore[method-assign]
-    if ddp.gradient_as_bucket_view and ddp.mixed_precision is None:
-        # Gradients become views of the buckets only in a synchronized backward pass. The buckets would remain as a
-        # separate model-sized allocation, although the user set this option to save memory.
-        ddp.reducer = NoReducer()  # type: ignore[assignment]
-        ddp.logger = None
+    if ddp.mixed_precision is None:  # A script or a framework may set the flags again.
+        drop_reducer(ddp)
+
+
+def drop_reducer(ddp: DistributedDataParallel) -> None:
+    """Free DDP's buckets and autograd hooks, so that it reduces no gradients even if its synchronization is on."""
+    if has_reducer(ddp):
+        vars(ddp).update(reducer=NoReducer(), logger=NoReducer())
+
+
+def has_reducer(ddp: DistributedDataParallel) -> bool:
+    """Return whether a model can reduce gradients."""
+    return not isinstance(ddp.reducer, NoReducer)
 
 
 def is_grad_sync_disabled(ddp: DistributedDataParallel) -> bool:
@@ -35,16 +45,13 @@ def is_grad_sync_disabled(ddp: DistributedDataParallel) -> bool:
 
 
 class NoReducer:
-    """A no-op replacement for DDP's `Reducer`.
+    """A no-op replacement for DDP's `Reducer` and its `Logger`, whose methods DDP and frameworks still call."""
 
-    Dropping the real one frees its buckets and autograd hooks, but DDP still calls these methods.
-    """
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        return lambda *_: None
 
-    def _rebuild_buckets(self) -> bool:
-        return False
-
-    def prepare_for_backward(self, outputs: list[Any]) -> None:
-        """Do nothing, because no gradients are reduced."""
+    def _get_ddp_logging_data(self) -> SimpleNamespace:
+        return SimpleNamespace(strs_map={}, ints_map={})
 
 
 def _no_join(**_: Any) -> Any:

@@ -34,7 +34,7 @@ from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
+from decent_opt.integrations._internal.ddp.no_sync import has_reducer, is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, quantized_hook
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
@@ -228,6 +228,12 @@ def remove_hook(ddp: DistributedDataParallel) -> None:
         ddp._static_graph_delay_allreduce_enqueued = False  # The new one has yet to record the graph.
     ddp._comm_hooks.clear()
     _slots.pop(ddp, None)
+
+
+def restore_reducer(ddp: DistributedDataParallel) -> None:
+    """Undo `drop_reducer`."""
+    if not has_reducer(ddp):
+        remove_hook(ddp)
 
 
 def report_replaced(ddp: DistributedDataParallel, hook: Hook, allreduce: QuantizedAllReduce) -> None:

@@ -24,8 +24,7 @@ from decent_opt.integrations._internal.ddp.hosts import (
     settle_buckets,
     suggest_hosts,
 )
-from decent_opt.integrations._internal.ddp.script_hooks import remove_hook
-from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.integrations._internal.ddp.script_hooks import restore_reducer
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.optim import Decentralized
 from decent_opt.worker.base import wait_as_long_as
@@ -62,8 +61,7 @@ class Workers:
         rounds = self.optimizer.local_worker
         if not isinstance(ddp, DistributedDataParallel) or not ddp.require_backward_grad_sync or ddp._comm_hooks:
             refuse(rounds.config.host_size, "the model is not wrapped in a DDP that averages gradients without a hook")
-        if script.first_hooks.pop(ddp, None) is not None:  # It would average over all ranks.
-            remove_hook(ddp)
+        restore_reducer(ddp)
         average_inside(ddp, self.hosts.intra_node)
         settle_buckets(ddp)
         wait_as_long_as(None, rounds)

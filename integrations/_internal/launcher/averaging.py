@@ -72,6 +72,8 @@ def average_replicas() -> None:
     Raises:
         Disagreement: If the ranks do not call this after the same step.
     """
+    if script.is_uneven:
+        return
     reach(BARRIERS)
     is_reached = False
     while _stepped() and not is_reached:  # A rank may first evaluate weights that only it has swapped in.
@@ -108,6 +110,8 @@ def average_if_all_arrive(is_swapped: bool = False) -> bool:
     Args:
         is_swapped: Whether this rank has swapped in other weights, which may differ even if no step has been taken.
     """
+    if script.is_uneven:
+        return False
     # Replicas are equal during the warm-up, in which the others would wait for this rank in their backward pass.
     groups = [rounds_of(mixing).group for mixing in (script.registered if is_swapped else _stepped())]
     if script.rendezvous is not None:
@@ -122,6 +126,8 @@ def average_if_all_arrive(is_swapped: bool = False) -> bool:
 def patch_averaging_points() -> None:
     """Patch `dist.barrier` and the saves of `torch.distributed.checkpoint` to average the replicas."""
     after_import("torch.distributed.checkpoint", _patch_checkpoint)
+    for package in ("lightning.pytorch", "pytorch_lightning"):
+        after_import(f"{package}.strategies.strategy", _patch_lightning)
     barrier = dist.barrier
 
     @functools.wraps(barrier)
@@ -183,6 +189,18 @@ def _count_save() -> None:
             script.saves,
             steps,
         )
+
+
+def _patch_lightning(module: Any) -> None:
+    """Average at the end of `fit`, which neither exhausts its data loader nor reaches a barrier."""
+    on_train_end = module.Strategy.on_train_end
+
+    @functools.wraps(on_train_end)
+    def average_at_end(self: object) -> None:
+        average_replicas()
+        on_train_end(self)
+
+    patch(f"{module.__name__}.Strategy", on_train_end=average_at_end)
 
 
 def _patch_checkpoint(module: Any) -> None:

@@ -8,9 +8,7 @@ method with local steps, which `loops.py` continues.
 from __future__ import annotations
 
 import functools
-import gc
 from typing import Any
-from weakref import finalize
 
 import torch
 from torch import nn
@@ -45,7 +43,6 @@ from decent_opt.integrations._internal.launcher.decision import (
     may_stay_plain,
     plain_if_unsupported,
 )
-from decent_opt.integrations._internal.launcher.first_gradients import FirstGradients, FirstHook
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     print_rank0,
@@ -77,30 +74,24 @@ def patch_ddp(parallel: Any) -> None:
                 if not merge().has_rounds:
                     check_reducer(self)
                     _connect(self)
-        script.ddp_models.add(self)
+        script.ddp_models[self] = None
         for optimizer in script.resumed_optimizers:  # A script may load its checkpoint before it wraps the model.
             leave_to_local_steps(optimizer)
 
     @untraced
     def _lazy_init(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         if torch.is_grad_enabled():  # Otherwise DDP calls this again before the next forward pass.
-            if script.registered:  # An earlier run with local steps, maybe of this module, must be gone on all ranks.
-                gc.collect()
             original_lazy_init(self, *args, **kwargs)
             _register_hook(self)
-            _record_first_gradients(self)
 
     @functools.wraps(original_join_hook)
     def join_hook(self: DistributedDataParallel, **kwargs: Any) -> Any:
         _register_hook(self)  # A rank without any batch answers the others without a forward pass.
-        _record_first_gradients(self)
         return original_join_hook(self, **kwargs)
 
     @functools.wraps(original_register)
     def register_comm_hook(self: DistributedDataParallel, state: object, hook: Any) -> None:
-        if (first := script.first_hooks.pop(self, None)) is not None:
-            first.hand_over(self, Hook(hook, state))
-        elif not _intercept(self, Hook(hook, state)):
+        if not _intercept(self, Hook(hook, state)):
             original_register(self, state, hook)
 
     def _register_builtin_comm_hook(self: DistributedDataParallel, comm_hook_type: object) -> None:
@@ -205,24 +196,6 @@ def _register_hook(model: DistributedDataParallel) -> None:
     tell_if_state_is_unsaved(state.allreduce)
     if attachment.config.buffers is not None:
         print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")
-
-
-def _record_first_gradients(model: DistributedDataParallel) -> None:
-    """Keep the local gradients of a model that the launcher may give local steps, and compress their mean."""
-    if model._comm_hooks or model.process_group.size() == 1 or is_grad_sync_disabled(model):
-        return
-    resumed = next((optimizer for optimizer in script.resumed_optimizers if trains(optimizer, model)), None)
-    if model in script.first_gradients or (resumed is None and not merge().has_rounds):
-        return
-    first = FirstGradients(model.module)
-    script.first_gradients[model] = first
-    finalize(model, first.close)
-    group = {} if resumed is None else resumed.param_groups[0]
-    method = resolve_method(merge(), saved=saved_method(group))
-    is_exact = method.name == "pd" or group.get(STEP, 0) < method.config.warmup_steps
-    is_served = any(trains(own, model) for own in process.served_optimizers)
-    if not (is_exact or is_served or is_left_plain(model) or model in script.first_hooks or hook_of(model)):
-        script.first_hooks[model] = FirstHook(model, method.config)
 
 
 def ddp_around(module: nn.Module) -> DistributedDataParallel | None:

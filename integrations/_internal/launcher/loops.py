@@ -1,48 +1,56 @@
-"""Run a plain DistributedDataParallel loop with a method that takes local steps.
+"""Run a plain DistributedDataParallel loop with a method that takes local steps, through hooks on its optimizers.
 
-Hooks are added to the script's own model and optimizer. The pair is detected at the optimizer's first step, when the
-model, the optimizer and the other workers are certain to exist. DDP has already averaged the gradients of that step,
-which `first_gradients.py` undoes. The quantized all-reduce needs none of this; see `ddp_scripts.py`.
+A loop belongs to modules and their optimizers, not to a DDP wrapper: a script may wrap its model again, or train
+several wrapped models with one optimizer. `ddp_passes.py` starts it, or else an optimizer's first step. The quantized
+all-reduce needs none of this; see `ddp_scripts.py`.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from contextlib import ExitStack
+import gc
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
-from weakref import proxy
 
 import torch
-from torch import Tensor
+import torch.distributed as dist
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
 from decent_opt._patching import once, patch_everywhere
+from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
-from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
-from decent_opt.integrations._internal.launcher.averaging import (
-    patch_averaging_points,
-    register_for_averaging,
-)
+from decent_opt.integrations._internal.ddp.hosts import DriftGuard, choose_hosts, refuse, suggest_hosts
+from decent_opt.integrations._internal.ddp.script_hooks import Hook, hook_of
+from decent_opt.integrations._internal.launcher.averaging import patch_averaging_points, register_for_averaging
+from decent_opt.integrations._internal.launcher.bypasses import OwnAllReduce
 from decent_opt.integrations._internal.launcher.messages import tell_replaced, workers
 from decent_opt.integrations._internal.launcher.reads import follow_reads, patch_reads
 from decent_opt.integrations._internal.launcher.scalars import patch_scalars, with_shared_norm
 from decent_opt.integrations._internal.launcher.skips import follow_skips, patch_skips
 from decent_opt.integrations._internal.launcher.stages import Loop, choose_members
 from decent_opt.integrations._internal.launcher_state import script
-from decent_opt.integrations.ddp import GossipState, gossip_hook
+from decent_opt.integrations.ddp import GossipState
+from decent_opt.monitoring import RoundRecord
 from decent_opt.monitoring.optimizer_events import Order, is_container, subscribe
 from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.optim.multi import CombinedOptimizer
+from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.optimizer_state import remove_own_entries
+from decent_opt.state.param_groups import STEP
 from decent_opt.state.sharding import needs_closure
+from decent_opt.worker.base import wait_as_long_as
+from decent_opt.worker.default_hosts import JOIN
+from decent_opt.worker.exact_gradients import average_gradients_
 from decent_opt.worker.local_step import is_state_probe
 from decent_opt.worker.scaled_steps import clip_for_mean
+
+_LOOP = "_decent_opt_loop"  # the attribute of a wrapper
 
 
 @once
@@ -55,49 +63,92 @@ def patch_local_steps() -> None:
     patch_reads()
     patch_scalars()
     patch_skips()
-    subscribe("after_step", Order.METHOD, _after_step)
     subscribe("create", Order.METHOD, lambda optimizer: script.optimizers.setdefault(optimizer, None))
 
 
-class LauncherGossipState(Loop, GossipState):
-    """A `GossipState` that works with any DDP model.
+class DDPLoop(Loop, GossipState):
+    """Local steps for the modules of some DDP wrappers. Those and its optimizers keep it alive. Collective.
 
-    After the warm-up, DDP's synchronization is disabled, so it no longer all-reduces the map of used parameters. With
-    `host_size`, DDP continues to average gradients within each host.
+    Attributes:
+        module: The module, or a list of all of them.
+        steps: The number of steps in all stages.
     """
 
-    def __init__(self, optimizer: Optimizer, model: DistributedDataParallel) -> None:
-        self.model = model
+    def __init__(self, members: list[Optimizer]) -> None:
         self._config = resolve(None, {})
-        Loop.__init__(self, choose_members(model.parameters(), [optimizer]))
-        # The garbage collector cannot see a cycle through DDP's C++ reducer, so only DDP's own list holds this state.
-        model.register_comm_hook(proxy(self), gossip_hook)
-        model._comm_hooks[-1] = (gossip_hook, self)
+        self.steps = 0
+        Loop.__init__(self, members)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(None), ()  # A copy of a wrapper has no loop.
+
+    @property
+    def group_of_gradients(self) -> dist.ProcessGroup | None:
+        """The ranks over which DDP must average the next gradients, or None if they stay local."""
+        if self.rounds.averages_gradients:
+            return dist.group.WORLD
+        return None if self._hosts is None else self._hosts.intra_node
+
+    def adopt(self, model: DistributedDataParallel) -> None:
+        """Take over a wrapper whose parameters all belong to `module`."""
+        vars(model)[_LOOP] = self
+        model.broadcast_buffers = False
+        for _ in range(script.plain_passes.pop(model, 0)):
+            self.report_all_reduce(model)
+        if self._hosts is not None:
+            self._guards[model.module] = DriftGuard(model, self.rounds)
+        follow_skips(model, self._skip_step)
+
+    def average_first_gradients(self, model: DistributedDataParallel) -> None:
+        """Average as DDP would have in the pass that has just ended, had it known `group_of_gradients`. Collective."""
+        if self.group_of_gradients is None:
+            return
+        named = {name: p for name, p in model.named_parameters() if self.rounds.replica.is_stepped(p)}
+        for transport in self.rounds.transports[0 if self.rounds.averages_gradients else 1 :]:
+            average_gradients_(transport, named, self.rounds.bucket_bytes, torch.zeros(()))
+
+    def report_all_reduce(self, model: DistributedDataParallel) -> None:
+        """Report that a wrapper's gradients were averaged exactly over all ranks."""
+        nbytes = sum(p.nbytes for p in model.parameters() if p.requires_grad)
+        sent = ring_all_reduce_bytes(nbytes, self.rounds.transport.size)
+        self.monitor.emit(RoundRecord("gradient", self.rounds.group[STEP] + 1, -1, {-1: sent}, {-1: sent}, sent))
+
+    def join(self) -> AbstractContextManager[None]:
+        """Return a context for uneven inputs, like `Decentralized.join`."""
+        if self._hosts is not None:
+            refuse(self.rounds.config.host_size, JOIN)
+        if self.rounds.averages_gradients:
+            raise ConfigError(f"warmup_steps must be over before join(), got {self.rounds.config.warmup_steps}.")
+        return self.rounds.join_with(self._skip_step)
 
     def _attach(self) -> None:
-        model = self.model
+        models = models_of(self.members)
+        if obstacle := next(filter(None, (find_obstacle(model, self.members) for model in models)), None):
+            raise ConfigError(obstacle)
+        modules = list(dict.fromkeys(model.module for model in models))
+        self.module = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         optimizer = self.members[0] if len(self.members) == 1 else CombinedOptimizer(self.members)
-        config = self._config
-        self._hosts, options = choose_hosts(model, optimizer, getattr(config, "host_size", None))
-        if isinstance(config, DecentConfig):  # Otherwise `--config` would override these options.
-            options = {"config": config, **options}
-        # GossipState rejects find_unused_parameters=True, which this class supports, so hide it temporarily.
-        find_unused = model.find_unused_parameters
-        model.find_unused_parameters = False
-        try:
-            GossipState.__init__(self, optimizer, ddp=model, **options)
-        finally:
-            model.find_unused_parameters = find_unused
-        self._guard = None if self._hosts is None else DriftGuard(model, self.rounds)
-        suggest_hosts(model, self.rounds)
+        self._hosts, options = choose_hosts(models[0], optimizer, getattr(self._config, "host_size", None))
+        config = self._config if isinstance(self._config, DecentConfig) else None  # `--config` must not override it.
+        # After a backward pass with `retain_graph`, autograd would reject the buffers that rank 0 broadcasts.
+        buffers = tuple(buffer for buffer in self.module.buffers() if not buffer.is_inference())
+        with torch.autograd._unsafe_preserve_version_counter(buffers):
+            self._connect(optimizer, self.module, resolve(config, options, "cpd"), hosts=self._hosts)
+        wait_as_long_as(dist.group.WORLD, self.rounds)
+        suggest_hosts(models[0], self.rounds)
+        self._guards: dict[nn.Module, DriftGuard] = {}
+        self._own_all_reduce = OwnAllReduce(self.rounds)
+        script.ddp_loops[self] = None
         script.inspected_optimizers.update(self.members)
         register_for_averaging(self)
-        follow_reads(model.module, self)
-        follow_skips(model, self._skip_step)
-        what = f"{type(model.module).__name__} with {self.rounds.replica.kind}"
-        tell_replaced(what, workers(), [], merge(), self.rounds.config)
+        follow_reads(self.module, self)
+        for model in models:
+            self.adopt(model)
+        what = f"{' and '.join(type(module).__name__ for module in modules)} with {self.rounds.replica.kind}"
+        tell_replaced(what, workers(), [], merge(), self.rounds.config, self.monitor)
 
     def _detach(self) -> None:
+        del script.ddp_loops[self]
         # A checkpoint may have selected the method.
         self._config = self.rounds.method.config
         for handle in self._handles:
@@ -111,9 +162,14 @@ class LauncherGossipState(Loop, GossipState):
             self._begin_update(optimizer)
         arguments = super()._before_step(optimizer, args, kwargs)
         # This collective comes last, because only now can a host that skips this step know of it.
-        if self._guard is not None and not (self._stepped or self._probe):
-            self._guard.before_step()
+        if not (self._stepped or self._probe):
+            for guard in self._guards.values():
+                guard.before_step()
         return arguments
+
+    def _end_update(self, member: Optimizer) -> None:
+        self._own_all_reduce.after_update(member)
+        super()._end_update(member)
 
     def _step_without_gradients(self, member: Optimizer) -> None:
         if self.rounds.hosts.is_active:  # The rank must apply the gradients of its host's other ranks.
@@ -123,101 +179,111 @@ class LauncherGossipState(Loop, GossipState):
         self._after_step(member, (member,), {})
 
     def _count_step(self) -> None:
+        self._own_all_reduce.check()
+        self.steps += 1
         self.rounds.after_step()
-        if self.rounds.averages_gradients:
-            return
-        if self._hosts is not None:
-            average_inside(self.model, self._hosts.intra_node)
-        elif self.model.require_backward_grad_sync:
-            # Keep DDP's reducer even though it costs memory: a loop that accumulates gradients may re-enable it.
-            # `disable_grad_sync` would free it if gradient_as_bucket_view were set.
-            as_bucket_view = self.model.gradient_as_bucket_view
-            self.model.gradient_as_bucket_view = False
-            disable_grad_sync(self.model)
-            self.model.gradient_as_bucket_view = as_bucket_view
+
+
+@untraced
+def start_loop(model: DistributedDataParallel, optimizer: Optimizer | None = None) -> DDPLoop:
+    """Return a loop that covers a wrapper and an optimizer, which may be the present one of its module. Collective."""
+    if optimizer is not None and (script.ddp_loops or len(script.ddp_models) > 1):
+        gc.collect()  # What the script has dropped must be gone on all ranks.
+    preferred = [] if optimizer is None else [optimizer]
+    parameters = [*model.parameters(), *(p for one in models_of(preferred) for p in one.parameters())]
+    loops = loops_of(parameters)
+    if not loops:
+        members = choose_members(parameters, preferred)
+        return DDPLoop(choose_members((p for one in models_of(members) for p in one.parameters()), members))
+    loop = loops[0]
+    for other in loops[1:]:
+        other.end()
+    if optimizer is not None and optimizer not in loop.members:
+        loop.begin_stage(optimizer, parameters)
+    elif loops[1:] or not set(loop.module.parameters()).issuperset(parameters):
+        loop.restart([*parameters, *loop.module.parameters()], loop.members)
+    else:
+        loop.adopt(model)
+    return loop
+
+
+def before_first_step(optimizer: Optimizer, model: DistributedDataParallel) -> None:
+    """Start local steps for an optimizer that no backward pass has started them for. Collective."""
+    if obstacle := find_obstacle(model, [optimizer]):
+        raise ConfigError(obstacle)
+    if is_container(optimizer):  # Its members step next.
+        return
+    if is_state_probe(optimizer, None):  # One rank may take this step alone.
+        script.inspected_optimizers.discard(optimizer)
+    else:
+        start_loop(model, optimizer)  # torch runs the optimizer's new hooks next.
+
+
+def loop_of(model: DistributedDataParallel) -> DDPLoop | None:
+    """Return the running loop that has adopted a wrapper, or None."""
+    loop: DDPLoop | None = vars(model).get(_LOOP)
+    return loop if loop is not None and loop in script.ddp_loops else None
+
+
+def loops_of(parameters: Iterable[Tensor]) -> list[DDPLoop]:
+    """Return the loops whose modules or optimizers have any of these parameters, oldest first."""
+    wanted = set(parameters)
+    return [
+        loop
+        for loop in script.ddp_loops
+        if not wanted.isdisjoint([*loop.module.parameters(), *parameters_of(*loop.members)])
+    ]
+
+
+def models_of(optimizers: Sequence[Optimizer]) -> list[DistributedDataParallel]:
+    """Return the wrappers that these optimizers train, in an order that is the same on all ranks."""
+    return [model for model in script.ddp_models if any(trains(one, model) for one in optimizers)]
+
+
+def find_obstacle(model: DistributedDataParallel, optimizers: Sequence[Optimizer]) -> str | None:
+    """Return why a wrapper and its optimizers cannot take local steps with hooks alone, or None."""
+    for optimizer in optimizers:
+        if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
+            return (
+                "The optimizer must not be ZeroRedundancyOptimizer with local steps, because it needs the same "
+                'gradients on all ranks. Use algorithm="allreduce", or the optimizer that it wraps.'
+            )
+        if needs_closure(optimizer):
+            return (
+                f"The optimizer must compute the loss once per step, got {type(optimizer).__name__}. Add to the script:"
+                "\n    from decent_opt import decentralize\n    optimizer = decentralize(model, optimizer)"
+            )
+    if (hook := hook_of(model)) is not None:
+        return hook_obstacle(hook)
+    if model.process_group.size() != workers():
+        return (
+            f"DistributedDataParallel must include all {workers()} ranks with local steps, got a process group of "
+            f'{model.process_group.size()}. Use algorithm="allreduce".'
+        )
+    if getattr(model, "_use_python_reducer", False) or model._delay_all_reduce_params:
+        return (
+            "DistributedDataParallel must reduce all gradients in its buckets with local steps, got "
+            'delay_all_reduce_named_params or the Python reducer, which need algorithm="allreduce".'
+        )
+    if model._join_config.enable and not model._join_config.throw_on_early_termination:
+        return 'The optimizer must be created before join() with local steps. Move it, or use algorithm="allreduce".'
+    return None
+
+
+def hook_obstacle(hook: Hook) -> str:
+    """Return why a script's communication hook cannot run."""
+    return (
+        f"The model must not have a communication hook with local steps, which send no gradients, got {hook.name}. "
+        'Remove the call of register_comm_hook, or use algorithm="allreduce".'
+    )
 
 
 def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Wrap `clip_grad_norm_` so that `max_norm` applies to the mean gradient of all workers, as under DDP."""
 
-    def clip_with_first_gradients(parameters: list[Tensor], max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
-        with ExitStack() as stack:
-            for first in script.first_gradients.values():
-                stack.enter_context(first.clipping(parameters, lambda local: clip(local, max_norm, *args, **kwargs)))
-            return clip(parameters, max_norm, *args, **kwargs)
-
     @functools.wraps(clip)
     def clip_grad_norm_(*args: Any, **kwargs: Any) -> Tensor:
-        states = (*filter(None, map(_state_of, script.ddp_models)), *script.sharded_loops)
-        steps = [state.rounds.scaled_steps for state in states]
-        return clip_for_mean(clip_with_first_gradients, steps, *args, **kwargs)
+        steps = [loop.rounds.scaled_steps for loop in (*script.ddp_loops, *script.sharded_loops)]
+        return clip_for_mean(clip, steps, *args, **kwargs)
 
     return clip_grad_norm_
-
-
-def begin_first_step(optimizer: Optimizer, model: DistributedDataParallel, has_closure: bool) -> None:
-    """Start local steps with this step, or after it if its gradients are not known or belong to a host. Collective."""
-    if is_container(optimizer):  # Its members step next.
-        return
-    if (state := _state_of(model)) is not None:
-        if is_state_probe(optimizer, None):
-            script.inspected_optimizers.discard(optimizer)
-        else:
-            state.begin_stage(optimizer, model.parameters())
-        return
-    first = script.first_gradients.get(model)
-    has_hosts = getattr(resolve(None, {}), "host_size", None) not in (None, 1)
-    if first is None or not first.has_backward or has_closure or has_hosts:
-        script.in_first_step[optimizer] = model
-    elif not _start(optimizer, model, has_stepped=False).rounds.averages_gradients:
-        first.restore()  # torch runs the optimizer's new hooks next.
-
-
-def _after_step(optimizer: Optimizer) -> None:
-    if (model := script.in_first_step.pop(optimizer, None)) is not None:
-        _start(optimizer, model, has_stepped=True)
-    for ddp in [ddp for ddp in script.first_gradients if trains(optimizer, ddp)]:
-        script.first_gradients.pop(ddp).close()
-        if ddp in script.first_hooks:  # The script calls decent-opt itself.
-            script.first_hooks[ddp].close()
-
-
-@untraced
-def _start(optimizer: Optimizer, model: DistributedDataParallel, has_stepped: bool) -> LauncherGossipState:
-    sent = script.first_hooks[model].close() if model in script.first_hooks else None
-    state = LauncherGossipState(optimizer, model)
-    state.rounds.report_plain_step(sent, has_stepped)
-    return state
-
-
-def _state_of(model: DistributedDataParallel) -> LauncherGossipState | None:
-    return next((state for _, state in model._comm_hooks if isinstance(state, LauncherGossipState)), None)
-
-
-def has_own_gossip_hook(model: DistributedDataParallel) -> bool:
-    """Return whether the script has set up local steps itself."""
-    return any(hook is gossip_hook and not isinstance(state, LauncherGossipState) for hook, state in model._comm_hooks)
-
-
-def check_loop(model: DistributedDataParallel, optimizer: Optimizer, lines_to_add: Callable[[], str]) -> None:
-    """Validate that a model and optimizer can take local steps with hooks alone.
-
-    Raises:
-        ConfigError: If they cannot. The message says what to write instead.
-    """
-    if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
-        raise ConfigError(
-            "The optimizer must not be ZeroRedundancyOptimizer with local steps, because it needs the same gradients "
-            'on all ranks. Use algorithm="allreduce", or the optimizer that it wraps.'
-        )
-    if needs_closure(optimizer):
-        raise ConfigError(
-            f"The optimizer must compute the loss once per step, got {type(optimizer).__name__}. "
-            f"Add to the script:{lines_to_add()}"
-        )
-    if model._comm_hooks and _state_of(model) is None:
-        hook = model._comm_hooks[0][0]
-        raise ConfigError(
-            "The model must not have a communication hook with local steps, which send no gradients, got "
-            f"{getattr(hook, '__name__', hook)}. Remove the call of register_comm_hook."
-        )

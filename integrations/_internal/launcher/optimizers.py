@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import sys
-from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -15,6 +14,7 @@ from decent_opt._patching import is_in_integration
 from decent_opt.config.merge import merge
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import Unsupported
+from decent_opt.integrations._internal.ddp.script_hooks import Hook
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.ddp_scripts import (
     has_allreduce,
@@ -51,9 +51,11 @@ def patch_loops() -> None:
 
 def enable_local_steps() -> None:
     """Import the methods with local steps, which the default never does, and install their patches."""
-    from decent_opt.integrations._internal.launcher import loops
+    from decent_opt.integrations._internal.launcher import ddp_passes, joins, loops
 
+    ddp_passes.patch_ddp_passes()
     loops.patch_local_steps()
+    joins.patch_joins()
 
 
 def _after_load(optimizer: Optimizer) -> None:
@@ -81,14 +83,14 @@ def _before_step(optimizer: Optimizer, has_closure: bool) -> None:
     if model is None:
         _report_unserved(optimizer)
         return
-    if not merge().has_rounds and not (optimizer in script.resumed_optimizers or _has_local_steps(model)):
+    if not (merge().has_rounds or optimizer in script.resumed_optimizers or script.ddp_loops):
         return
     from decent_opt.integrations._internal.launcher import loops
 
-    if not (loops.has_own_gossip_hook(model) or has_allreduce(model)):
-        loops.patch_local_steps()
-        loops.check_loop(model, optimizer, partial(lines_to_add, optimizer))
-        loops.begin_first_step(optimizer, model, has_closure)
+    is_wanted = merge().has_rounds or optimizer in script.resumed_optimizers or loops.loops_of(model.parameters())
+    if is_wanted and not (has_allreduce(model) or any(Hook(*hook).is_ours for hook in model._comm_hooks)):
+        enable_local_steps()
+        loops.before_first_step(optimizer, model)
 
 
 def _leave_to_script(optimizer: Optimizer) -> None:
@@ -97,10 +99,6 @@ def _leave_to_script(optimizer: Optimizer) -> None:
     for member in members_of(optimizer):
         if member not in script.inspected_optimizers:
             _leave_to_script(member)
-
-
-def _has_local_steps(model: nn.parallel.DistributedDataParallel) -> bool:
-    return any(state is loop for _, state in model._comm_hooks for loop in script.registered)
 
 
 def _report_unserved(optimizer: Optimizer) -> None:

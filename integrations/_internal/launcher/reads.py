@@ -256,7 +256,7 @@ def _reading(method: Callable[..., Any], kind: str, alone: bool = True) -> Calla
 
 def _is_habit(habits: dict[str, deque[int]], kind: str) -> bool:
     """Record a call, and return whether the script has been making it every few steps."""
-    step = 0 if script.rendezvous is None else script.rendezvous.steps
+    step = sum(reads.edits.steps for reads in script.reads)
     calls = habits.setdefault(kind, deque([0], maxlen=3))
     if step != calls[-1]:
         calls.append(step)

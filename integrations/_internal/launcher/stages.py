@@ -18,6 +18,7 @@ from decent_opt._compile import untraced
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher.averaging import average_replicas
 from decent_opt.integrations._internal.launcher.rendezvous import STAGES
+from decent_opt.integrations._internal.launcher.skips import end_open_steps
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.optimizer_events import is_container, members_of
 from decent_opt.state import param_groups
@@ -55,17 +56,26 @@ class Loop(ABC):
             )
         if script.rendezvous is not None:
             script.rendezvous.count(STAGES)
-        average_replicas()
-        warmup_left = max(0, self.rounds.group[WARMUP] - steps)
-        del script.registered[self]
-        self.rounds.close()
-        self._detach()
-        script.inspected_optimizers.difference_update(self.members)  # They may return in a later stage.
-        self.members = choose_members(parameters, [optimizer], self.members, self._used)
+        self.restart(parameters, [optimizer])
+
+    def restart(self, parameters: Iterable[Tensor], preferred: list[Optimizer]) -> None:
+        """Average the replicas, and start the method again with the optimizers of these parameters. Collective."""
+        end_open_steps()
+        warmup_left = max(0, self.rounds.group[WARMUP] - self.rounds.group[STEP])
+        self.end()
+        self.members = choose_members(parameters, preferred, self.members, self._used)
         self._attach()
         warmup = min(self.rounds.group[WARMUP], self.rounds.group[STEP] + warmup_left)
         param_groups.write(self.rounds.optimizer.param_groups, {"warmup_steps": warmup})
         self.rounds.enter_hyperparameters()
+
+    def end(self) -> None:
+        """Average the replicas, and leave the members as plain optimizers. Collective."""
+        average_replicas()
+        del script.registered[self]
+        self.rounds.close()
+        self._detach()
+        script.inspected_optimizers.difference_update(self.members)  # They may return in a later stage.
 
     @untraced
     def _begin_update(self, member: Optimizer) -> None:

@@ -1,7 +1,7 @@
-"""An unmodified DDP script with `cpd` or `onebit` starts with 4-bit gradients, and `cpd` makes each host one worker."""
+"""An unmodified DDP script with `cpd` makes each host one worker."""
 
 import copy
-from contextlib import nullcontext
+import os
 
 import pytest
 import torch
@@ -12,7 +12,7 @@ from torch.optim import AdamW
 from torch.testing import assert_close
 
 from decent_opt.integrations._internal.launcher.averaging import registered
-from decent_opt.integrations.ddp import GossipState, decentralize, gossip_hook, host_groups
+from decent_opt.integrations.ddp import decentralize, host_groups
 from tests.helpers.combinations import quick
 from tests.integrations.launcher.local_scripts import launched, weights
 
@@ -44,44 +44,6 @@ def pair(**options):
     return model, AdamW(model.parameters(), 1e-3)
 
 
-def first_step(rank, method, kind):
-    exact = network()
-    loss_of(exact, 0).backward()
-    mean = exact[0].weight.grad / dist.get_world_size()
-    dist.all_reduce(mean)
-    with launched(method, **({"host_size": "auto"} if kind == "host_size" else {})):
-        model, optimizer = pair(static_graph=kind == "static", gradient_as_bucket_view=kind == "static")
-        with model.join() if kind == "join" else nullcontext():
-            if kind != "join" or rank:
-                loss_of(model, 0).backward()
-        if kind == "join":
-            return None
-        probed = model.module[0].weight.grad.clone()
-        assert 0.01 < (probed - mean).norm() / mean.norm() < 0.15  # 4 bits leave an error of about a tenth.
-        assert not copy.deepcopy(model)._comm_hooks
-        if kind == "own hook":
-            state = GossipState(optimizer, ddp=model, algorithm="onebit")
-            model.register_comm_hook(state, gossip_hook)
-            train(model, optimizer, range(2))
-            state.rounds.close()
-            return probed
-        optimizer.step((lambda: None) if kind == "closure" else None)
-        summary = registered()[0].algorithm.monitor.report._summary()
-        first_round = 1.2 if method == "onebit" and kind == "plain" else 0
-        assert 4 < 8 * summary.sent_bytes / (2 * WIDTH**2) < 4.5 + first_round
-        assert (summary.steps, summary.plain_bytes) == (1, 8 * WIDTH**2)
-        return probed
-
-
-STARTS = [("bare cpd", kind) for kind in ("plain", "closure", "own hook", "host_size", "static", "join")]
-
-
-@pytest.mark.parametrize(("method", "kind"), quick(STARTS[:3], [*STARTS, ("onebit", "plain"), ("onebit", "closure")]))
-def test_gradients_before_the_first_step_take_four_bits(ranks, method, kind):
-    results = ranks.run(first_step, 2 if method == "onebit" else 4, (method, kind))
-    assert_close(results, results[:1] * len(results), rtol=0, atol=0)
-
-
 def against_explicit_hosts(rank):
     with launched("bare cpd"):
         hosts = host_groups()
@@ -109,6 +71,40 @@ def against_explicit_hosts(rank):
 
 def test_cpd_trains_and_resumes_like_ddp_within_hosts(ranks):
     ranks.run(against_explicit_hosts, 4)
+
+
+def regrouped(rank, before, after, workers):
+    """Resume from each rank's own files, with another assignment of ranks to hosts."""
+    saved = None
+    for hosts in (before, after):
+        with launched("bare cpd"):
+            os.environ["GROUP_RANK"] = hosts[rank]
+            model, optimizer = pair()
+            if saved is not None:
+                if before == "0101":  # Local steps have begun before the load.
+                    loss_of(model, 0).backward()
+                    model.zero_grad()
+                model.load_state_dict(saved[0])
+                optimizer.load_state_dict(saved[1])
+            start = loss_of(model.module, 99).item()
+            train(model, optimizer, range(6))
+            size = registered()[0].transport.size
+            replica = weights(model)
+            dist.barrier()
+            saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+            assert loss_of(model.module, 99) < start
+    assert size == workers
+    assert {int(state["step"]) for state in optimizer.state.values()} == {12}
+    return replica
+
+
+REGROUPINGS = [("0000", "0011", 2), ("0101", "0011", 2), ("0123", "0011", 2), ("0011", "0123", 4), ("0011", "0000", 4)]
+
+
+@pytest.mark.parametrize(("before", "after", "workers"), quick(REGROUPINGS[:1], REGROUPINGS))
+def test_regrouped_hosts_are_the_workers_of_a_resumed_run(ranks, before, after, workers):
+    replicas = ranks.run(regrouped, 4, (before, after, workers))
+    assert len({replica.sum().item() for replica in replicas}) == workers
 
 
 def irregular(rank, kind):

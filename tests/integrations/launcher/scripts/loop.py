@@ -49,7 +49,7 @@ def main(output, *flags):
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
-    if "clip" in flags:  # With Adam, the threshold is the same in the first step, which is DDP's, and in local ones.
+    if "clip" in flags:  # With Adam, the threshold is the same in every step.
         assert 0.0099 < min(lengths) <= max(lengths) < 0.0101, lengths
     torch.save(model.state_dict(), f"{output}/{dist.get_rank()}.pt")
     if dist.get_rank() == 0:

@@ -1,4 +1,4 @@
-"""A plain DDP loop must match the same loop with `hosts=`, which runs beside it from the second step."""
+"""A plain DDP loop must match the same loop with `hosts=`, which runs beside it."""
 
 import copy
 from contextlib import nullcontext
@@ -28,16 +28,13 @@ torch.manual_seed(0)
 model = DDP(torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1)))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 plain = model, optimizer, torch.amp.GradScaler("cpu"), torch.nn.utils.clip_grad_norm_
-step(0, *plain)
 
 hosts = host_groups(2)
 reference_model = DDP(copy.deepcopy(model.module), process_group=hosts.intra_node)
 base = torch.optim.AdamW(reference_model.parameters(), lr=0.01)
-for own, other in zip(reference_model.parameters(), model.parameters(), strict=True):
-    base.state[own] = copy.deepcopy(optimizer.state[other])
 mixing = decentralize(reference_model, base, hosts=hosts)
 by_hand = reference_model, mixing, torch.amp.GradScaler("cpu"), mixing.clip_grad_norm_
-for number in range(1, 10):
+for number in range(10):
     step(number, *plain)
     step(number, *by_hand)
 rounding = 1e-6 if mixing.rounds.config.warmup_steps else 0  # there four gradients are added in another order
