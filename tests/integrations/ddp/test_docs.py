@@ -21,7 +21,7 @@ STEPS = 12
 
 def follow(rank: int, sign: str) -> tuple[Tensor, list[int]]:
     """Run the program before ("-") or after ("+") the diff: what it evaluates, and the bytes of each round."""
-    (diff, *_) = re.findall(r"```diff\n(.*?)```", PAGE, re.DOTALL)
+    (diff, *_) = re.findall(r"```diff\n(.*?)```", PAGE.partition("\n## DDP\n")[2], re.DOTALL)
     evaluated: list[Tensor] = []
     scope: dict[str, Any] = {
         "torch": torch,
