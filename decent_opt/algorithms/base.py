@@ -392,7 +392,7 @@ class Algorithm(ABC):
             outer_momentum.restart(self.optimizer, parameters)
 
     def warn_if_identical(self, stats: RoundStats) -> None:
-        """Warn if all workers sent the same message in the first round.
+        """Warn if all workers sent the same messages at the start.
 
         Call this in every round: on an accelerator the result is read a round later, to avoid a host synchronization.
         """

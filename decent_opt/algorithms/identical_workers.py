@@ -14,7 +14,7 @@ logger = logging.getLogger(__name__)
 
 
 class IdenticalWorkersCheck:
-    """Reads whether all workers sent the same message in the first round, without synchronizing with an accelerator."""
+    """Reads whether all workers sent the same messages at the start, without synchronizing with an accelerator."""
 
     def __init__(self) -> None:
         self._identical: HostCopy | None = None  # the last round's answer, on its way to the host

@@ -24,7 +24,7 @@ class RoundStats:
         spread: this worker's distance from the average, estimated from the exchanged data (float32 scalar).
             If the workers' deviations are independent with norm s, the correction has norm
             s sqrt((1 - w_kk)^2 + sum_{j != k} w_kj^2). `spread` is the solution for s.
-        identical: in round 0, whether all neighbors sent exactly the same payload as this worker (scalar tensor).
+        identical: once, at the start, whether all neighbors sent the same payloads as this worker (scalar tensor).
             None in other rounds.
         error: ||x - xhat||^2 before the round's message (scalar tensor), or None without public copies.
         scale: ||x||^2 (scalar tensor), or None without public copies.

@@ -99,7 +99,7 @@ class ScaledSteps:
             algorithm.step_scale.observe(gradients, scaling.grad_scale)
         factors = []  # Groups may share one tensor as their rate, so all are read before any is changed.
         for group in optimizer.param_groups:
-            if group.get("lr") is None or not algorithm.step_scale.normalizes[optimizer]:
+            if not _uses_rate(group) or not algorithm.step_scale.normalizes[optimizer]:
                 continue
             if all(map(is_ddp_ignored, group["params"])):  # DDP would not average their gradients either.
                 continue
@@ -122,7 +122,9 @@ class ScaledSteps:
             group for one, normalizes in step_scale.normalizes.items() if not normalizes for group in one.param_groups
         ]
         # Under FSDP2, the script clips DTensors, and the optimizer steps their shards.
-        groups = [g for g in groups if "lr" in g and any(id(getattr(p, "whole", p)) in clipped for p in g["params"])]
+        groups = [
+            g for g in groups if _uses_rate(g) and any(id(getattr(p, "whole", p)) in clipped for p in g["params"])
+        ]
         return min((self._factor(step_scale, group["lr"], update_rms) for group in groups), default=1.0)
 
     def _factor(self, step_scale: StepScale, rate: float | Tensor, update_rms: float = 1.0) -> float:
@@ -205,6 +207,11 @@ def _move_hook_last(optimizer: Any) -> None:
 def _runs_hooks(optimizer: Any) -> bool:
     """Return whether an optimizer's `step` runs hooks. A wrapper may never have called torch's constructor."""
     return getattr(type(optimizer).step, "hooked", False) and hasattr(optimizer, "_optimizer_step_pre_hooks")
+
+
+def _uses_rate(group: dict[str, Any]) -> bool:
+    """Return whether the update depends on the group's rate. Adafactor with relative steps at most reports it there."""
+    return group.get("lr") is not None and not group.get("relative_step")
 
 
 def _has_decoupled_decay(optimizer: Optimizer, group: dict[str, Any]) -> bool:

@@ -148,6 +148,22 @@ def test_only_optimizers_that_normalize_get_the_factor_once(name: str) -> None:
     assert 1.4 < scaled / plain < 2.05 if OPTIMIZERS[name][1] else scaled == plain
 
 
+def with_relative_steps(rank: int, lr: float | None, scale_steps: bool) -> list[float]:
+    from transformers.optimization import Adafactor
+
+    x = nn.Parameter(torch.full((SIZE,), 0.5))
+    base = Adafactor([x], weight_decay=0.5)
+    base.param_groups[0]["lr"] = lr  # `AdafactorSchedule` writes a number.
+    return train(rank, Decentralized(base, scale_steps=scale_steps, **CPD), x).tolist()
+
+
+@pytest.mark.parametrize("lr", [None, 1e-4])
+def test_adafactor_with_relative_steps_keeps_its_steps_and_decay(lr: float | None) -> None:
+    pytest.importorskip("transformers.optimization")
+    scaled, plain = (run_ranks(with_relative_steps, 2, "loopback", (lr, on)) for on in (True, False))
+    assert scaled == plain
+
+
 def clipped_norm(rank: int, base: Any, lr: float) -> float:
     x = nn.Parameter(torch.full((SIZE,), 0.5))
     optimizer = Decentralized(base([x], lr), **CPD)

@@ -66,6 +66,7 @@ class CompressedGossip:
         self._receiving: Future[None] | None = None  # on the message thread
         self._posted: list[_Posted] = []
         self._round = -1
+        self._was_identical: Tensor | None = None  # in round 0
         self._stats = RoundStats()
 
     @property
@@ -182,10 +183,14 @@ class CompressedGossip:
                 norms.append(self._decode(posted))
             self._stats.decode_seconds += time.perf_counter() - began
         self._stats.estimate_spread(norms, self.peers)
-        if self._round == 0 and self._stats.error is not None:
+        if self._round <= 1 and self._stats.error is not None:
             # Equal messages mean nothing if no parameter has changed yet, as with a learning rate of 0.
             answers = [self._stats.error > 0, *map(_all_sent_the_same, self._posted)]
-            self._stats.identical = torch.stack([answer.to(answers[0].device) for answer in answers]).all()
+            is_identical = torch.stack([answer.to(answers[0].device) for answer in answers]).all()
+            if self._round == 0:  # Its fragment may have had no gradient yet, only weight decay, as LoRA's A.
+                self._was_identical = is_identical
+            elif self._was_identical is not None:
+                self._stats.identical = is_identical & self._was_identical.to(is_identical.device)
 
     def _decode(self, posted: _Posted) -> Tensor:
         """Add the neighbors' messages to z, and this worker's own unless `_encode` did. Return ||z||."""

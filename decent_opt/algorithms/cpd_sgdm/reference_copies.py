@@ -290,7 +290,7 @@ def found_nonfinite(stats: RoundStats) -> bool:
 
 def total_learning_rate(optimizer: torch.optim.Optimizer) -> Tensor:
     """Return the sum of the groups' learning rates, which may be numbers or tensors, as a float64 scalar."""
-    total = sum(group.get("lr", 0.0) for group in optimizer.param_groups)
+    total = sum(group["lr"] for group in optimizer.param_groups if group.get("lr") is not None)
     return total.double() if isinstance(total, Tensor) else torch.tensor(total, dtype=torch.float64)
 
 

@@ -454,3 +454,20 @@ def loaded_by_rank_0_alone(rank: int) -> None:
 def test_state_loaded_on_one_rank_only_raises() -> None:
     with pytest.raises(RankFailed, match="the ranks are out of step"):
         run_ranks(loaded_by_rank_0_alone, 2, backend="loopback")
+
+
+def train_adapter(rank: int, has_own_data: bool) -> None:
+    a, b = torch.nn.Parameter(torch.ones(8, 64)), torch.nn.Parameter(torch.zeros(64, 8))
+    optimizer = Decentralized(torch.optim.AdamW([a, b]), algorithm="cpd", period=8, report=False)
+    generator = torch.Generator().manual_seed(rank if has_own_data else 0)
+    for _ in range(4):
+        optimizer.zero_grad()
+        (b @ a * torch.randn(64, 64, generator=generator)).sum().backward()
+        optimizer.step()
+    optimizer.close()
+
+
+@pytest.mark.parametrize(("has_own_data", "warnings"), [(True, 0), (False, 2)])
+def test_a_first_fragment_without_gradients_is_no_sign_of_equal_data(caplog, has_own_data, warnings):
+    run_ranks(train_adapter, 2, "loopback", (has_own_data,))
+    assert sum("same data" in record.getMessage() for record in caplog.records) == warnings
