@@ -110,9 +110,10 @@ def test_host_syncs_and_launches_are_few(ranks: RankPool, path: str, case: str) 
     options = {**options, "nccl": True, "message_path": path, "before_step": let_device_finish}
     megabytes = 1e-6 * options.get("dtype", torch.float32).itemsize
     one, four = (ranks.run(train, 3, ("cuda", {**options, "bucket_mb": megabytes * size}))[0] for size in (2244, 640))
+    first = next((step for step, rounds in enumerate(one.rounds) if rounds), None)  # It looks for huge entries.
     for step in range(3 if path == "device" else 0, len(one.rounds)):
         for counts in (one.counts[step], four.counts[step]):
-            assert counts.syncs.total() <= (syncs if one.rounds[step] else 0), (step, counts.syncs)
+            assert counts.syncs.total() <= (syncs if one.rounds[step] else 0) + (step == first), (step, counts.syncs)
         if path == "host" and step > 2:  # The first rounds also compare the replicas.
             assert (four.counts[step].launches - one.counts[step].launches) / 3 <= launches
 
