@@ -192,11 +192,11 @@ class GossipState:
                     "find_unused_parameters must be False, got True, which makes DDP all-reduce at every step with any "
                     "hook. Build DDP with find_unused_parameters=False, or use decentralize()."
                 )
-            ddp.broadcast_buffers = False
         notify_decentralize(optimizer)
         module = None if ddp is None else ddp.module
         self._connect(optimizer, module, resolve(config, options, "cpd"), sinks, process_group)
         if ddp is not None:
+            ddp.broadcast_buffers = False
             wait_as_long_as(ddp.process_group, self.rounds)
 
     def _connect(

@@ -53,8 +53,6 @@ from decent_opt.state.replica import mixer_of
 from decent_opt.worker.backward_hooks import after_backward
 from decent_opt.worker.worker import Worker
 
-_PASSES_PER_CHECK = 16  # for manual updates after the first step, so that accumulating gradients rarely waits
-
 
 class Passes:
     """The training passes of one DDP wrapper."""
@@ -66,6 +64,7 @@ class Passes:
         self._group: dist.ProcessGroup | None = model.process_group
         self._steps = 0
         self._since_step = 0
+        self._in_last_step = 0
         self._updates = ManualUpdates()
 
     def before_pass(self, model: DistributedDataParallel, loop: DDPLoop | None) -> None:
@@ -76,6 +75,7 @@ class Passes:
             self._average_over(model, loop.group_of_gradients)
             if loop.steps != self._steps:
                 self._steps = loop.steps
+                self._in_last_step = self._since_step
                 self._since_step = 0
                 self._updates = ManualUpdates()
         self._since_step += 1
@@ -85,7 +85,8 @@ class Passes:
             self._hooks = [p.register_post_accumulate_grad_hook(self._begin_backward) for p in trained]
 
     def _is_check_due(self) -> bool:
-        return not self._steps or self._since_step % _PASSES_PER_CHECK == 0
+        """Return whether to look for manual updates. That waits for the device, so regular steps never do."""
+        return self._since_step > 2 * self._in_last_step
 
     def _average_over(self, model: DistributedDataParallel, group: dist.ProcessGroup | None) -> None:
         if group is None:
@@ -206,7 +207,9 @@ def _is_mixed_by_script(model: DistributedDataParallel) -> bool:
 
 def _has_optimizer(model: DistributedDataParallel) -> bool:
     """Return whether local steps can begin with this pass. If there is an obstacle, the first step reports it."""
-    if has_reducer(model) and (script.ddp_loops or any(trains(one, model) for one in script.optimizers)):
+    if not (loops_of(model.parameters()) or any(trains(one, model) for one in script.optimizers)):
+        return False
+    if has_reducer(model):
         gc.collect()  # What the script has dropped must be gone on all ranks.
     if loops := loops_of(model.parameters()):
         if obstacle := find_obstacle(model, loops[0].members):

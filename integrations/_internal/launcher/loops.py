@@ -12,6 +12,7 @@ import gc
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -76,6 +77,7 @@ class DDPLoop(Loop, GossipState):
 
     def __init__(self, members: list[Optimizer]) -> None:
         self._config = resolve(None, {})
+        self._broadcast_buffers: WeakKeyDictionary[DistributedDataParallel, bool] = WeakKeyDictionary()
         self.steps = 0
         Loop.__init__(self, members)
 
@@ -92,6 +94,7 @@ class DDPLoop(Loop, GossipState):
     def adopt(self, model: DistributedDataParallel) -> None:
         """Take over a wrapper whose parameters all belong to `module`."""
         vars(model)[_LOOP] = self
+        self._broadcast_buffers.setdefault(model, model.broadcast_buffers)
         model.broadcast_buffers = False
         for _ in range(script.plain_passes.pop(model, 0)):
             self.report_all_reduce(model)
@@ -103,7 +106,8 @@ class DDPLoop(Loop, GossipState):
         """Average as DDP would have in the pass that has just ended, had it known `group_of_gradients`. Collective."""
         if self.group_of_gradients is None:
             return
-        named = {name: p for name, p in model.named_parameters() if self.rounds.replica.is_stepped(p)}
+        is_stepped = self.rounds.replica.is_stepped
+        named: dict[str, Tensor] = {name: p for name, p in model.named_parameters() if is_stepped(p)}
         for transport in self.rounds.transports[0 if self.rounds.averages_gradients else 1 :]:
             average_gradients_(transport, named, self.rounds.bucket_bytes, torch.zeros(()))
 
@@ -149,6 +153,8 @@ class DDPLoop(Loop, GossipState):
 
     def _detach(self) -> None:
         del script.ddp_loops[self]
+        for model, value in self._broadcast_buffers.items():  # The script may continue with a method of its own.
+            model.broadcast_buffers = value
         # A checkpoint may have selected the method.
         self._config = self.rounds.method.config
         for handle in self._handles:

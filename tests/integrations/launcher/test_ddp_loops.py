@@ -2,6 +2,7 @@
 
 import copy
 import os
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
 import pytest
@@ -85,8 +86,15 @@ def start(rank, kind):
         if kind == "own hook":
             state = GossipState(optimizer, ddp=model)
             model.register_comm_hook(state, gossip_hook)
+        if kind == "compiled":
+            model = torch.compile(model, backend="eager")
         for step in range(3):
-            if kind == "closure":
+            if kind == "thread":  # On a GPU, autograd's own thread ends the backward pass.
+                with ThreadPoolExecutor(1) as thread:
+                    thread.submit(loss_of(model, step).backward).result()
+                optimizer.step()
+                optimizer.zero_grad()
+            elif kind == "closure":
                 optimizer.step(lambda step=step: loss_of(model, step).backward())
                 optimizer.zero_grad()
             else:
@@ -99,7 +107,10 @@ def start(rank, kind):
             assert sent_bits() < 0.5
 
 
-@kinds(["alone", "copy", "decentralize"], "plain", "closure", "static", "replace", "load", "own hook")
+STARTS = ["plain", "closure", "static", "compiled", "thread", "replace", "load", "own hook"]
+
+
+@kinds(["alone", "copy", "decentralize"], *STARTS)
 def test_the_first_step_is_local(ranks, kind):
     ranks.run(start, 2, (kind,))
 
@@ -197,7 +208,8 @@ def go_around(kind):
     parameters = list(model.parameters())
     masters = [p.detach().clone() for p in parameters]
     optimizer = None if kind == "no optimizer" else SGD(masters if kind == "masters" else parameters, 0.1)
-    for step in range(6):
+    for step in range(9):
+        is_manual = kind in ("no optimizer", "idle optimizer") or (kind == "later" and step > 0)
         if (kind, step) == ("new wrapper", 2):
             model = DDP(model.module)
         if kind in ("later hook", "new wrapper") and step == 2:
@@ -209,9 +221,9 @@ def go_around(kind):
             dist.all_reduce(flat)
         for parameter, master, gradient in zip(parameters, masters, flat.chunk(2), strict=True):
             parameter.grad = master.grad = gradient
-            if kind in ("no optimizer", "idle optimizer", "masters"):
+            if is_manual or kind == "masters":
                 parameter.data -= gradient
-        if kind not in ("no optimizer", "idle optimizer"):
+        if not is_manual:
             optimizer.step()
         model.zero_grad()
 
@@ -221,7 +233,10 @@ def bypass(rank, kind):
         go_around(kind)
 
 
-@kinds(["flat all-reduce", "no optimizer", "later hook"], "all-reduce", "idle optimizer", "new wrapper", "masters")
+BYPASSES = ["all-reduce", "idle optimizer", "later", "new wrapper", "masters"]
+
+
+@kinds(["flat all-reduce", "no optimizer", "later hook"], *BYPASSES)
 def test_a_script_that_goes_around_the_method_is_rejected(ranks, kind):
     ranks.run(bypass, 2, (kind,))
 
