@@ -114,6 +114,8 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         (DDP, "__init__", "Average the replicas before a model is wrapped again."),
         (DDP, "register_comm_hook _register_builtin_comm_hook", "Reject a hook that would never run."),
         ("torch.distributed.algorithms.join.Join", "__init__ __enter__ __exit__", "Take empty steps without batches."),
+        ("torch.distributed.tensor.DTensor", "to_local from_local __get_tensor_shard__", "Follow a host's shards."),
+        ("torch.distributed.device_mesh.DeviceMesh", "get_group get_local_rank", "Answer as FSDP2's own mesh would."),
         ("torch.optim.Optimizer", "__init__", "Find a model's optimizers before their first step."),
         ("torch.nn.utils", "get_total_norm clip_grads_with_norm_", "Let all ranks decide on the same norm."),
         ("torch.distributed", COLLECTIVES_OF_SCRIPTS, "First join the round of a step that this rank has skipped."),

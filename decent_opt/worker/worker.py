@@ -89,6 +89,7 @@ class Worker:
         local_step: takes the base optimizer's step.
         scaled_steps: scales the learning rate during that step.
         data: tracks whether any worker still has batches.
+        averages: computes the workers' averages.
         auto_period: fits the period to the link with `period="auto"`.
         elastic: changes the set of workers when some are lost or join; None if the loss of a peer is an error.
 
@@ -173,7 +174,7 @@ class Worker:
         self.scaled_steps = ScaledSteps(self.local_step)
         self.scaled_steps.attach()
         self.auto_period = AutoPeriod()
-        self._consensus = Consensus(self.algorithm, self._surviving, self.sharded_state)
+        self.averages = Consensus(self.algorithm, self._surviving, self.sharded_state)
 
     def _resolve(self, is_first: bool) -> ResolvedMethod:
         """Return the method of the requested options, or that of the optimizer's state if the run continues it.
@@ -402,20 +403,20 @@ class Worker:
         Args:
             restarts: Whether the method restarts from `consensus_`. It must not if weights are only swapped in.
         """
-        self._consensus.compresses = True
-        self._consensus.restarts = restarts
+        self.averages.compresses = True
+        self.averages.restarts = restarts
         try:
             yield
         finally:
-            self._consensus.compresses = False
-            self._consensus.restarts = True
+            self.averages.compresses = False
+            self.averages.restarts = True
 
     def consensus_(self) -> None:
         """Replace every worker's parameters and buffers by their average, after completing the round in flight."""
         if not self.alone:
             with self.as_trained():
                 self._check_hosts()
-                self._consensus.reach_()
+                self.averages.reach_()
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
@@ -426,7 +427,7 @@ class Worker:
         with ExitStack() as block:
             with self.as_trained():
                 self._check_hosts()
-                block.enter_context(self._consensus.held())
+                block.enter_context(self.averages.held())
             block.callback(follow_aliases, self.optimizer)  # The script may move its model inside the block.
             yield
 
@@ -441,7 +442,7 @@ class Worker:
     def consensus_distance(self) -> float:
         """Return sqrt((1/n) sum_k ||x_k - xbar||^2) of the parameters, exactly."""
         with self.as_trained():
-            return 0.0 if self.alone else self._consensus.distance()
+            return 0.0 if self.alone else self.averages.distance()
 
     # -- saving and loading --------------------------------------------------------------------------------------
 
@@ -503,7 +504,7 @@ class Worker:
         self.algorithm = self._make_algorithm(setup)
         self.data.algorithm = self.algorithm
         self.local_step.algorithm = self.algorithm
-        self._consensus.algorithm = self.algorithm
+        self.averages.algorithm = self.algorithm
 
     # -- changes of the parameters or of the set of workers ------------------------------------------------------
 

@@ -64,6 +64,7 @@ class LauncherState:
         self.pending_loops: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()
         self.sharded_loops: WeakSet[Any] = WeakSet()
         self.replica_transports: dict[Any, Any] = {}  # by mesh, to the ranks that hold the same shards
+        self.hidden_meshes: set[Any] = set()  # those that replace the script's without its knowledge
 
     def reset(self) -> None:
         """Forget the script, but not the patches."""

@@ -103,7 +103,7 @@ def _check_shard_groups(engine: Any, config: DecentConfig) -> None:
             "decent_opt.integrations.deepspeed.initialize, which forms the shard groups first, or set "
             'algorithm="allreduce" and no shard_group_size.'
         )
-    if group_size(config) not in (None, size := engine.mpu.get_data_parallel_world_size()):
+    if group_size(config) not in (None, size := engine.seq_dp_world_size):
         raise ConfigError(
             f"shard_group_size must match the {size} ranks of the engine's groups, got {group_size(config)}."
         )

@@ -105,6 +105,7 @@ def initialize_by_host(
     groups = (own_groups or _shared_groups(config)) if stage else None
     with _advice_on_memory(groups):
         if groups is not None:
+            groups.is_hidden = False
             given["mpu"] = groups
             reshard(given["model"], groups, given["config"])
         with nullcontext() if stage else broadcasting_differences(config):
@@ -250,5 +251,5 @@ def _advice_on_memory(groups: ShardGroups | None) -> Iterator[None]:
         yield
     except torch.OutOfMemoryError as error:
         if groups is not None:
-            add_memory_advice(error, groups.get_data_parallel_world_size())
+            add_memory_advice(error, dist.get_world_size(groups.intra_node))
         raise

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from decent_opt._upgrades import add_missing_options
 from decent_opt.checkpoint.disk_full import write_together
@@ -211,7 +212,7 @@ class Checkpoints:
     @property
     def _shard(self) -> int:
         """The index of this rank within its replica."""
-        return int(self.decent.engine.mpu.get_data_parallel_rank()) if self.decent.masters.shares else 0
+        return dist.get_rank(self.decent.engine.mpu.intra_node) if self.decent.masters.shares else 0
 
 
 def tag_of(folder: Any, tag: Any) -> str | None:

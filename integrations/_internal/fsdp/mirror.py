@@ -62,7 +62,7 @@ class OptimizerMirror:
                     self.local.state[shard].pop(key, None)
                 for key, value in entries.items():
                     if key not in pairs or pairs[key][1] is not value:
-                        self.local.state[shard][key] = value.to_local() if isinstance(value, DTensor) else value
+                        self.local.state[shard][key] = value._local_tensor if isinstance(value, DTensor) else value
                         pairs[key] = (self.local.state[shard][key], value)
 
     def update_original(self) -> None:

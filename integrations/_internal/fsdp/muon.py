@@ -161,5 +161,5 @@ def _local(tensor: Tensor, parameter: DTensor) -> Tensor:
     if not isinstance(tensor, DTensor):
         return tensor
     if tensor.placements != parameter.placements:  # The script has assigned a gradient of its own.
-        return tensor.redistribute(placements=parameter.placements).to_local()
-    return tensor.to_local()
+        return tensor.redistribute(placements=parameter.placements)._local_tensor
+    return tensor._local_tensor

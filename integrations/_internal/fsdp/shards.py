@@ -22,8 +22,7 @@ class Shard(Alias):
 
     @classmethod
     def of(cls, whole: DTensor) -> Shard:
-        with torch.no_grad():
-            shard = cls(whole.to_local(), whole.requires_grad)
+        shard = cls(whole._local_tensor, whole.requires_grad)
         shard.whole = whole
         if is_ddp_ignored(whole):
             leave_alone(shard)
@@ -95,7 +94,7 @@ class ShardedModel(nn.Module):
         for parameter in list(optimizer.state):
             moments = optimizer.state.pop(parameter)
             optimizer.state[shard_of[id(parameter)]] = {
-                name: value.to_local() if isinstance(value, DTensor) else value for name, value in moments.items()
+                name: value._local_tensor if isinstance(value, DTensor) else value for name, value in moments.items()
             }
         for group in optimizer.param_groups:
             group["params"] = [shard_of[id(parameter)] for parameter in group["params"]]

@@ -226,7 +226,7 @@ def _average_shards(named: dict[str, Any]) -> None:
     """Average the DTensors that still differ between replicas, such as weights that the script has edited."""
     for mesh, transport in script.replica_transports.items():
         on_mesh = {name: value for name, value in named.items() if getattr(value, "device_mesh", None) == mesh}
-        shards = {name: value.to_local() for name, value in on_mesh.items() if value.placements[0].is_replicate()}
+        shards = {name: value._local_tensor for name, value in on_mesh.items() if value.placements[0].is_replicate()}
         shared = set(shards).intersection(*transport.gather(list(shards)))  # A script may save others per rank.
         names = differing(transport, {name: shards[name] for name in sorted(shared)})
         average_(transport, [shards[name] for name in names], bytes_of_buckets(merge()))

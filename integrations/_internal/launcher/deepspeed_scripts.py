@@ -75,11 +75,12 @@ def patch_deepspeed(deepspeed: Any) -> None:
         record_active()  # DeepSpeed steps some optimizers while it builds the engine.
         result = initialize_by_host(config, *args, attach=False, **kwargs)
         engine = result[0]
-        if engine.basic_optimizer is None:
-            return result
-        with plain_if_unsupported(engine, block):
-            attach_engine(engine, config)
-            _follow(engine)
+        if engine.basic_optimizer is not None:
+            with plain_if_unsupported(engine, block):
+                attach_engine(engine, config)
+                _follow(engine)
+        if config.has_rounds and config.shard_group_size is None and given.get("mpu") is None:
+            _hide_shard_groups(engine)
         return result
 
     patch("deepspeed", initialize=initialize)
@@ -110,12 +111,21 @@ def _attach_as_sharded(engine: Any, config: DecentConfig, announces: bool) -> No
         announce(attachment, type(engine.module).__name__, how)
 
 
+def _hide_shard_groups(engine: Any) -> None:
+    """Make the data-parallel rank, size and group cover all ranks, because the script may divide its data by them."""
+    if engine.mpu is not None:
+        engine.mpu.is_hidden = True
+        engine.data_parallel_group = dist.group.WORLD
+        engine.dp_world_size = dist.get_world_size()
+        del engine.set_train_batch_size, engine.set_train_micro_batch_size  # DeepSpeed's own now count all ranks.
+
+
 def _follow(engine: Any) -> None:
     """Announce an engine's method. With local steps, average replicas where the script expects them to be equal."""
     config = engine.decent.config
     name = type(engine.module).__name__
     stage = int(engine.zero_optimization_stage())
-    replicas = dist.get_world_size() // (engine.dp_world_size if stage else 1)
+    replicas = dist.get_world_size() // (engine.seq_dp_world_size if stage else 1)
     if stage and replicas == 1:
         tell_one_shard_group(name, f"ZeRO-{stage}")
     else:

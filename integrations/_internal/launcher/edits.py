@@ -7,7 +7,7 @@ Clamping, masking and other projections move the weights no farther than the upd
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -64,7 +64,7 @@ def find_private(of_ranks: Sequence[Sequence[Tensor]]) -> Tensor:
 @torch.no_grad()
 def sample(tensors: Iterable[Tensor]) -> Tensor:
     """Return evenly spaced elements of each tensor. A GPU copies 64 tensors' elements with one kernel."""
-    rows = [tensor.as_strided((_ELEMENTS,), ((tensor.numel() - 1) // _ELEMENTS,)) for tensor in tensors]
+    rows = [_spaced(tensor) for tensor in tensors]
     return torch.stack([row.real.to(rows[0].device) for row in rows]) if rows else torch.zeros(0, _ELEMENTS)
 
 
@@ -75,14 +75,17 @@ class Edits:
         parameters: Those that have been trained at some time, in the same order on all ranks.
         steps: The number of updates that have ended.
         is_updating: Whether a further one has begun.
+        on_step: Receives the samples of each step, some time after it.
     """
 
     def __init__(self, optimizer: Optimizer) -> None:
         self.parameters: list[Tensor] = []
         self.steps = 0
         self.is_updating = False
+        self.on_step: Callable[[Samples], None] = lambda samples: None
         self._optimizer = optimizer
         self._last_edit = -_STEPS_KEPT
+        self._last_read = -1
         self._past: deque[tuple[int, list[HostCopy]]] = deque(maxlen=_STEPS_KEPT)
         self._restart(self._new_parameters())
 
@@ -98,9 +101,16 @@ class Edits:
             self._restart(new)
         self._start = HostCopy(sample(self.parameters))
         self._past.append((self.steps, [self._before, self._after, self._trained, self._start]))
-        for step, (*_, trained, edited) in list(self._past)[-2:]:
-            if step and edited.is_ready() and _norms(edited.read() - trained.read()).any():
-                self._last_edit = step
+        self.read_past()
+
+    def read_past(self) -> None:
+        """Look for edits in the samples that have arrived from the device."""
+        for step, copies in list(self._past):
+            if step > self._last_read and copies[-1].is_ready():
+                self._last_read = step
+                self.on_step(samples := Samples(*(copy.read().float() for copy in copies)))
+                if step and samples.edit_sizes().any():
+                    self._last_edit = step
 
     def end_update(self) -> None:
         """Record the weights after an update and its round."""
@@ -142,6 +152,12 @@ class Edits:
         self.parameters = self.parameters + new
         self._before = self._after = self._trained = self._start = HostCopy(sample(self.parameters))
         self._past.clear()
+
+
+def _spaced(tensor: Tensor) -> Tensor:
+    if 1 < (count := tensor.numel()) < _ELEMENTS:  # Repeat it, because each element of a gate may matter.
+        return tensor.as_strided((_ELEMENTS, count), (0, 1)).flatten()[:_ELEMENTS]
+    return tensor.as_strided((_ELEMENTS,), ((count - 1) // (_ELEMENTS - 1),))
 
 
 def _norms(rows: Tensor) -> Tensor:

@@ -261,7 +261,7 @@ def _shards_on(mesh: DeviceMesh, module: nn.Module) -> dict[str, torch.Tensor]:
     """Reshard a module, and return by name the local shards of its parameters that are replicated over this mesh."""
     free_gathered(module)
     return {
-        name: p.to_local()
+        name: p._local_tensor
         for name, p in module.named_parameters()
         if isinstance(p, DTensor) and p.device_mesh == mesh and p.placements[0].is_replicate() and not p.is_meta
     }

@@ -75,6 +75,10 @@ def patch_fully_shard(fsdp: Any) -> None:
             return original(module, mesh=mesh, **kwargs)
         if mesh.ndim == 1 and (hosts := _mesh_of_hosts(mesh.device_type)) is not None:
             mesh = hosts
+            if merge().has_rounds and merge().shard_group_size is None:
+                from decent_opt.integrations._internal.launcher.host_mesh import hide_mesh
+
+                hide_mesh(mesh)
             ranks = kwargs.get("reshard_after_forward")
             if type(ranks) is int and ranks > 0 and mesh.size(1) % ranks:  # It must divide the number of shards.
                 kwargs["reshard_after_forward"] = True

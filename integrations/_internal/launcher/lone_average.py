@@ -31,6 +31,7 @@ from decent_opt.buckets.host_copy import copying
 from decent_opt.communication import DistributedTransport
 from decent_opt.errors import PeerLost
 from decent_opt.integrations._internal.launcher.edits import Edits, find_private, sample
+from decent_opt.integrations._internal.launcher.masks import REFUSAL, Masks, prune_average_
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.state.checksums import checksums
 from decent_opt.state.ddp_ignored import is_ddp_ignored
@@ -76,10 +77,11 @@ class LoneAverage:
         lock: Held while this rank takes part in an average. No update may begin meanwhile.
     """
 
-    def __init__(self, rounds: Worker, edits: Edits) -> None:
+    def __init__(self, rounds: Worker, edits: Edits, masks: Masks) -> None:
         self.lock = threading.RLock()
         self._rounds = rounds
         self._edits = edits
+        self._masks = masks
         self._has_settled: Callable[[], bool] = _yes
         self._average: dict[int, Tensor] = {}  # by the parameter's index, on the CPU
         self._averaged: dict[str, int] = {}  # the checksums of the weights that this rank has put into it
@@ -218,11 +220,17 @@ class LoneAverage:
             is_private |= is_gone[:count]
         shared = [index for index in range(count) if not (is_private[index] or is_ddp_ignored(parameters[index]))]
         differing = [index for index in shared if len({other[str(index)] for *_, other in answers}) > 1]
+        if (kept := self._masks.compare(transport, {index: own[index] for index in differing}, samples)) is None:
+            if is_reader:
+                script.rendezvous.fail(REFUSAL)
+            return False
         average = {index: _widened(own.pop(index)) for index in differing}
         if average:
             copies = {parameters[index]: copy for index, copy in average.items()}
             sent = average_copies_(transport, self._rounds.algorithm, copies)
             self._rounds.algorithm.monitor.report.add_average(sent, time.perf_counter() - began)
+        for index, masks in kept.items():
+            prune_average_(average[index], masks)
 
         if self._edits.steps == step and (is_reader or not self._edits.is_updating):
             self._average = average

@@ -33,6 +33,7 @@ from decent_opt.integrations._internal.launcher.bypasses import OwnAllReduce
 from decent_opt.integrations._internal.launcher.messages import tell_replaced, workers
 from decent_opt.integrations._internal.launcher.reads import follow_reads, patch_reads
 from decent_opt.integrations._internal.launcher.scalars import patch_scalars, with_shared_norm
+from decent_opt.integrations._internal.launcher.shared_updates import check_same_parameters
 from decent_opt.integrations._internal.launcher.skips import follow_skips, patch_skips
 from decent_opt.integrations._internal.launcher.stages import Loop, choose_members
 from decent_opt.integrations._internal.launcher_state import script
@@ -131,6 +132,7 @@ class DDPLoop(Loop, GossipState):
             raise ConfigError(obstacle)
         modules = list(dict.fromkeys(model.module for model in models))
         self.module = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
+        check_same_parameters(self.module, self.members)
         optimizer = self.members[0] if len(self.members) == 1 else CombinedOptimizer(self.members)
         self._hosts, options = choose_hosts(models[0], optimizer, getattr(self._config, "host_size", None))
         config = self._config if isinstance(self._config, DecentConfig) else None  # `--config` must not override it.
@@ -249,11 +251,6 @@ def models_of(optimizers: Sequence[Optimizer]) -> list[DistributedDataParallel]:
 def find_obstacle(model: DistributedDataParallel, optimizers: Sequence[Optimizer]) -> str | None:
     """Return why a wrapper and its optimizers cannot take local steps with hooks alone, or None."""
     for optimizer in optimizers:
-        if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
-            return (
-                "The optimizer must not be ZeroRedundancyOptimizer with local steps, because it needs the same "
-                'gradients on all ranks. Use algorithm="allreduce", or the optimizer that it wraps.'
-            )
         if needs_closure(optimizer):
             return (
                 f"The optimizer must compute the loss once per step, got {type(optimizer).__name__}. Add to the script:"

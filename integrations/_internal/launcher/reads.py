@@ -42,7 +42,9 @@ from decent_opt.integrations._internal.launcher.averaging import (
 )
 from decent_opt.integrations._internal.launcher.edits import Edits, Samples, find_private, sample
 from decent_opt.integrations._internal.launcher.lone_average import LoneAverage
+from decent_opt.integrations._internal.launcher.masks import Masks
 from decent_opt.integrations._internal.launcher.rendezvous import PASSES
+from decent_opt.integrations._internal.launcher.shared_updates import SharedUpdates
 from decent_opt.integrations._internal.launcher.skips import end_open_steps, settle
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.state.param_groups import STEP
@@ -66,13 +68,15 @@ class Reads:
         self.mixing = mixing
         self.rounds = rounds = rounds_of(mixing)
         self.edits = Edits(rounds.optimizer)
-        self.lone = None if is_sharded else LoneAverage(rounds, self.edits)
+        masks = Masks(rounds, self.edits)
+        self.lone = None if is_sharded else LoneAverage(rounds, self.edits, masks)
         self._last_read: Tensor | None = None
         self._updates_at_once = False
         Replacements().before(rounds, "before_step", self._before_step)
         Replacements().after(rounds, "after_step", self._after_step)
         Replacements().wrap(rounds, "consensus_", self._average)
         Replacements().before(rounds, "close", self.close)
+        SharedUpdates(rounds)
 
     def samples(self) -> Samples:
         """Return the samples of the last step."""

@@ -409,6 +409,11 @@ def _needs(other: Position, own: Position) -> bool:
     return other.steps > own.steps or other.total > own.total or other.point == Point.BARRIER
 
 
+def count_collectives() -> int:
+    """Return the number of collectives that this rank has started in the script's process groups."""
+    return _collectives(WeakSet(one for one in distributed_c10d._world.pg_map if one.group_desc != GROUP_DESCRIPTION))
+
+
 def _collectives(groups: WeakSet[Any]) -> int:
     """Return the number of collectives that this rank has started in these process groups."""
     backends = {group._get_backend(device) for group in groups for device in group._device_types}

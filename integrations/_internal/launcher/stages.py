@@ -158,7 +158,7 @@ def choose_members(
         if any(holds_any(inner, wanted) for inner in members_of(optimizer)):
             raise ConfigError(
                 "A container of optimizers must leave all of its parameters to them with local steps, got "
-                f"{type(optimizer).__name__}, which has others too."
+                f'{type(optimizer).__name__}, which has others too. Use algorithm="allreduce".'
             )
         members.append(optimizer)
         taken.update(map(id, parameters_of(optimizer)))

@@ -9,6 +9,7 @@ import functools
 from typing import Any
 
 from decent_opt._patching import after_import, patch
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
@@ -72,6 +73,8 @@ def _with_mixin(trainer: type) -> type:
             running = hooks.rounds.config if hooks.apart else None
             models = [self.instance.model_wrapped]
             describe_training(self.instance.accelerator, trainer.__name__, [], hooks.source, running, models)
+            if hooks.apart and not self.instance.is_deepspeed_enabled:
+                _check_for_equal_gradients(hooks.rounds)
 
     def become_plain(instance: Any, error: Unsupported) -> None:
         """Turn an instance into one of the script's own class, if `fall_back` allows that."""
@@ -122,3 +125,17 @@ def _with_mixin(trainer: type) -> type:
 
     names = {"__module__": trainer.__module__, "__qualname__": trainer.__qualname__, "__doc__": trainer.__doc__}
     return type(trainer.__name__, (Unchanged, trainer), names)
+
+
+def _check_for_equal_gradients(rounds: Any) -> None:
+    """Stop the run if its callbacks or its optimizer turn out to need the same gradients on all workers."""
+    from decent_opt.integrations._internal.launcher.edits import Edits
+    from decent_opt.integrations._internal.launcher.masks import Masks
+    from decent_opt.integrations._internal.launcher.shared_updates import SharedUpdates
+
+    edits = Edits(rounds.optimizer)
+    Replacements().after(rounds, "before_step", edits.begin_update)
+    Replacements().after(rounds, "after_step", edits.end_update)
+    Replacements().after(rounds, "consensus_", edits.end_average)
+    Masks(rounds, edits)
+    SharedUpdates(rounds)

@@ -187,7 +187,7 @@ def skip_by_own_gradient(training):
 
 
 def skip_alone(training):
-    training.steps(4 - training.rank)
+    training.steps(6 - training.rank)
 
 
 def skip_alone_and_reduce(training):
