@@ -27,14 +27,20 @@ class AveragedView:
         model: The model to switch.
         averaged: `Decentralized.averaged`, or the same method of a DeepSpeed engine.
         step: Returns the number of steps that this worker has taken.
+        show: Tries to put the average into the model on this rank alone, and returns whether it has.
     """
 
     def __init__(
-        self, model: nn.Module, averaged: Callable[[], AbstractContextManager[None]], step: Callable[[], int]
+        self,
+        model: nn.Module,
+        averaged: Callable[[], AbstractContextManager[None]],
+        step: Callable[[], int],
+        show: Callable[[], bool],
     ) -> None:
         self.model = model
         self._averaged = averaged
         self._step = step
+        self._show = show
         self._synchronized_at = -1
         self._average_context: ExitStack | None = None
         self._entry_checksums: dict[str, int] = {}
@@ -105,10 +111,10 @@ class AveragedView:
             tensors[name].copy_(value)
 
     def note_read(self, module: nn.Module) -> None:
-        """Warn once if `state_dict()` is called on a local model that differs from the other replicas."""
-        if self._average_context is not None or self._local_requested or self._warned or self.are_equal:
+        """Give `state_dict()` the average if the local model differs from the other replicas, or else warn once."""
+        if self._average_context is not None or self._local_requested or self.are_equal:
             return
-        if module is self.model:
+        if module is self.model and not (self._show() or self._warned):
             self._warned = True
             logger.warning(
                 "state_dict() was called on one worker's local model, which differs from the other replicas. To get "

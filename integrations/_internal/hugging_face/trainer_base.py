@@ -47,6 +47,7 @@ class TrainerHooks:
         metrics: The communication metrics that are logged.
         resumed_from: The checkpoint that the Trainer has just loaded, until `begin` has handled it.
         connected: Whether the method has taken over the optimizer or the model. It cannot be replaced after that.
+        show_average: Under the launcher, gives the model the replicas' average without the other ranks' callbacks.
         recovery: Set during `train()` if that option is on.
     """
 
@@ -57,6 +58,7 @@ class TrainerHooks:
         self.resumed_from: str | None = None
         self.connected = False
         self.recovery: Recovery | None = None
+        self.show_average: Callable[[], bool] = lambda: False
         self.may_skip_save = False  # True where the Trainer itself makes its periodic saves
 
     @property

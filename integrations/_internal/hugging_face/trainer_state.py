@@ -185,7 +185,9 @@ class LocalStepsHooks(TrainerHooks):
             watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
             self._epochs_are_watched = any(control().gather(watched))  # A callback may be on one rank only.
             averaged = partial(self.rounds.compressed, self.mixing.averaged)
-            self._view = AveragedView(self.model, averaged, lambda: int(self.rounds.group[STEP]))
+            self._view = AveragedView(
+                self.model, averaged, lambda: int(self.rounds.group[STEP]), lambda: self.show_average()
+            )
 
     def _take_over_ddp(self) -> None:
         trainer = self.trainer

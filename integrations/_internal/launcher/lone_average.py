@@ -14,13 +14,14 @@ take it if the replicas are averaged in that step, for example at a barrier.
 
 from __future__ import annotations
 
+import atexit
 import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import cast
-from weakref import ref
+from weakref import WeakKeyDictionary, ref
 
 import torch
 import torch.distributed as dist
@@ -43,6 +44,7 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS = 0.2
 STALL_SECONDS = 2.0  # A script that stays this long between an update and its next pass has finished its edits.
 _CLOSED = "closed"
+_threads: WeakKeyDictionary[threading.Thread, Requests] = WeakKeyDictionary()
 
 
 class Requests:
@@ -158,7 +160,9 @@ class LoneAverage:
     def _connect(self) -> None:
         self.requests = Requests(cast(DistributedTransport, self._rounds.transport))
         arguments = (ref(self), self.requests)
-        threading.Thread(target=_answer_requests, args=arguments, daemon=True, name="decent_opt requests").start()
+        thread = threading.Thread(target=_answer_requests, args=arguments, daemon=True, name="decent_opt requests")
+        _threads[thread] = self.requests
+        thread.start()
 
     def _has_average(self) -> bool:
         parameters = self._parameters()
@@ -262,6 +266,15 @@ def _ending(requests: Requests) -> Iterator[None]:
             if requests.make(_CLOSED) is not None:
                 requests.transport.has_failed = True
                 requests.transport.close()
+
+
+@atexit.register
+def _stop_threads() -> None:
+    """Wait for the threads, because one that returns from torch during shutdown aborts the process."""
+    for requests in list(_threads.values()):
+        requests.is_closed = True
+    for thread in list(_threads):
+        thread.join(STALL_SECONDS)
 
 
 def _checksums(tensors: dict[int, Tensor]) -> dict[str, int]:

@@ -53,7 +53,7 @@ from decent_opt.worker.averaging import restored
 logger = logging.getLogger(__name__)
 
 # A call is a habit if it is the third in a row after at most this many steps, counting the start as the first.
-_HABIT_STEPS = {"eval": 4, "state_dict": 16, "copy": 16, "load": 16}
+_HABIT_STEPS = {"eval": 4, "state_dict": 16, "copy": 16, "load": 16, "callback": 4}
 _PROCESS = os.getpid()
 
 
@@ -138,6 +138,30 @@ class Reads:
         if self.lone is not None:
             with self.rounds.as_trained():
                 self.lone.adopt()
+        consensus_()
+        self.edits.end_average()
+
+
+class TrainerReads(Reads):
+    """Serves the callbacks of a Trainer, which averages the replicas for its own evaluations and saves."""
+
+    def __init__(self, mixing: Any, is_sharded: bool) -> None:
+        super().__init__(mixing, is_sharded)
+        self._habits: dict[str, deque[int]] = {}
+        Replacements().before(self.rounds, "averaged", self.begin_pass)
+
+    def begin_pass(self) -> None:
+        """Return to this worker's own weights, and let other ranks have them."""
+        if self.lone is not None:
+            self.lone.hide()
+            self.lone.settle()
+
+    def show_average(self) -> bool:
+        """Put the average into the model for a call of `state_dict`, and return False if that is not possible."""
+        return self.lone is not None and not _is_habit(self._habits, "callback", self.edits.steps) and self.lone.show()
+
+    def _average(self, consensus_: Callable[[], None]) -> None:
+        self.begin_pass()  # The ranks have not met, so some may still get a lone average that others cannot adopt.
         consensus_()
         self.edits.end_average()
 
@@ -250,7 +274,8 @@ def _reading(method: Callable[..., Any], kind: str, alone: bool = True) -> Calla
     def call(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling() or self not in script.habits or not _may_read():
             return method(self, *args, **kwargs)
-        if not _is_habit(script.habits[self], kind) and (alone or script.stepped):
+        step = sum(reads.edits.steps for reads in script.reads)
+        if not _is_habit(script.habits[self], kind, step) and (alone or script.stepped):
             read(alone)
         with own_is_wanted():  # The method calls itself for the submodules.
             return method(self, *args, **kwargs)
@@ -258,9 +283,8 @@ def _reading(method: Callable[..., Any], kind: str, alone: bool = True) -> Calla
     return call
 
 
-def _is_habit(habits: dict[str, deque[int]], kind: str) -> bool:
+def _is_habit(habits: dict[str, deque[int]], kind: str, step: int) -> bool:
     """Record a call, and return whether the script has been making it every few steps."""
-    step = sum(reads.edits.steps for reads in script.reads)
     calls = habits.setdefault(kind, deque([0], maxlen=3))
     if step != calls[-1]:
         calls.append(step)

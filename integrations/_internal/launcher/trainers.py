@@ -9,7 +9,6 @@ import functools
 from typing import Any
 
 from decent_opt._patching import after_import, patch
-from decent_opt.collectives.replacements import Replacements
 from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
@@ -61,10 +60,11 @@ def _with_mixin(trainer: type) -> type:
         return trainer
 
     class Announcement(TrainerCallback):
-        """Report the method when training begins, because a resumed checkpoint may change it."""
+        """Report and follow the method when training begins, because a resumed checkpoint may change it."""
 
         def __init__(self, instance: DecentTrainerMixin) -> None:
             self.instance = instance
+            self.reads: Any = None
 
         def on_train_begin(self, *_: Any, **__: Any) -> None:
             if type(self.instance) is trainer:  # It has just become a plain Trainer.
@@ -74,7 +74,15 @@ def _with_mixin(trainer: type) -> type:
             models = [self.instance.model_wrapped]
             describe_training(self.instance.accelerator, trainer.__name__, [], hooks.source, running, models)
             if hooks.apart and not self.instance.is_deepspeed_enabled:
-                _check_for_equal_gradients(hooks.rounds)
+                from decent_opt.integrations._internal.launcher.reads import TrainerReads
+
+                if self.reads is None or self.reads.rounds is not hooks.rounds:
+                    self.reads = TrainerReads(hooks.mixing, hooks.is_sharded or hooks.rounds.elastic is not None)
+                hooks.show_average = self.reads.show_average
+
+        def on_step_begin(self, *_: Any, **__: Any) -> None:
+            if self.reads is not None:
+                self.reads.begin_pass()
 
     def become_plain(instance: Any, error: Unsupported) -> None:
         """Turn an instance into one of the script's own class, if `fall_back` allows that."""
@@ -125,17 +133,3 @@ def _with_mixin(trainer: type) -> type:
 
     names = {"__module__": trainer.__module__, "__qualname__": trainer.__qualname__, "__doc__": trainer.__doc__}
     return type(trainer.__name__, (Unchanged, trainer), names)
-
-
-def _check_for_equal_gradients(rounds: Any) -> None:
-    """Stop the run if its callbacks or its optimizer turn out to need the same gradients on all workers."""
-    from decent_opt.integrations._internal.launcher.edits import Edits
-    from decent_opt.integrations._internal.launcher.masks import Masks
-    from decent_opt.integrations._internal.launcher.shared_updates import SharedUpdates
-
-    edits = Edits(rounds.optimizer)
-    Replacements().after(rounds, "before_step", edits.begin_update)
-    Replacements().after(rounds, "after_step", edits.end_update)
-    Replacements().after(rounds, "consensus_", edits.end_average)
-    Masks(rounds, edits)
-    SharedUpdates(rounds)

@@ -558,6 +558,16 @@ def test_rank_0_alone_may_pass_over_a_distributed_loader(ranks: RankPool, tmp_pa
     assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]
 
 
+def test_a_callback_on_rank_0_saves_the_average(ranks: RankPool, tmp_path: Path) -> None:
+    results = ranks.run(
+        run, 2, ("callback_save.py", [str(tmp_path)], str(tmp_path), '{"algorithm": "cpd", "period": 8}')
+    )
+    first, second = (json.loads(printed.splitlines()[-1]) for printed, _ in results)
+    means = (torch.tensor(first["replicas"][5]) + torch.tensor(second["replicas"][5:8])) / 2  # It may be ahead.
+    assert (means - torch.tensor(first["saved"])).norm(dim=1).min() < 1e-6
+    assert first["replicas"][5] != second["replicas"][5]
+
+
 def test_all_ranks_resume_from_save_state_on_rank_0_alone(ranks: RankPool, tmp_path: Path) -> None:
     first, second = observed(ranks, tmp_path, "save_state_on_rank_0", "Accelerate")
     assert first["loaded"] == second["loaded"] == pytest.approx(first["mean"], abs=1e-6)
