@@ -224,7 +224,10 @@ class LoneAverage:
             is_private |= is_gone[:count]
         shared = [index for index in range(count) if not (is_private[index] or is_ddp_ignored(parameters[index]))]
         differing = [index for index in shared if len({other[str(index)] for *_, other in answers}) > 1]
-        if (kept := self._masks.compare(transport, {index: own[index] for index in differing}, samples)) is None:
+        # The zeros of a worker that is ahead cannot be compared, because its updates may have replaced them.
+        is_ahead = self._edits.steps != step or (self._edits.is_updating and not is_reader)
+        comparable = {} if any(transport.gather(is_ahead)) else {index: own[index] for index in differing}
+        if (kept := self._masks.compare(transport, comparable, samples)) is None:
             if is_reader:
                 script.rendezvous.fail(REFUSAL)
             return False
