@@ -22,7 +22,7 @@ from decent_opt.integrations.ddp import GossipState, gossip_hook
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.launcher.local_scripts import launched, weights
-from tests.integrations.launcher.test_default_hosts import WIDTH, loss_of, network
+from tests.integrations.launcher.wide_network import WIDTH, loss_of, network
 
 pytestmark = pytest.mark.timeout(300)
 NUMEL = 2 * WIDTH**2

@@ -15,19 +15,9 @@ from decent_opt.integrations._internal.launcher.averaging import registered
 from decent_opt.integrations.ddp import decentralize, host_groups
 from tests.helpers.combinations import quick
 from tests.integrations.launcher.local_scripts import launched, weights
+from tests.integrations.launcher.wide_network import loss_of, network
 
 pytestmark = pytest.mark.timeout(300)
-WIDTH = 256
-
-
-def network():
-    torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(WIDTH, WIDTH, bias=False), nn.Tanh(), nn.Linear(WIDTH, WIDTH, bias=False))
-
-
-def loss_of(model, step):
-    generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
-    return model(torch.randn(4, WIDTH, generator=generator)).square().mean()
 
 
 def train(model, optimizer, steps):
