@@ -54,8 +54,8 @@ class CopyReport(NamedTuple):
 class ReferenceCopies:
     """Tracks whether the reference copies of all workers are consistent with each other.
 
-    They are not if the state was saved with another mixing matrix or by PD-SGDM, if all workers have loaded the same
-    state, or if they started from different parameters. The next round is then an exact average, which restarts them.
+    They are not if the state was saved with another mixing matrix or by PD-SGDM, or if the workers started from
+    different parameters. The next round is then an exact average, which restarts them.
     """
 
     def __init__(self, replica: Replica, config: DecentConfig, transports: Transports) -> None:
@@ -109,8 +109,11 @@ class ReferenceCopies:
             self._confirmed = True
             if self._valid and any(report.fresh for report in reports):
                 self._first_checksum = HostCopy(self._checksum())
-            elif self._valid and transport.size > 1:
-                self._valid = not self._have_loaded_one_state(transport)
+            elif self._valid and transport.size > 1 and self._have_loaded_one_state(transport):
+                # The copies are equal too, so they need no consensus term. Their sum with it estimates the average.
+                for state in (state for state in self._optimizer.state.values() if CONSENSUS_TERM in state):
+                    state[COPY].add_(state[CONSENSUS_TERM])
+                    state[CONSENSUS_TERM].zero_()
         elif self._first_checksum is not None:
             checksums = transport.gather(int(self._first_checksum.read()))
             self._first_checksum = None

@@ -205,4 +205,5 @@ class _SavedState:
         if self._has_parts:
             self.parts.load(self._folder)
         else:
+            self.optimizer.local_worker.algorithm.on_load(fresh=True)  # All workers have loaded the same weights.
             restore_metrics(self._folder, self._metrics, self.optimizer.decent_step)

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.utils import parameters_to_vector
 
+from decent_opt.algorithms.base import Algorithm
 from decent_opt.integrations._internal.launcher import lone_average, rendezvous
 from decent_opt.monitoring.report import RunReport
 from decent_opt.testing import RankPool
@@ -120,6 +121,29 @@ def test_rank_0_may_save_when_the_others_have_finished(ending, tmp_path):
     first, second, saved = (torch.load(tmp_path / f"{name}.pt") for name in (0, 1, "saved"))
     assert not torch.equal(first, second)
     torch.testing.assert_close(saved, (first + second) / 2)
+
+
+def resume_from_rank_0(rank):
+    with launched("bare cpd"), quickly():
+        script = Script()
+        script.train(20)
+        saved = [copy.deepcopy((script.module.state_dict(), script.optimizer.state_dict())) if rank == 0 else None]
+        dist.broadcast_object_list(saved)
+        script.train(3)
+        dist.barrier()
+        script = Script()
+        script.module.load_state_dict(saved[0][0])
+        script.optimizer.load_state_dict(saved[0][1])
+        with mock.patch.object(Algorithm, "average_") as exact_average:
+            script.train(20)
+        assert not any(call.args[0] for call in exact_average.call_args_list)
+        state = script.optimizer.state_dict()["state"]
+        return torch.cat([entries["decent_pull"].flatten() for entries in state.values()])
+
+
+def test_a_resume_from_the_file_of_rank_0_needs_no_exact_average(ranks):
+    first, second = ranks.run(resume_from_rank_0, 2)
+    assert (first + second).norm() < 1e-3 * first.norm()  # Otherwise every round would move the average.
 
 
 # -- swapped weights and habits ------------------------------------------------------------------------------------
