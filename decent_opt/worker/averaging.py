@@ -17,6 +17,7 @@ from decent_opt.communication import Transport
 from decent_opt.state import outer_momentum
 from decent_opt.state.checksums import checksums
 from decent_opt.state.extremes import finite_masks
+from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
 from decent_opt.state.sharding import ShardedState
 from decent_opt.worker.compressed_average import CompressedAverage, Hinted
@@ -183,7 +184,8 @@ def average_copies_(transport: Transport, algorithm: Algorithm, copies: Mapping[
 
     Any thread may call this, even during a round. It launches no kernel and does not change the algorithm's state.
     """
-    large = {parameter: copy for parameter, copy in copies.items() if copy.numel() >= _SMALL_TENSOR}
+    mixed = set(parameters_of(algorithm.optimizer))  # Rounds of master weights give no hints for the model's own.
+    large = {p: copy for p, copy in copies.items() if copy.numel() >= _SMALL_TENSOR and p in mixed}
     if COPY not in algorithm.state_keys or sum(copy.numel() for copy in large.values()) < _SMALL_MODEL:
         large = {}
     hinted = []

@@ -40,7 +40,7 @@ def test_rank_0_saves_the_average(ranks):
 
 
 def work_of_sampling(rank):
-    edits = Edits(torch.optim.SGD([torch.ones(100, device="cuda", requires_grad=True) for _ in range(60)]))
+    edits = Edits([torch.ones(100, device="cuda", requires_grad=True) for _ in range(60)].copy)
     for _ in range(3):
         with counted() as counts:
             edits.begin_update()

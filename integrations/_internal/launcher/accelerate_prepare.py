@@ -43,7 +43,7 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
-from decent_opt.integrations._internal.launcher.reads import follow_reads, read
+from decent_opt.integrations._internal.launcher.reads import follow_engine, follow_reads, read
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
 from decent_opt.integrations._internal.launcher.skips import follow_skips
@@ -136,7 +136,7 @@ def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) ->
 def _follow_local_steps(accelerator: Any, model: nn.Module, prepared: Any, optimizer: Optimizer) -> None:
     """Average the replicas where the script expects them to be equal, given the prepared model and optimizer."""
     if hasattr(prepared, "decent"):
-        register_for_averaging(prepared)
+        follow_engine(prepared)
         return
     decentralized = accelerate.decentralized(optimizer)
     register_for_averaging(decentralized)

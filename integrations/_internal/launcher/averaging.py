@@ -168,15 +168,18 @@ def _average() -> None:
     swapped = {number: reads.is_swapped() for reads, number in script.reads.items()}
     answers = [swapped] if script.rendezvous is None else script.rendezvous.gather(swapped)
     due = _stepped()
-    for reads, number in list(script.reads.items()):
-        if all(number in other for other in answers) and any(other[number] for other in answers):
-            due = [mixing for mixing in due if mixing is not reads.mixing]
-            if reads.average_swapped():
-                script.stepped.discard(reads.mixing)
-    for mixing in due:
-        script.stepped.discard(mixing)
-        with rounds_of(mixing).compressed_averages():
-            mixing.consensus_()
+    # Between a forward and a backward pass, autograd would reject the changed weights. It uses them instead.
+    tensors = [t for reads in script.reads for t in (*reads.edits.parameters, *reads.rounds.non_optimized.buffers())]
+    with torch.autograd._unsafe_preserve_version_counter(tuple(t for t in tensors if not t.is_inference())):
+        for reads, number in list(script.reads.items()):
+            if all(number in other for other in answers) and any(other[number] for other in answers):
+                due = [mixing for mixing in due if mixing is not reads.mixing]
+                if reads.average_swapped():
+                    script.stepped.discard(reads.mixing)
+        for mixing in due:
+            script.stepped.discard(mixing)
+            with rounds_of(mixing).compressed_averages():
+                mixing.consensus_()
 
 
 def _count_save() -> None:

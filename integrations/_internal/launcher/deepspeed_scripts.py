@@ -43,6 +43,7 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
 )
 from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
+from decent_opt.integrations._internal.launcher.reads import follow_engine
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.job_times import timed_save
 
@@ -141,7 +142,7 @@ def _follow(engine: Any) -> None:
         engine.decent.replacements.after(engine, "load_checkpoint", follow_saved_method)
         return
     enable_local_steps()
-    register_for_averaging(engine)
+    follow_engine(engine)
     save = engine.save_checkpoint
     load = engine.load_checkpoint
 

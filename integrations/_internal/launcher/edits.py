@@ -12,10 +12,8 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
 from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.state.initial_sync import parameters_of
 
 _ELEMENTS = 32  # per parameter
 _STEPS_KEPT = 16
@@ -65,11 +63,16 @@ def find_private(of_ranks: Sequence[Sequence[Tensor]]) -> Tensor:
 def sample(tensors: Iterable[Tensor]) -> Tensor:
     """Return evenly spaced elements of each tensor. A GPU copies 64 tensors' elements with one kernel."""
     rows = [_spaced(tensor) for tensor in tensors]
-    return torch.stack([row.real.to(rows[0].device) for row in rows]) if rows else torch.zeros(0, _ELEMENTS)
+    if len({row.device for row in rows}) > 1:
+        rows = [row.to(rows[0].device) for row in rows]
+    return torch.stack(rows).real if rows else torch.zeros(0, _ELEMENTS)
 
 
 class Edits:
     """The samples of one replica's last steps. Recording them never waits for the device.
+
+    Args:
+        trained: Returns the parameters that are trained now.
 
     Attributes:
         parameters: Those that have been trained at some time, in the same order on all ranks.
@@ -78,12 +81,12 @@ class Edits:
         on_step: Receives the samples of each step, some time after it.
     """
 
-    def __init__(self, optimizer: Optimizer) -> None:
+    def __init__(self, trained: Callable[[], Iterable[Tensor]]) -> None:
         self.parameters: list[Tensor] = []
         self.steps = 0
         self.is_updating = False
         self.on_step: Callable[[Samples], None] = lambda samples: None
-        self._optimizer = optimizer
+        self._trained_parameters = trained
         self._last_edit = -_STEPS_KEPT
         self._last_read = -1
         self._past: deque[tuple[int, list[HostCopy]]] = deque(maxlen=_STEPS_KEPT)
@@ -144,9 +147,8 @@ class Edits:
         return torch.stack(flags).any(0) & ~flags[0]
 
     def _new_parameters(self) -> list[Tensor]:
-        known = set(self.parameters)
-        trained = (p for p in parameters_of(self._optimizer) if p.requires_grad or p in self._optimizer.state)
-        return [p for p in trained if p.numel() and p not in known]
+        known = set(map(id, self.parameters))
+        return [p for p in self._trained_parameters() if id(p) not in known and p.numel()]
 
     def _restart(self, new: list[Tensor]) -> None:
         self.parameters = self.parameters + new
@@ -155,7 +157,9 @@ class Edits:
 
 
 def _spaced(tensor: Tensor) -> Tensor:
-    if 1 < (count := tensor.numel()) < _ELEMENTS:  # Repeat it, because each element of a gate may matter.
+    if not (count := tensor.numel()):  # DeepSpeed has offloaded it.
+        return tensor.new_zeros(_ELEMENTS)
+    if 1 < count < _ELEMENTS:  # Repeat it, because each element of a gate may matter.
         return tensor.as_strided((_ELEMENTS, count), (0, 1)).flatten()[:_ELEMENTS]
     return tensor.as_strided((_ELEMENTS,), ((count - 1) // (_ELEMENTS - 1),))
 

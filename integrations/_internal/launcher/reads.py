@@ -20,23 +20,25 @@ import os
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from itertools import compress, pairwise
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor, UntypedStorage, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decent_opt._compile import untraced
 from decent_opt._patching import after_import, patch, patch_everywhere
+from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.mixture import is_own_wanted, own_is_wanted, stop_watching
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.integrations._internal.launcher.averaging import (
     average_if_all_arrive,
     average_replicas,
+    register_for_averaging,
     registered,
     rounds_of,
 )
@@ -45,15 +47,16 @@ from decent_opt.integrations._internal.launcher.lone_average import LoneAverage
 from decent_opt.integrations._internal.launcher.masks import Masks
 from decent_opt.integrations._internal.launcher.rendezvous import PASSES
 from decent_opt.integrations._internal.launcher.shared_updates import SharedUpdates
-from decent_opt.integrations._internal.launcher.skips import end_open_steps, settle
+from decent_opt.integrations._internal.launcher.skips import count_pass, end_open_steps, settle
 from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.state.initial_sync import differing, parameters_of
 from decent_opt.state.param_groups import STEP
 from decent_opt.worker.averaging import restored
 
 logger = logging.getLogger(__name__)
 
 # A call is a habit if it is the third in a row after at most this many steps, counting the start as the first.
-_HABIT_STEPS = {"eval": 4, "state_dict": 16, "copy": 16, "load": 16, "callback": 4}
+_HABIT_STEPS = {"eval": 4, "state_dict": 16, "copy": 16, "load": 16, "callback": 4, "pass": 4}
 _PROCESS = os.getpid()
 
 
@@ -67,16 +70,13 @@ class Reads:
     def __init__(self, mixing: Any, is_sharded: bool) -> None:
         self.mixing = mixing
         self.rounds = rounds = rounds_of(mixing)
-        self.edits = Edits(rounds.optimizer)
+        self.edits = Edits(self._trained_parameters)
         masks = Masks(rounds, self.edits)
         self.lone = None if is_sharded else LoneAverage(rounds, self.edits, masks)
         self._last_read: Tensor | None = None
         self._updates_at_once = False
-        Replacements().before(rounds, "before_step", self._before_step)
-        Replacements().after(rounds, "after_step", self._after_step)
-        Replacements().wrap(rounds, "consensus_", self._average)
         Replacements().before(rounds, "close", self.close)
-        SharedUpdates(rounds)
+        self._follow_steps()
 
     def samples(self) -> Samples:
         """Return the samples of the last step."""
@@ -95,13 +95,19 @@ class Reads:
         is_private = find_private(self.rounds.transport.gather(list(self.samples())))
         if any(script.rendezvous.gather(bool(is_private.any() and is_private.all()))):
             return False
-        with restored(list(compress(self.edits.parameters, is_private))), self.rounds.compressed_averages(False):
-            self.mixing.consensus_()
+        self._average_except(is_private)
         return True
 
     def is_read(self) -> bool:
         """Return whether the weights are still those of the last read."""
         return self._last_read is not None and torch.equal(self._last_read, self.samples().edited.nan_to_num())
+
+    def has_unread(self, storage: UntypedStorage) -> bool:
+        """Return whether a storage holds weights that no read has left there. A save asks this for each tensor."""
+        index = next((i for i, p in enumerate(self.edits.parameters) if p.untyped_storage() is storage), None)
+        if index is None or self._last_read is None:
+            return index is not None
+        return not torch.equal(self._last_read[index], sample([self.edits.parameters[index]])[0].cpu().float())
 
     def end_read(self) -> None:
         """Remember the weights that a read has left."""
@@ -112,6 +118,20 @@ class Reads:
         script.reads.pop(self, None)
         if self.lone is not None:
             self.lone.close()
+
+    def _trained_parameters(self) -> Iterable[Tensor]:
+        optimizer = self.rounds.optimizer
+        return (p for p in parameters_of(optimizer) if p.requires_grad or p in optimizer.state)
+
+    def _follow_steps(self) -> None:
+        Replacements().before(self.rounds, "before_step", self._before_step)
+        Replacements().after(self.rounds, "after_step", self._after_step)
+        Replacements().wrap(self.rounds, "consensus_", self._average)
+        SharedUpdates(self.rounds)
+
+    def _average_except(self, is_private: Tensor) -> None:
+        with restored(list(compress(self.edits.parameters, is_private))), self.rounds.compressed_averages(False):
+            self.mixing.consensus_()
 
     @untraced
     def _before_step(self) -> None:
@@ -166,12 +186,50 @@ class TrainerReads(Reads):
         self.edits.end_average()
 
 
-def follow_reads(model: nn.Module, mixing: Any, is_sharded: bool = False) -> None:
+class EngineReads(Reads):
+    """Serves a DeepSpeed engine with a whole model on each rank, which it overwrites from its master weights."""
+
+    def is_swapped(self) -> bool:
+        """Return whether the script has edited the model at all, since the master weights lack such edits."""
+        super().is_swapped()
+        return all(p.numel() for p in self.edits.parameters) and bool(self.samples().edit_sizes().any())
+
+    def _trained_parameters(self) -> Iterable[Tensor]:
+        return (p for p in self.mixing.module.parameters() if p.requires_grad)
+
+    def _follow_steps(self) -> None:
+        Replacements().wrap(self.mixing, "step", self._step)
+        Replacements().wrap(self.mixing, "consensus_", self._average)
+        self.mixing.register_forward_pre_hook(count_pass)
+
+    def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not self.mixing.is_gradient_accumulation_boundary():
+            return step(*args, **kwargs)
+        self._before_step()
+        result = step(*args, **kwargs)
+        self._after_step()
+        return result
+
+    def _average_except(self, is_private: Tensor) -> None:
+        shared = {str(index): p.data for index, p in enumerate(compress(self.edits.parameters, ~is_private))}
+        transport = self.rounds.transport
+        average_(transport, [shared[name] for name in differing(transport, shared)], self.rounds.bucket_bytes)
+        self.edits.end_average()
+
+
+def follow_engine(engine: Any) -> None:
+    """Register a DeepSpeed engine for averaging, and show the average to reads of its model. Collective."""
+    register_for_averaging(engine)
+    if not engine.zero_optimization_partition_weights():  # ZeRO-3 is read while gathered, and cannot be averaged then.
+        follow_reads(engine.module, engine, kind=EngineReads)
+
+
+def follow_reads(model: nn.Module, mixing: Any, is_sharded: bool = False, kind: type[Reads] = Reads) -> None:
     """Show the average to reads of a model, whose optimizer has just been registered. This is a collective call."""
     stop_watching(model)
     if script.rendezvous is None:
         return
-    script.reads[Reads(mixing, is_sharded)] = next(script.numbers)
+    script.reads[kind(mixing, is_sharded)] = next(script.numbers)
     atexit.unregister(_end_script)
     atexit.register(_end_script)  # This runs before the rendezvous ends.
     # The parts of a sharded model may be read in the middle of its forward pass, where it cannot be averaged.
@@ -190,14 +248,11 @@ def read(alone: bool = True) -> None:
     followed = list(script.reads)
     if len(followed) == len(registered()) and all(reads.is_read() for reads in followed):
         return
-    # Between a forward and a backward pass, autograd would reject the changed weights. It uses them instead.
-    tensors = [t for reads in followed for t in (*reads.edits.parameters, *reads.rounds.non_optimized.buffers())]
-    with torch.autograd._unsafe_preserve_version_counter(tuple(t for t in tensors if not t.is_inference())):
-        swapped = [reads for reads in followed if reads.is_swapped()]
-        if not average_if_all_arrive(bool(swapped)):
-            if not alone:
-                return
-            _read_alone([reads for reads in followed if reads in swapped or reads.mixing in script.stepped])
+    swapped = [reads for reads in followed if reads.is_swapped()]
+    if not average_if_all_arrive(bool(swapped)):
+        if not alone:
+            return
+        _read_alone([reads for reads in followed if reads in swapped or reads.mixing in script.stepped])
     for reads in followed:
         reads.end_read()
 
@@ -207,8 +262,8 @@ def _may_read() -> bool:
     return is_script and dist.is_initialized() and not is_own_wanted()
 
 
-def _read_alone(differing: list[Reads]) -> None:
-    shown = {reads.mixing for reads in differing if reads.lone is not None and reads.lone.show()}
+def _read_alone(unequal: list[Reads]) -> None:
+    shown = {reads.mixing for reads in unequal if reads.lone is not None and reads.lone.show()}
     if not (script.stepped <= shown or script.has_used_own_replica):
         script.has_used_own_replica = True
         logger.warning(
@@ -274,13 +329,16 @@ def _reading(method: Callable[..., Any], kind: str, alone: bool = True) -> Calla
     def call(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling() or self not in script.habits or not _may_read():
             return method(self, *args, **kwargs)
-        step = sum(reads.edits.steps for reads in script.reads)
-        if not _is_habit(script.habits[self], kind, step) and (alone or script.stepped):
+        if not _is_habit(script.habits[self], kind, _steps()) and (alone or script.stepped):
             read(alone)
         with own_is_wanted():  # The method calls itself for the submodules.
             return method(self, *args, **kwargs)
 
     return call
+
+
+def _steps() -> int:
+    return sum(reads.edits.steps for reads in script.reads)
 
 
 def _is_habit(habits: dict[str, deque[int]], kind: str, step: int) -> bool:
@@ -294,8 +352,7 @@ def _is_habit(habits: dict[str, deque[int]], kind: str, step: int) -> bool:
 def _serializing(function: Callable[[Any], Any], storage_of: Callable[[Any], Any]) -> Callable[[Any], Any]:
     @functools.wraps(function)
     def call(item: Any) -> Any:
-        whole = (p for reads in list(script.reads) if reads.lone is not None for p in reads.edits.parameters)
-        if _may_read() and any(p.untyped_storage() is storage_of(item) for p in whole):
+        if _may_read() and any(reads.lone and reads.has_unread(storage_of(item)) for reads in list(script.reads)):
             read()
         return function(item)
 
@@ -307,32 +364,55 @@ def _patch_safetensors(module: Any) -> None:
 
 
 def _patch_accelerate(module: Any) -> None:
-    patch("accelerate.data_loader.DataLoaderShard", __iter__=_reading_around(module.DataLoaderShard.__iter__))
+    iterate = module.DataLoaderShard.__iter__
+
+    @functools.wraps(iterate)
+    def __iter__(self: Any) -> Iterator[Any]:
+        return _read_around(self, iterate(self))
+
+    patch("accelerate.data_loader.DataLoaderShard", __iter__=__iter__)
 
 
 def _reading_if_distributed(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    reading_iter = _reading_around(iterate)
-
     @functools.wraps(iterate)
     def __iter__(self: Any) -> Any:
-        return (reading_iter if isinstance(self.sampler, DistributedSampler) else iterate)(self)
+        return _Pass(self, iterate(self)) if isinstance(self.sampler, DistributedSampler) else iterate(self)
 
     return __iter__
 
 
-def _reading_around(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    @functools.wraps(iterate)
-    def __iter__(self: Any) -> Iterator[Any]:
+class _Pass:
+    """Stands for the iterator of a data loader, whose length and attributes a script may use."""
+
+    def __init__(self, loader: Any, iterator: Any) -> None:
+        self._iterator = iterator
+        self._batches = _read_around(loader, iterator)
+
+    def __iter__(self) -> _Pass:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __len__(self) -> int:
+        return len(self._iterator)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_iterator"), name)
+
+
+def _read_around(loader: Any, iterator: Iterator[Any]) -> Iterator[Any]:
+    if _may_read() and not _is_habit(vars(loader).setdefault("_decent_opt_habits", {}), "pass", _steps()):
         read()
-        before = {id(rounds): rounds.group[STEP] for rounds in registered()}
-        batches = 0
-        for batch in iterate(self):
-            batches += 1
-            yield batch
-        # An epoch has a batch for each step. A loader that one rank samples from now and then has fewer.
-        if any(0 < rounds.group[STEP] - before.get(id(rounds), 0) <= batches for rounds in registered()):
-            average_replicas()
-        else:
-            read(alone=False)
-
-    return __iter__
+    before = {id(rounds): rounds.group[STEP] for rounds in registered()}
+    batches = 0
+    for batch in iterator:
+        batches += 1
+        yield batch
+    if not _may_read():  # A thread that fetches ahead gets here in the middle of any step.
+        return
+    # An epoch has a batch for each step. A loader that one rank samples from now and then has fewer.
+    if any(0 < rounds.group[STEP] - before.get(id(rounds), 0) <= batches for rounds in registered()):
+        average_replicas()
+    else:
+        read(alone=False)

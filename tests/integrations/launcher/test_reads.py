@@ -5,6 +5,7 @@ import random
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
@@ -13,6 +14,7 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 from torch.nn.utils import parameters_to_vector
+from torch.utils.data import DataLoader, DistributedSampler
 
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.integrations._internal.launcher import lone_average, rendezvous
@@ -201,6 +203,35 @@ def test_a_read_in_every_step_is_cheap_and_does_not_hide_a_save(ranks, how):
     replicas, saved = zip(*ranks.run(moving_average_and_save, 2, (how,)), strict=True)
     assert torch.equal(*saved)
     assert_is_average(saved[0], replicas)
+
+
+# -- data loaders --------------------------------------------------------------------------------------------------
+
+
+def loader_script(rank, style):
+    with launched("bare cpd"), counting_averages() as add_average, ThreadPoolExecutor(1) as thread:
+        script = Script()
+        rows = torch.randn(16 * 6, 64)
+        loader = DataLoader(rows, 8, sampler=DistributedSampler(rows))
+        batches = iter(loader)
+        assert len(batches) == 6
+        fetch = {
+            "ahead": lambda: next(batches, None),
+            "thread": lambda: thread.submit(next, batches, None).result(),
+            "anew": lambda: next(iter(loader)),
+        }[style]
+        batch = fetch()
+        for _ in range(6):
+            loss = (script.model(batch) - batch).square().mean()
+            batch = fetch()  # The epoch ends between a forward and a backward pass.
+            loss.backward()
+            script.optimizer.step()
+        return add_average.call_count
+
+
+@pytest.mark.parametrize(("style", "averages"), [("ahead", 1), ("thread", 0), ("anew", 1)])
+def test_a_script_may_fetch_batches_in_any_way(ranks, style, averages):
+    assert ranks.run(loader_script, 2, (style,)) == [averages] * 2
 
 
 # -- any sequence --------------------------------------------------------------------------------------------------
