@@ -22,7 +22,7 @@ from decent_opt.communication import agreement, connect
 from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.config import DecentConfig, drop_none
 from decent_opt.config.merge import warn_of_unused_command
-from decent_opt.config.method import SavedMethod, options_to_save
+from decent_opt.config.method import SavedMethod, options_to_save, resolve_method
 from decent_opt.config.method_rules import is_active
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
@@ -129,7 +129,14 @@ class QuantizedState:
             ConfigError: If it was saved with other options. Nothing is modified in that case.
         """
         config = self.config or DecentConfig(bits=self.bits)
-        if "options" not in state_dict or not SavedMethod(state_dict["options"]).matches(config):
+        saved = SavedMethod(state_dict["options"]) if "options" in state_dict else None
+        if saved is not None and saved.name == "sparse" and config.has_auto_share:  # A saved share stays fixed.
+            method = resolve_method(config, saved)
+            if saved.matches(method.config):
+                self.allreduce.resume_with(method)
+                self.config = config = method.config
+                self.bits = config.bits
+        if saved is None or not saved.matches(config):
             raise ConfigError(
                 f"options must be {options_to_save(config)} in the saved state, got "
                 f"{state_dict.get('options')}. Pass the same options, or load no state."

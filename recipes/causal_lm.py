@@ -70,7 +70,7 @@ class Settings:
     compressor: str | None = compressor_flag()
     order: str | None = order_flag()
     gamma: float = flag(0.0, "cpd: consensus step size; 0: the method's default")
-    tau: float = flag(0.0, "blocks, sparse: fraction of the gradient that is sent; 0: 1 / workers, 0.5 for sparse")
+    tau: float = flag(0.0, "blocks, sparse: fraction of the gradient that is sent; 0: 1 / workers, auto for sparse")
     estimator: str = flag(
         "error_feedback", "blocks: the estimator", choices=["unbiased", "error_feedback", "control_variate"]
     )

@@ -112,7 +112,8 @@ class ShardedRank:
         self._masters = [torch.empty_like(shard, dtype=torch.float32) for shard in shards]
         self.framework_bytes = device.memory.take_peak()
 
-        config = DecentConfig(algorithm=method, report=False, cache_gb=1e6)  # not this machine's budget
+        shares = {"tau": 0.5} if method == "sparse" else {}
+        config = DecentConfig(algorithm=method, report=False, cache_gb=1e6, **shares)  # not this machine's budget
         by_host = [list(range(first, first + HOST_SIZE)) for first in range(0, self._ranks, HOST_SIZE)]
         state = ExchangeState()
         state.monitor.report.enabled = False
@@ -152,7 +153,7 @@ class ShardedRank:
         """Change all weights, and gather the persistent ones."""
         if (sparse := self.sparse) is not None:
             sparse.weights.remember(dict.fromkeys(self._masters, 0.9))
-            sparse.weights.publish(sparse.period, sparse.config.weight_share)
+            sparse.weights.publish(sparse.period, sparse.weight_share)
             sparse.steps.end_step()
         self._change_weights()
         if self._schedule.persistent:

@@ -20,6 +20,8 @@ HOSTS = 2
 PLAIN = "plain"
 DEFAULT = "4 bits"
 SPARSE = "sparse"
+HALF = "sparse, tau=0.5"
+CONFIGS = {SPARSE: SPARSE, HALF: '{"algorithm": "sparse", "tau": 0.5}'}
 FAST_MBIT = 1000
 SLOW_MBIT = 100
 EVAL_ROWS = 64
@@ -34,13 +36,13 @@ class Job:
 
     Attributes:
         layout: "ZeRO-3", "FSDP2" or "HSDP".
-        method: `PLAIN` to run without decent-opt, `DEFAULT` or `SPARSE`.
+        method: `PLAIN` to run without decent-opt, `DEFAULT`, `SPARSE` or `HALF`.
         lora_rank: 0 for full fine-tuning.
         tokens: The tokens of one rank's micro-batch.
         untimed_steps: The first steps, at `FAST_MBIT`. Two allocate the optimizer's state and record ZeRO-3's order
             of parameters.
         fast_steps: The timed steps that follow.
-        slow_steps: The last steps, which are timed at `SLOW_MBIT`.
+        slow_steps: The last steps, which are timed at `slow_mbit`.
         evaluates: Whether to measure the held-out loss before and after training.
     """
 
@@ -54,6 +56,7 @@ class Job:
     untimed_steps: int = 2
     fast_steps: int = 5
     slow_steps: int = 0
+    slow_mbit: int = SLOW_MBIT
     evaluates: bool = False
     model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -78,7 +81,7 @@ def measure(job: Job) -> jsonl.Row:
         (folder / "sft.yaml").write_text(yaml.safe_dump(trl_config(job)), "utf-8")
         slowdown = {
             "after_step": job.untimed_steps + job.fast_steps,
-            "cluster": asdict(replace(cluster, rate=SLOW_MBIT * 10**6)),
+            "cluster": asdict(replace(cluster, rate=job.slow_mbit * 10**6)),
         }
         (folder / "slowdown.json").write_text(json.dumps(slowdown), "utf-8")
         hosts = [_start(job, cluster, host, folder) for host in range(HOSTS)]
@@ -157,7 +160,7 @@ def _start(job: Job, cluster: Cluster, host: int, folder: Path) -> subprocess.Po
     """Start a host's command. Only the launcher in front differs between the methods."""
     prefix = ["chrt", "--batch", "0"]  # gloo's threads would otherwise preempt the ranks, which share their cores.
     if job.method != PLAIN:
-        config = ["--config", SPARSE] if job.method == SPARSE else []
+        config = ["--config", CONFIGS[job.method]] if job.method in CONFIGS else []
         prefix += [*torchrun.LAUNCHER, *config, "--"]
     variables = {
         "GLIBC_TUNABLES": MALLOC,
@@ -195,6 +198,7 @@ def _summarize(job: Job, ranks: list[jsonl.Row]) -> jsonl.Row:
         "ring_bytes": round(sum(mean(per_step(rank, "ring", fast)) for rank in ranks)),
         "weight_bytes": round(sum(mean(per_step(rank, "weights", fast)) for rank in ranks)),
         "is_strict": first["counters"][job.untimed_steps - 1]["is_strict"],
+        "slices": [counters["slices"] for counters in first["counters"]],
         "losses": [round(loss, 4) for loss in first["losses"]],
         **{name: first[name] for name in ("eval_losses", "trained", "memory", "cache")},
     }

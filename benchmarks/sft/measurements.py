@@ -20,6 +20,7 @@ from benchmarks.sft.ring import RingTraffic
 from decent_opt.collectives.sharded.all_gather import CachedAllGather
 from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
 from decent_opt.collectives.sharded.memory import pools
+from decent_opt.collectives.sparse.method import Sparse
 
 MEMORY_STEP = 2  # The cache and the optimizer's state exist by then, and no job times this step.
 
@@ -31,6 +32,7 @@ class Measurements(TrainerCallback):
         self._ring = ring
         self._slowdown = json.loads(Path("slowdown.json").read_text("utf-8"))
         self._all_gathers: list[CachedAllGather] = []
+        self._sparse: list[Sparse] = []
         self._counters: list[dict[str, float]] = []
         self._results: dict[str, Any] = {}
 
@@ -38,6 +40,7 @@ class Measurements(TrainerCallback):
         if state.global_step + 1 != MEMORY_STEP:
             return
         self._all_gathers = [value for value in gc.get_objects() if type(value) is CachedAllGather]
+        self._sparse = [value for value in gc.get_objects() if type(value) is Sparse]
         trained = [param for param in model.parameters() if param.requires_grad]
         cache = sum(pool.nbytes for pool in pools)
         self._results["trained"] = sum(getattr(param, "ds_numel", param.numel()) for param in trained)
@@ -53,6 +56,7 @@ class Measurements(TrainerCallback):
             "sent": sent_by_this_host(),
             "ring": self._ring.nbytes,
             "weights": sum(all_gather.sent_bytes for all_gather in self._all_gathers),
+            "slices": max((sparse.period for sparse in self._sparse), default=1),
             "is_strict": any(path.has_edits or path.updates < STRICT_STEPS for path in paths),
         }
         self._counters.append(counters)

@@ -8,8 +8,10 @@ from statistics import median
 
 from benchmarks import jsonl
 from benchmarks.markdown import markdown, megabytes
-from benchmarks.sft.job import DEFAULT, HOSTS, PLAIN, SPARSE
+from benchmarks.sft.job import DEFAULT, HALF, HOSTS, PLAIN, SPARSE
 from benchmarks.sft.studies import STUDIES
+
+LAST_STEPS = 7  # of a run of `sparse`, in which it keeps its final share
 
 
 def table(study: str, rows: Sequence[jsonl.Row]) -> str:
@@ -21,6 +23,8 @@ def table(study: str, rows: Sequence[jsonl.Row]) -> str:
         return markdown([_loss(row, plain=found[0]) for row in found])
     if study == "sparse":
         return markdown([_sizes(row) for row in found])
+    if study == "shares":
+        return markdown([_shares(row) for row in found])
     return markdown([_details(row) for row in found])
 
 
@@ -54,6 +58,20 @@ def _sizes(row: jsonl.Row) -> dict[str, str]:
     }
 
 
+def _shares(row: jsonl.Row) -> dict[str, str]:
+    bits = 8 * median(row["slow_bytes"][-LAST_STEPS:]) / row["parameters"]
+    return {
+        "Mbit/s": str(row["slow_mbit"]),
+        "Setup": _setup(row),
+        "Final `tau`": f"1/{row['slices'][-1]}",
+        "Step (s)": f"{median(row['slow_seconds'][-LAST_STEPS:]):.1f}",
+        "Bits per parameter": f"{bits:.2f}",
+        "All slow steps (s)": f"{sum(row['slow_seconds']):.0f}",
+        "All slow steps (MB)": megabytes(sum(row["slow_bytes"])),
+        "Loss": "{:.3f} to {:.3f}".format(*row["eval_losses"]),
+    }
+
+
 def _loss(row: jsonl.Row, plain: jsonl.Row) -> dict[str, str]:
     before, after = row["eval_losses"]
     return {
@@ -66,7 +84,8 @@ def _loss(row: jsonl.Row, plain: jsonl.Row) -> dict[str, str]:
 
 
 def _setup(row: jsonl.Row) -> str:
-    return row["layout"] + {PLAIN: "", DEFAULT: " + **decent-opt**", SPARSE: " + **`sparse`**"}[row["method"]]
+    names = {PLAIN: "", DEFAULT: " + **decent-opt**", SPARSE: " + **`sparse`**", HALF: " + `sparse`, `tau=0.5`"}
+    return row["layout"] + names[row["method"]]
 
 
 def _traffic(row: jsonl.Row) -> dict[str, str]:

@@ -32,6 +32,7 @@ from torch import Tensor
 from decent_opt.algorithms.adam.detect import LearnsFromAverages, stepping_optimizer
 from decent_opt.buckets.bucket import flatten
 from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.buckets.weight_size import weight_rms
 from decent_opt.config import DecentConfig
 from decent_opt.state.param_groups import observed, set_observed
 from decent_opt.state.replica import Replica
@@ -43,7 +44,6 @@ SQUARES_WEIGHT = 0.001  # of a new sample in v, as with Adam's default
 # A sample has one byte per 1,024 parameters, within these bounds.
 PARAMETERS_PER_COORDINATE, FEWEST_COORDINATES, MOST_COORDINATES = 1024, 256, 2048
 _WIRE_DTYPE = torch.float8_e4m3fn  # |s| is at most 32, but far below 1 after the gradients have shrunk
-_LARGEST_WEIGHTS = 1e3  # A tensor with a larger RMS holds a mask or packed codes.
 _TOPIC = "scale_steps"
 
 
@@ -155,7 +155,7 @@ class StepScale:
         self._terms = self._terms.to(device)
         if self._rms_tensors != trainable_tensors or math.isnan(self.measured.rms):
             self._rms_tensors = trainable_tensors
-            self._terms[2] = weight_rms(self._replica)
+            self._terms[2] = weight_rms(self._replica.weights(), device)
         own, mean, rms = self._terms
         ratio = (own / mean.clamp(min=0)).sqrt().nan_to_num(nan=1.0)
         rates = [group.get("lr") for group in self._replica.optimizer.param_groups]
@@ -203,30 +203,6 @@ class StepScale:
             self._samples, self._rms_tensors = map(int, counts)
             self._next = HostCopy(following)
             self._is_stored = True
-
-
-@torch.no_grad()
-def weight_rms(replica: Replica) -> Tensor:
-    """Return the norm of all weights, including frozen ones, divided by the square root of the number of trained ones.
-
-    For an adapter, that is far more than the size of its own weights, and it tolerates a higher rate to match. A rank
-    that holds a shard of each weight gets nearly the same value from those. Quantized weights do not count.
-    """
-    weights = [(weight, is_trained) for weight, is_trained in replica.weights() if _has_plain_values(weight)]
-    squares = [torch.zeros((), dtype=torch.float32, device=replica.device)]
-    for weight, is_trained in weights:
-        values = flatten(weight)[0]
-        square = torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32)).square()
-        if not is_trained:  # No round repairs a frozen NaN.
-            square = square.nan_to_num(0.0)
-        squares.append(square.masked_fill(square > len(values) * _LARGEST_WEIGHTS**2, 0).to(squares[0]))
-    trained = sum(weight.numel() for weight, is_trained in weights if is_trained)
-    return (torch.stack(squares).sum() / trained).sqrt() if trained else squares[0]
-
-
-def _has_plain_values(weight: Tensor) -> bool:
-    is_dense = type(weight.data) is Tensor and weight.layout == torch.strided and not weight.is_meta
-    return is_dense and weight.dtype.itemsize > 1 and (weight.is_floating_point() or weight.is_complex())
 
 
 def _is_on_device(rate: float | Tensor) -> bool:

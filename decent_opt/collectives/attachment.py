@@ -35,6 +35,7 @@ from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import DistributedTransport, Transport, time_limit, votes
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.hosts import consecutive_ranks
+from decent_opt.communication.link_probe import Link
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
@@ -299,7 +300,7 @@ class Attachment:
 
     def parameters(self) -> Iterable[nn.Parameter]:
         """Return the parameters of the outermost module."""
-        return (parameter for module in self.modules[:1] for parameter in module.parameters())
+        return _parameters_of(self._modules)
 
     def max_over_ranks(self, values: list[float]) -> list[float]:
         """Return the elementwise maximum over the ranks that share the model's exchanges. Collective."""
@@ -510,7 +511,17 @@ class Attachment:
         )
         sparse.is_draining = not self.is_active
         sparse.carry.memory.ranks_on_host = self.sharded.memory.ranks_on_host
+        if sparse.auto:
+            sparse.auto.parameters = partial(_parameters_of, self._modules)
+            sparse.auto.link = self._link()
         self.adapter.prepare_sparse(sparse, self.step_hooks)
+
+    def _link(self) -> Link:
+        """Return the connection that carries most gradients between hosts."""
+        if not self.sharded.active:
+            return Link.of_replicas(self.allreduce.levels)
+        group = self.sharded.active[0].group
+        return Link(group.gradients, group.represented, group.counterparts, 1 / max(1, len(group.represented)))
 
     def _connect_control(self) -> list[DistributedTransport]:
         """Return the transports for votes. Only a shard group inside one host has none yet."""
@@ -553,6 +564,10 @@ def _state_without_replicas(config: DecentConfig, monitor: Monitor | None) -> Ex
     state.configure(config)
     state.monitor.report.configure(config)
     return state
+
+
+def _parameters_of(modules: Sequence[ref[nn.Module]]) -> Iterable[nn.Parameter]:
+    return next((module.parameters() for reference in modules if (module := reference()) is not None), ())
 
 
 def _trains_any(modules: Sequence[ref[nn.Module]], optimizer: torch.optim.Optimizer) -> bool:

@@ -62,10 +62,15 @@ class ExchangeState:
         """The method and its rate, as in the records."""
         if self.sparse is not None and self.sparse.config.is_sparse:
             bits = "lossless=True" if self.lossless else f"bits={self.bits}"
-            return f"sparse:tau={1 / self.sparse.period:g},{bits},weight_share={self.sparse.config.weight_share:g}"
+            return f"sparse:tau={1 / self.sparse.period:g},{bits},weight_share={self.sparse.weight_share:g}"
         if self.lossless:
             return "exact:lossless=True"
         return f"hadamard:bits={self.bits}" if self.blocks is None else f"blocks:tau={self.blocks.tau:g}"
+
+    @property
+    def _options(self) -> str:
+        """Like `method`, but without the shares that `sparse` has chosen for now."""
+        return f"sparse:tau=auto,bits={self.bits}" if self.sparse and self.sparse.auto else self.method
 
     @property
     def is_exact(self) -> bool:
@@ -97,13 +102,13 @@ class ExchangeState:
                 'replica per host, got none. Set it, or set "allreduce" to change the method.'
             )
         self.monitor.report.reason = method.reason
-        before = self.method
+        before = self._options
         running = self.blocks or self.sparse
         if running is None or running.config != method.config:
             self.configure(method.config)
             self.monitor.report.configure_slices(method.config)
-        if self.method != before:
-            self.monitor.report.announce_resumed(TITLES[method.name], self.method.partition(":")[2])
+        if self._options != before:
+            self.monitor.report.announce_resumed(TITLES[method.name], self._options.partition(":")[2])
             if (notify := self.on_method_change) is not None:
                 self.on_method_change = None
                 notify()
@@ -141,7 +146,9 @@ class ExchangeState:
         report.add_wait(costs.control_seconds)
         method = Method("allreduce", self.bits, is_lossless=self.lossless)
         if self.sparse is not None and self.sparse.config.is_sparse:
-            method = replace(method, algorithm="sparse", bits=self.bits / self.sparse.period)
+            slices = self.sparse.period
+            method = replace(method, algorithm="sparse", bits=self.bits / slices, slices=slices)
+            method = replace(method, weight_share=self.sparse.share, adapts=bool(self.sparse.auto))
         if self.sparse is not None:
             self.sparse.end_exchange(report)
         report.end_exchange(replace(method, has_gradients=costs.has_gradients, has_weights=costs.has_weights))

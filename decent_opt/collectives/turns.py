@@ -8,21 +8,32 @@ from decent_opt.compression.tiles import Matrix
 
 
 class Turn(NamedTuple):
-    """Selects one of `period` slices of each matrix."""
+    """Selects one of `period` slices of each matrix.
+
+    Attributes:
+        may_halve: Whether a matrix that is too small for them gets fewer. Otherwise it is sent whole.
+    """
 
     number: int
     period: int
+    may_halve: bool = False
 
     def later(self, steps: int) -> Turn:
         """Return the turn after so many steps."""
-        return Turn((self.number + steps) % self.period, self.period)
+        return self._replace(number=(self.number + steps) % self.period)
+
+    def of(self, matrix: Matrix) -> Turn:
+        """Return the turn that applies to a matrix."""
+        period = self.period
+        while period > 1 and not is_sliced(matrix, period):
+            period = period // 2 if self.may_halve else 1
+        return Turn(self.number % period, period)
 
     def slice_of(self, matrix: Matrix) -> Matrix:
-        """Return the rows that are due, which are all unless the matrix `is_sliced`."""
-        if not is_sliced(matrix, self.period):
-            return matrix
-        first = matrix.rows * self.number // self.period
-        stop = matrix.rows * (self.number + 1) // self.period
+        """Return the rows that are due."""
+        number, period, _ = self.of(matrix)
+        first = matrix.rows * number // period
+        stop = matrix.rows * (number + 1) // period
         return Matrix(matrix.offset + first * matrix.columns, stop - first, matrix.columns)
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, TypeAlias
 
 import torch
@@ -27,6 +28,21 @@ _MAX_SECONDS = 0.25
 # A rung is kept while the need is within these multiples of it. Each rung is chosen for a need from 1/2 to 1.
 _KEEP_FROM = 1 / 3
 _KEEP_UP_TO = 1.25
+
+
+class Link(NamedTuple):
+    """The connection that carries the gradients between hosts. Each receiver gets `share` of this rank's elements."""
+
+    transport: Transport
+    receivers: Collection[int]
+    senders: Collection[int]
+    share: float
+
+    @classmethod
+    def of_replicas(cls, levels: Sequence[Transport]) -> Link:
+        """Return the link of an all-reduce, whose last level is the one between hosts."""
+        peers = [peer for peer in range(levels[-1].size) if peer != levels[-1].rank]
+        return cls(levels[-1], peers, peers, 2 / math.prod(level.size for level in levels))
 
 
 class LinkTimes(NamedTuple):

@@ -18,9 +18,10 @@ from pydantic import ValidationError
 
 from decent_opt._upgrades import removal_of
 from decent_opt.config.layers import Layers
-from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, accepted_options, check_method, undoes
+from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, accepted_options, check_method, undone_by
 from decent_opt.config.presets import PRESETS
 from decent_opt.config.schema import ALLOWED, OptionSchema
+from decent_opt.config.shares import FIXED_SHARES, MOST_SLICES
 from decent_opt.config.sources import as_written, read, short_repr, unknown
 from decent_opt.errors import ConfigError
 
@@ -60,7 +61,11 @@ class DecentConfig(OptionSchema):
     def _fill(self, options: dict[str, Any], default: str, preset: Mapping[str, Any]) -> None:
         algorithm = options.get("algorithm", default)
         preset = {**PRESETS[algorithm], **preset}
-        values = {name: value for name, value in preset.items() if not undoes(name, value, options)} | options
+        given = [options[name] for name in FIXED_SHARES if name in options]
+        if algorithm == "sparse" and given:  # The two adapt together, or not at all.
+            fixed = {name: share for name, share in FIXED_SHARES.items() if preset[name] == "auto"}
+            preset |= dict.fromkeys(FIXED_SHARES, "auto") if "auto" in given else fixed
+        values = {name: value for name, value in preset.items() if not undone_by(name, value, options)} | options
         if preset.get("period") == "auto" and "period" not in options and any(map(options.get, _NEED_FIXED_PERIOD)):
             del values["period"]
         super().__init__(**values | {"algorithm": algorithm})
@@ -142,7 +147,7 @@ class DecentConfig(OptionSchema):
     @property
     def is_sparse(self) -> bool:
         """Whether gradients travel as cyclic blocks, or only a share of the weights moves in a step."""
-        return self.estimator == "cyclic" or self.weight_share < 1
+        return self.estimator == "cyclic" or self.weight_share != 1
 
     @property
     def has_schedule(self) -> bool:
@@ -150,8 +155,15 @@ class DecentConfig(OptionSchema):
         return self.is_sparse or (self.algorithm == "allreduce" and self.warmup_steps > 0)
 
     @property
+    def has_auto_share(self) -> bool:
+        """Whether the run chooses `tau` and `weight_share`."""
+        return self.tau == "auto"
+
+    @property
     def slices(self) -> int:
-        """The number of steps in which cyclic blocks send a whole gradient, or 1 with any other method."""
+        """The most steps in which cyclic blocks send a whole gradient, or 1 with any other method."""
+        if self.tau == "auto":
+            return MOST_SLICES
         return round(1 / (self.tau or 0.5)) if self.estimator == "cyclic" else 1
 
     def for_shards(self) -> DecentConfig:

@@ -20,7 +20,7 @@ from typing import Any
 
 from decent_opt.config.fields import DecentConfig, Source, checked
 from decent_opt.config.layers import Layer, Priority, as_layers, process_layers
-from decent_opt.config.method_rules import JOB_OPTIONS, foreign_options, undoes
+from decent_opt.config.method_rules import JOB_OPTIONS, foreign_options, undone_by
 from decent_opt.config.sources import as_written, short_repr
 from decent_opt.errors import ConfigError
 
@@ -116,9 +116,7 @@ def _overrider(name: str, options: Options, higher: Options, estimator: str | No
         is_of_other_method = options.get("algorithm", algorithm) != algorithm and name not in JOB_OPTIONS
         if is_of_other_method or foreign_options({name: options[name]}, algorithm, estimator):
             return "algorithm"
-    if undoes(name, options[name], higher):
-        return "bits" if name == "lossless" else "lossless"
-    return None
+    return undone_by(name, options[name], higher)
 
 
 def warn_of_unused_command(user: str, used: Mapping[str, Any]) -> None:

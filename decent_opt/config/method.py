@@ -15,7 +15,7 @@ from typing import Any
 
 from decent_opt._upgrades import names_in_programs, upgrade_method, upgrade_options
 from decent_opt.config.fields import DecentConfig
-from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, undoes
+from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, undone_by
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -137,7 +137,7 @@ def _continued(config: DecentConfig, saved: SavedMethod) -> DecentConfig | None:
             return None
         given["algorithm"] = name
     options = {
-        key: value for key, value in saved.options.items() if key != "algorithm" and not undoes(key, value, given)
+        key: value for key, value in saved.options.items() if key != "algorithm" and not undone_by(key, value, given)
     }
     with suppress(ConfigError):
         return DecentConfig.of(options | given, name, saved.preset).mark_merged()

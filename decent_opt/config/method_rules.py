@@ -67,11 +67,14 @@ def is_active(name: str, value: object) -> bool:
     return name in _WITHOUT_NEUTRAL_VALUE or value != OptionSchema.model_fields[name].default
 
 
-def undoes(name: str, value: object, options: Mapping[str, Any]) -> bool:
-    """Return whether an option would undo what `options` ask for: quantized gradients, or lossless ones."""
+def undone_by(name: str, value: object, options: Mapping[str, Any]) -> str | None:
+    """Return the one of `options` that rules an option out: by asking for bits, for none, or for an adaptive share."""
     if name == "lossless":
-        return bool(value) and "bits" in options
-    return name in ("bits", "weight_share") and bool(options.get("lossless"))
+        return "bits" if value and "bits" in options else None
+    if name in ("bits", "weight_share") and options.get("lossless"):
+        return "lossless"
+    other = {"tau": "weight_share", "weight_share": "tau"}.get(name, "")
+    return other if other in options and (value == "auto") != (options[other] == "auto") else None
 
 
 def check_method(config: OptionSchema) -> None:
@@ -106,7 +109,13 @@ def _either(names: Iterable[str]) -> str:
 def _check_gradient_options(config: OptionSchema) -> None:
     if config.algorithm == "sparse" and config.estimator != "cyclic":
         raise ConfigError(f'estimator must be "cyclic" or unset with algorithm="sparse", got {config.estimator!r}.')
-    if config.estimator == "cyclic" and config.tau is not None:
+    shares = config.tau, config.weight_share
+    if "auto" in shares and (config.algorithm != "sparse" or shares != ("auto", "auto")):
+        raise ConfigError(
+            'tau and weight_share can be "auto" only together and with algorithm="sparse", got '
+            f"tau={config.tau!r} and weight_share={config.weight_share!r} with {config.algorithm!r}."
+        )
+    if config.estimator == "cyclic" and isinstance(config.tau, float):
         slices = 1 / config.tau
         if slices > MAX_SLICES + 0.5 or abs(round(slices) * config.tau - 1) > 0.011:  # so that 0.33 stands for 1/3
             raise ConfigError(

@@ -11,7 +11,7 @@ _CPD: Mapping[str, Any] = {"period": "auto", "topology": "auto", "parts": None, 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     "allreduce": {},
     "cpd": _CPD,
-    "sparse": {"estimator": "cyclic", "tau": 0.5, "bits": 2, "weight_share": 0.1},
+    "sparse": {"estimator": "cyclic", "tau": "auto", "bits": 2, "weight_share": "auto"},
     "onebit": {**_CPD, "period": 1},
     "pd": {},
     "cpd-paper": {},

@@ -43,9 +43,9 @@ ALLOWED = {
     "cache_gb": "None or a number from 0 to 10**6",
     "strict_cache": "True or False",
     "cached_export": "True, False or a list of the name patterns that stay in float32",
-    "tau": "None or a number > 0 and <= 1",
+    "tau": 'None, a number > 0 and <= 1, or "auto"',
     "estimator": 'None, "error_feedback", "unbiased", "control_variate" or "cyclic"',
-    "weight_share": "a number from 0.01 to 1",
+    "weight_share": 'a number from 0.01 to 1, or "auto"',
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor (for algorithm="cpd")',
     "order": '"paper" or "fresh"',
     "gamma": 'None, a number > 0 and <= 1, "theory" or "auto"',
@@ -122,7 +122,7 @@ class OptionSchema(BaseModel):
     algorithm: Literal["allreduce", "cpd", "sparse", "onebit", "pd", "cpd-paper", "blocks"] = "allreduce"
     """The name of the method, in any letter case. It selects a preset, of which each other option changes only itself.
 
-    "allreduce" averages quantized gradients at every step, so replicas stay bit-identical. "sparse" sends half of each
+    "allreduce" averages quantized gradients at every step, so replicas stay bit-identical. "sparse" sends part of each
     gradient at 2 bits, and "blocks" a random fraction (m/n blocks). The others take local steps: "cpd" sends compressed
     differences from public copies (CPD-SGDM), "cpd-paper" does so with the paper's settings, "onebit" is "cpd" with
     a period of 1, and "pd" sends parameters (PD-SGDM). `Decentralized` and `GossipState` default to "cpd".
@@ -160,10 +160,11 @@ class OptionSchema(BaseModel):
     patterns ("*.mlp.gate.weight") of the weights that the engine keeps in float32.
     """
 
-    tau: float | None = Field(default=None, gt=0, le=1)
+    tau: Annotated[float, Field(gt=0, le=1)] | Literal["auto"] | None = None
     """For "blocks", the fraction of each gradient that a worker sends. None means 1 / workers.
 
-    With "sparse" or `estimator="cyclic"`, it must be 1/p for an integer p up to 64, and None means 1/2.
+    With "sparse" or `estimator="cyclic"`, it must be 1/p for an integer p up to 64, and None means 1/2. The preset
+    "sparse" has "auto", which fits it to the link and the learning rate, or 1/2 if `weight_share` is a number.
     """
 
     estimator: Literal["error_feedback", "unbiased", "control_variate", "cyclic"] | None = None
@@ -173,10 +174,11 @@ class OptionSchema(BaseModel):
     stages 1 to 3, FSDP1, Megatron and `replicate`, and otherwise "error_feedback".
     """
 
-    weight_share: float = Field(default=1.0, ge=0.01, le=1)
+    weight_share: Annotated[float, Field(ge=0.01, le=1)] | Literal["auto"] = 1.0
     """For a model that is sharded across hosts, the fraction of each parameter's weights that move in a step.
 
-    The other updates accumulate until they are among the largest. It works with "allreduce" and "sparse".
+    The other updates accumulate until they are among the largest. It works with "allreduce" and "sparse". The
+    preset "sparse" has "auto", which follows `tau`, or 0.1 if `tau` is a number.
     """
 
     compressor: Any = Field(default="sign", json_schema_extra=lambda schema: replace_schema(schema, COMPRESSOR_SCHEMA))

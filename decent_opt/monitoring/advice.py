@@ -128,9 +128,9 @@ def foreign_traffic_notice(replicas_option: str | None) -> str:
 def remedies_for_waiting(method: Method, usage: Usage) -> str:
     """Return the remedies for steps of the all-reduce or of `sparse` that mostly wait for the network."""
     accumulate = "use more gradient accumulation"
-    if method.is_lossless or method.bits is None:
+    if method.is_lossless or method.bits is None or method.adapts:
         return accumulate
-    if method.bits > 1:  # more than the preset sends
+    if method.bits > 1:  # whole gradients
         options = "compression=SparseCompression()" if usage is Usage.HOROVOD else usage.spell(algorithm="sparse")
     elif method.has_weights and method.slices < 4:  # Replicas tolerate less delay.
         options = usage.spell(algorithm="sparse", tau=0.25, weight_share=min(method.weight_share, 0.05))

@@ -73,6 +73,7 @@ class Method:
         can_pause: Whether the framework's own collectives can take over in mid-run, as `--compare` needs.
         slices: The number of steps in which a whole gradient is sent, by which `bits` is already divided.
         weight_share: The share of the weights that move in a step.
+        adapts: Whether the run chooses those two.
     """
 
     algorithm: str
@@ -85,6 +86,7 @@ class Method:
     can_pause: bool = True
     slices: int = 1
     weight_share: float = 1.0
+    adapts: bool = False
 
 
 @dataclass

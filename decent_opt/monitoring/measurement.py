@@ -164,6 +164,11 @@ class Measurement:
         return self._paused_at is not None
 
     @property
+    def compute_seconds(self) -> float:
+        """See `RunReport.compute_seconds`."""
+        return max(0.0, median(self._compute_seconds or [0.0]))
+
+    @property
     def has_times(self) -> bool:
         """Whether any step was timed, with seconds that measure the network."""
         return self.network.is_timed and self.timed.seconds > 0

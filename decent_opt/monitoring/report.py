@@ -21,6 +21,7 @@ from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import REQUESTED, TITLES, options_to_save
 from decent_opt.config.method_rules import SHARDING_OPTIONS, is_active
 from decent_opt.config.presets import PRESETS
+from decent_opt.config.shares import FIXED_SHARES
 from decent_opt.monitoring import announcements, job_sinks, job_times
 from decent_opt.monitoring.advice import VERY_SLOW, advice_for_run, foreign_traffic_notice, remedies_for_waiting
 from decent_opt.monitoring.announcements import with_details
@@ -93,8 +94,6 @@ class RunReport:
         self._has_host_size = False
         self.asks_for_recovery = False
         self._sparse_options: dict[str, object] = {}
-        self._slices = 1
-        self._weight_share = 1.0
         self._earlier: RunReport | None = None  # the leader of a run that was under way when this one was connected
         self._leader: RunReport | None = None  # the report that includes this one's costs and prints instead of it
         self._steps_alone = 0  # since the leader's last step
@@ -130,9 +129,9 @@ class RunReport:
         if config.estimator == "cyclic":
             own |= {"algorithm": "sparse", "bits": config.bits, "weight_share": config.weight_share}
             own = {name: value for name, value in own.items() if value != PRESETS["sparse"].get(name)}
+            if "tau" in own and config.weight_share == FIXED_SHARES["weight_share"]:
+                del own["weight_share"]
         self._sparse_options = own if config.is_sparse else {}
-        self._slices = config.slices
-        self._weight_share = config.weight_share
 
     def connect(self, network: Network) -> None:
         """Set the workers, at the start and whenever they or the method change. The next step prints them."""
@@ -159,6 +158,11 @@ class RunReport:
         has_option = self.usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY)
         option = self.spell(shard_group_size="host") if has_option else "a replica per host"
         return self.info.replicas_setting or option
+
+    @property
+    def compute_seconds(self) -> float:
+        """The usual time of the latest steps without their waits and their codec, or 0 if none was timed."""
+        return self._measurement.compute_seconds
 
     @property
     def is_new(self) -> bool:
@@ -396,8 +400,6 @@ class RunReport:
                 process.launcher_reason = None
         is_tunable = self.is_tunable and self.info.supports_local_steps and not self.is_sharded
         can_pause = self._keeps_layout and self.info != HOROVOD
-        if method.algorithm == "sparse":
-            method = replace(method, slices=self._slices, weight_share=self._weight_share if self.is_sharded else 1.0)
         self._method = replace(method, reason=reason, is_tunable=method.is_tunable and is_tunable, can_pause=can_pause)
         if method.has_gradients:
             self._announce(self._method)

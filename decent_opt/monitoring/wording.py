@@ -28,6 +28,8 @@ def describe_run(method: Method, network: Network, is_sharded: bool, emulates_ho
         size = f"about {bits} bit{'' if bits == '1' else 's'} per parameter and step"
     if method.is_lossless:
         size = "gradients are not quantized"
+    elif method.adapts:
+        size = f"gradients take {(method.bits or 0) * method.slices:g} bits, and their share per step adapts"
     elif method.slices > 1 and method.bits is not None:
         size = f"a step sends 1/{method.slices} of each gradient at {method.bits * method.slices:g} bits"
     elif is_sharded:

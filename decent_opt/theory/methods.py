@@ -386,7 +386,7 @@ def _with_sparse(job: Job, method: Method, shards: int) -> Iterator[Method]:
     options = method.options | {"algorithm": "sparse"}
     if options.pop("bits", None) != preset.bits:
         return
-    share = gradient_bits(job, preset.bits, shards, preset.slices) / gradient_bits(job, preset.bits, shards)
+    share = gradient_bits(job, preset.bits, shards, 2) / gradient_bits(job, preset.bits, shards)
     exchange = replace(method.exchange, sent=share * method.exchange.sent)
     on_gpu = method.memory + (0.0 if job.offload else memory.public_weights(job, shards))
     yield Method(method.name.replace(method.key, "sparse"), exchange, on_gpu, CYCLIC, options, mixes=method.mixes)

@@ -24,7 +24,7 @@ from decent_opt.recipes.support.flags import flag
 ALGORITHMS = {
     "allreduce": "quantized all-reduce",
     "cpd": "CPD-SGDM, compressed gossip",
-    "sparse": "half of each gradient per step, at 2 bits",
+    "sparse": "as much of each gradient as the link hides, at 2 bits",
     "onebit": "cpd with a period of 1",
     "pd": "PD-SGDM, periodic gossip of parameters",
     "cpd-paper": "CPD-SGDM with the paper's settings",
@@ -113,6 +113,8 @@ def name_of(settings: Any, optimizer: Any = None) -> str:
 
 def describe(config: DecentConfig) -> str:
     """Name the method of a running optimizer's configuration."""
+    if config.has_auto_share:
+        return f"sparse, {config.bits} bits"
     if config.is_sparse:
         return f"sparse, tau={1 / config.slices:.2g}, {config.bits} bits"
     if config.algorithm == "allreduce":

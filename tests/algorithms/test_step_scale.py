@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.algorithms.step_scale import weight_rms
+from decent_opt.buckets.weight_size import weight_rms
 from decent_opt.integrations.ddp import GossipState
 from decent_opt.state.replica import Replica
 from decent_opt.testing import RankPool, run_ranks
@@ -355,7 +355,8 @@ def test_weight_rms_counts_frozen_weights_but_no_masks_or_codes() -> None:
     model.append(nn.Parameter(torch.full((9,), 200, dtype=torch.uint8), requires_grad=False))
     model.append(nn.Parameter(torch.full((2,), math.nan), requires_grad=False))
     model[1].requires_grad = model[2].requires_grad = False
-    assert weight_rms(Replica(torch.optim.AdamW([model[0]]), model)) == math.sqrt((4 * 9 + 7 * 4) / 4)
+    replica = Replica(torch.optim.AdamW([model[0]]), model)
+    assert weight_rms(replica.weights(), replica.device) == math.sqrt((4 * 9 + 7 * 4) / 4)
 
 
 def slow_adamw(parameters: Any, **options: Any) -> Decentralized:

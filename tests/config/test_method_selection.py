@@ -19,6 +19,7 @@ from decent_opt.config.merge import merge
 from decent_opt.config.method import SavedMethod, method_to_save, options_to_save, resolve_method
 from decent_opt.config.method_rules import accepted_options, foreign_options
 from decent_opt.config.presets import PRESETS
+from decent_opt.config.shares import FIXED_SHARES
 from decent_opt.state.saved_method import saved_method
 from decent_opt.testing import run_ranks
 
@@ -154,6 +155,8 @@ def test_options_change_only_themselves(name, data):
     expected = dict(DecentConfig(algorithm=name))
     if expected["period"] == "auto" and options.keys() & {"parts", "global_every", "outer_momentum"}:
         expected["period"] = 8  # They divide or count periods.
+    if name == "sparse" and options.keys() & FIXED_SHARES.keys():
+        expected |= FIXED_SHARES  # The two adapt together.
     assert dict(DecentConfig(algorithm=name, **options)) == expected | options
 
 

@@ -15,14 +15,35 @@ from decent_opt.config.layers import Layer, Priority
 from decent_opt.config.method import SavedMethod, options_to_save, resolve_method
 
 SPARSE = {"algorithm": "sparse"}
-PRESET = {"algorithm": "sparse", "estimator": "cyclic", "tau": 0.5, "bits": 2, "weight_share": 0.1}
+PRESET = {"algorithm": "sparse", "estimator": "cyclic", "tau": "auto", "bits": 2, "weight_share": "auto"}
+FIXED = PRESET | {"tau": 0.5, "weight_share": 0.1}
 
 
-@pytest.mark.parametrize("options", [{}, {"tau": 0.33}, {"bits": 4}, {"weight_share": 1}, {"cache_gb": 2}])
+@pytest.mark.parametrize("options", [{}, {"tau": "auto"}, {"bits": 4}, {"cache_gb": 2}])
 def test_an_option_changes_only_itself(options) -> None:
     config = DecentConfig.load("sparse", **options)
     assert {name: getattr(config, name) for name in PRESET | options} == PRESET | options
     assert DecentConfig(**config.to_dict()) == config
+
+
+@pytest.mark.parametrize("options", [{"tau": 0.33}, {"tau": 1}, {"tau": None}, {"weight_share": 1}])
+def test_one_explicit_share_fixes_the_other_as_in_0_6(options) -> None:
+    assert DecentConfig(**SPARSE, **options) == DecentConfig(**FIXED | options)
+
+
+@pytest.mark.parametrize("options", [PRESET | {"tau": 0.5}, {"weight_share": "auto"}, PRESET | {"algorithm": "blocks"}])
+def test_the_shares_adapt_only_together_and_only_with_sparse(options) -> None:
+    with pytest.raises(ConfigError, match='can be "auto" only together'):
+        DecentConfig(**options)
+
+
+@pytest.mark.parametrize(
+    ("saved", "given", "expected"),
+    [(FIXED, {}, FIXED), (PRESET, {}, PRESET), (FIXED, {"tau": "auto"}, PRESET), (PRESET, {"tau": 0.5}, FIXED)],
+)
+def test_a_resumed_run_keeps_its_kind_of_share_unless_it_asks_for_the_other(saved, given, expected) -> None:
+    resumed = resolve_method(DecentConfig(**SPARSE, **given), saved=SavedMethod(saved | {"bits": 3}))
+    assert resumed.config == DecentConfig(**expected | {"bits": 3})
 
 
 @pytest.mark.parametrize(
@@ -45,9 +66,10 @@ def test_a_bad_value_gets_one_sentence(name: str, value: object) -> None:
     ("higher", "lower", "expected", "warns"),
     [
         (SPARSE, {"bits": 3}, PRESET | {"bits": 3}, False),
-        ({"tau": 0.25}, SPARSE, PRESET | {"tau": 0.25}, False),
-        ({"weight_share": 0.05}, SPARSE, PRESET | {"weight_share": 0.05}, False),
-        (SPARSE, DecentConfig(**SPARSE, tau=0.25), PRESET | {"tau": 0.25}, False),
+        ({"tau": 0.25}, SPARSE, FIXED | {"tau": 0.25}, False),
+        ({"weight_share": 0.05}, SPARSE, FIXED | {"weight_share": 0.05}, False),
+        (SPARSE, DecentConfig(**SPARSE, tau=0.25), FIXED | {"tau": 0.25}, False),
+        ({"tau": 0.25}, PRESET, FIXED | {"tau": 0.25}, True),
         (PRESET, SPARSE | {"warmup_steps": 5}, PRESET | {"warmup_steps": 5}, False),
         (SPARSE, {"lossless": True, "host_size": 4}, PRESET | {"host_size": 4}, True),
         (SPARSE, {"algorithm": "blocks", "tau": 0.125}, PRESET, True),
@@ -75,7 +97,7 @@ def test_a_checkpoint_restores_the_options_unless_the_run_names_another_method(o
 
 
 def test_the_options_that_0_6_stored_for_sparse_get_its_name() -> None:
-    saved = SavedMethod(PRESET | {"algorithm": "blocks", "tau": 0.25})
+    saved = SavedMethod(FIXED | {"algorithm": "blocks", "tau": 0.25})
     assert resolve_method(DecentConfig(**SPARSE), saved=saved).config == DecentConfig(**SPARSE, tau=0.25)
 
 
@@ -87,6 +109,6 @@ def test_an_older_pickle_is_not_sparse() -> None:
 
 def test_config_check_spells_out_the_preset() -> None:
     result = CliRunner().invoke(app, ["config", "check", "sparse"])
-    assert json.loads(result.stdout) == {"algorithm": "sparse", "tau": 0.5, "bits": 2, "weight_share": 0.1}
+    assert json.loads(result.stdout) == {"algorithm": "sparse", "tau": "auto", "bits": 2, "weight_share": "auto"}
     assert "sparse exchange" in result.output
     assert "sparse" in DecentConfig.json_schema()["properties"]["algorithm"]["enum"]

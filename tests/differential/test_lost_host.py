@@ -65,7 +65,9 @@ def test_every_rank_names_the_lost_shards(tmp_path):
             {}, ["ddp+", "zero0", "fsdp2full"], ["zero2++", "zero3+", "fsdp2+"], (2, 2), id="more", marks=long
         ),
         pytest.param({"shard_group_size": "host"}, ["zero3", "fsdp2"], [], (2, 2), id="replicas", marks=long),
-        pytest.param({"algorithm": "sparse", "warmup_steps": 1}, [], ENGINES, (1, 1, 1), id="sparse", marks=long),
+        pytest.param(
+            {"algorithm": "sparse", "tau": 0.5, "warmup_steps": 1}, [], ENGINES, (1, 1, 1), id="sparse", marks=long
+        ),
         pytest.param({"algorithm": "blocks"}, [], ["ddp", "zero0"], (1, 1), id="blocks", marks=long),
         pytest.param({"algorithm": "cpd-paper", "period": 2}, [], ENGINES, (1, 1), id="cpd", marks=long),
         pytest.param({"algorithm": "pd", "period": 2}, [], ["ddp", "zero0"], (1, 1), id="pd", marks=long),

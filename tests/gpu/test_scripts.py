@@ -68,7 +68,7 @@ def test_the_default_method_matches_the_plain_run(tmp_path, plain_run, hosts, op
 @long
 @pytest.mark.parametrize("scenarios", [TORCH, ZERO], ids=["torch", "zero"])
 def test_sparse_follows_the_plain_run(tmp_path, plain_run, scenarios):
-    options = ["--config", '{"algorithm": "sparse", "micro_batches": 2}']
+    options = ["--config", '{"algorithm": "sparse", "tau": 0.5, "micro_batches": 2}']
     ours = launch("cuda_loops.py", tmp_path, ["train", *scenarios], options, (2, 2))
     for scenario in scenarios:
         # Delayed gradients and updates raise the error to between 0.16 and 0.24 on the emulated GPU.

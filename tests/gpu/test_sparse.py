@@ -70,7 +70,7 @@ def record(take_step, masters, steps=STEPS):
 
 def beside_the_default(train, added_syncs=0):
     default = launched(train, algorithm="allreduce")
-    sparse = launched(train, algorithm="sparse")
+    sparse = launched(train, algorithm="sparse", tau=0.5)
     assert sparse.has_carried
     assert sparse.syncs.total() <= default.syncs.total() + added_syncs, sparse.syncs - default.syncs
     # At least half of an owner's weights have not moved yet. Unrelated updates would give 0.
@@ -218,7 +218,7 @@ def with_two_loss_scales(wrap, is_fused):
     train = partial(with_scaler, wrap, is_fused)
     # A fused optimizer skips its step on the GPU, and the host must learn of that in each step.
     steady = beside_the_default(train, added_syncs=2 * is_fused)
-    return steady, launched(partial(train, growth_interval=1), algorithm="sparse")
+    return steady, launched(partial(train, growth_interval=1), algorithm="sparse", tau=0.5)
 
 
 @pytest.mark.parametrize(

@@ -107,8 +107,8 @@ def compare_links(engine, wrap, options):
 @pytest.mark.parametrize(
     ("engine", "hosts", "wrap", "options"),
     [
-        ("ddp", (0, 0, 1, 1), nn.Sequential, {"algorithm": "sparse", "warmup_steps": 1}),
-        ("zero3", (0, 1), nn.Sequential, {"algorithm": "sparse", "warmup_steps": 1}),
+        ("ddp", (0, 0, 1, 1), nn.Sequential, {"algorithm": "sparse", "tau": 0.5, "warmup_steps": 1}),
+        ("zero3", (0, 1), nn.Sequential, {"algorithm": "sparse", "tau": 0.5, "warmup_steps": 1}),
         ("fsdp2", (0, 0, 1, 1), nn.Sequential, {}),
         ("hsdp", (0, 1, 2), nn.Sequential, {}),
         ("fsdp1", (0, 1), nn.Sequential, {}),

@@ -140,7 +140,7 @@ def test_the_script_sees_and_clips_the_mean_gradient_as_under_plain_ddp(ranks, e
 def sparse_run(rank, wrap):
     torch.manual_seed(0)
     model = wrap(nn.Linear(256, 256, bias=False))
-    optimizer = decentralize(model, optim.SGD(model.parameters(), 0.1, 0.9), algorithm="sparse")
+    optimizer = decentralize(model, optim.SGD(model.parameters(), 0.1, 0.9), algorithm="sparse", tau=0.5)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024, growth_interval=3)
     for step in range(12):
         inputs = torch.randn(4, 256, generator=torch.Generator().manual_seed(100 * step + rank))

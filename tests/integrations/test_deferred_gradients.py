@@ -117,7 +117,7 @@ def test_all_units_share_one_transfer_and_are_divided_and_cast_as_by_fsdp(pool, 
         {"micro_batches": 2, "reduce_dtype": torch.bfloat16},
         {"host_size": 1, "micro_batches": 2},
         {"lossless": True},
-        {"algorithm": "sparse", "warmup_steps": 1, "micro_batches": 2},
+        {"algorithm": "sparse", "tau": 0.5, "warmup_steps": 1, "micro_batches": 2},
     ],
     ids=str,
 )
@@ -126,7 +126,7 @@ def test_results_that_arrive_during_the_pass_change_no_bit(pool, engine, setting
 
 
 def test_ranks_without_a_shard_of_the_head_join_the_vote_of_sparse(pool):
-    assert pool.run(partial(compare_links, algorithm="sparse"), 4, ("hsdp",)) == [1] * 4
+    assert pool.run(partial(compare_links, algorithm="sparse", tau=0.5), 4, ("hsdp",)) == [1] * 4
 
 
 @pytest.mark.parametrize("engine", ["fsdp2", "fsdp1"])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from decent_opt import DecentConfig
@@ -10,7 +12,8 @@ from decent_opt.monitoring.sharding_advice import AccumulationAdvice
 from tests.helpers.reports import fresh_reports
 from tests.monitoring.simulated import Simulated, lines
 
-SPARSE = {"algorithm": "sparse"}
+AUTO = {"algorithm": "sparse"}
+SPARSE = AUTO | {"tau": 0.5}
 
 
 @pytest.fixture(autouse=True)
@@ -21,7 +24,11 @@ def new_process():
 
 def waiting_run(options, is_sharded: bool, steps: int) -> Simulated:
     config = DecentConfig(**options)
-    run = Simulated(Method("sparse", config.bits / config.slices, is_lossless=config.lossless, has_weights=is_sharded))
+    method = Method("sparse", config.bits, is_lossless=config.lossless, has_weights=is_sharded, adapts=True)
+    if not config.has_auto_share:
+        method = replace(method, bits=config.bits / config.slices, slices=config.slices, adapts=False)
+        method = replace(method, weight_share=config.weight_share if is_sharded else 1.0)
+    run = Simulated(method)
     run.report.configure(config)
     run.report.is_sharded = is_sharded
     run.report.is_tunable = False
@@ -32,6 +39,7 @@ def waiting_run(options, is_sharded: bool, steps: int) -> Simulated:
 @pytest.mark.parametrize(
     ("options", "is_sharded", "ending"),
     [
+        (AUTO, False, "gradients take 2 bits, and their share per step adapts"),
         (SPARSE, True, "a step sends 1/2 of each gradient at 2 bits, and 10% of the weights move per step"),
         (SPARSE | {"tau": 0.33, "cache_gb": 1}, False, "a step sends 1/3 of each gradient at 2 bits"),
         ({"weight_share": 0.2}, True, "gradients take 4 bits, and 20% of the weights move per step"),
@@ -51,6 +59,7 @@ def test_the_announcement_describes_what_runs(options, is_sharded: bool, ending:
         (SPARSE, True, ', or try algorithm="sparse", tau=0.25, weight_share=0.05'),
         ({"weight_share": 0.2}, True, ', or try algorithm="sparse"'),
         (SPARSE, False, ""),
+        (AUTO, True, ""),
         (SPARSE | {"tau": 0.25}, True, ""),
         ({"weight_share": 0.2, "lossless": True}, True, ""),
     ],
@@ -70,7 +79,7 @@ def test_the_few_steps_of_compare_suffice_for_both_remedies(steps: int, wait: fl
 
 
 def test_advised_options_keep_the_method(capsys) -> None:
-    advice = AccumulationAdvice(waiting_run(SPARSE, True, steps=1).report, None)
+    advice = AccumulationAdvice(waiting_run(AUTO, True, steps=1).report, None)
     for number in range(8):
         advice.begin_backward(number // 2)
         advice.count_exchange("weight")

@@ -173,7 +173,7 @@ def test_join_leaves_identical_parameters_and_state() -> None:
 
 def sparse_on_threads(rank: int) -> Tensor:
     model = make_model(0)
-    optimizer = Decentralized(torch.optim.SGD(model.parameters(), 0.1, 0.9), model=model, algorithm="sparse")
+    optimizer = Decentralized(torch.optim.SGD(model.parameters(), 0.1, 0.9), model=model, algorithm="sparse", tau=0.5)
     with optimizer.join():
         for step in range(6 + 2 * rank):
             loss_of(model, rank, step).backward()

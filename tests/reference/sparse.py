@@ -3,6 +3,7 @@
 In step t > 1, a sender quantizes slice j of the sum of its gradients since it last sent that slice. With p slices and n
 hosts, j = t + (d - 1) max(1, p // (n - 1)) modulo p for an owner d hosts ahead, and t - t // (16 p + 1) for replicas.
 The weights follow the optimizer's trajectory x, the sum of its updates u: those farthest from x + k u move there.
+Each step has its own p and its own share of the weights.
 """
 
 from __future__ import annotations
@@ -19,32 +20,33 @@ History = Sequence[Tensor]
 """One host's gradient in each step so far."""
 
 
-def sharded_gradient(hosts: Sequence[History], owner: int, period: int, bits: int) -> Tensor:
+def sharded_gradient(hosts: Sequence[History], owner: int, periods: Sequence[int], bits: int) -> Tensor:
     """Return the sum that an owner has in the latest step."""
     total = hosts[owner][-1].clone()
     for distance in range(1, len(hosts)):
         sender = (owner - distance) % len(hosts)
-        shift = (distance - 1) * max(1, period // (len(hosts) - 1))
-        rows, sums = _due(hosts[sender], period, shift.__add__)
+        rows, sums = _due(hosts[sender], periods, lambda t, p, d=distance: t + (d - 1) * max(1, p // (len(hosts) - 1)))
         total[rows] += quantize(sums, bits, sender)
     return total
 
 
-def replicated_gradient(hosts: Sequence[History], period: int, bits: int) -> Tensor:
+def replicated_gradient(hosts: Sequence[History], periods: Sequence[int], bits: int) -> Tensor:
     """Return the mean that all replicas have in the latest step."""
-    rows, sums = zip(*(_due(host, period, lambda t: t - t // (16 * period + 1)) for host in hosts), strict=True)
+    rows, sums = zip(*(_due(host, periods, lambda t, p: t - t // (16 * p + 1)) for host in hosts), strict=True)
     mean = torch.zeros_like(hosts[0][-1])
     mean[rows[0]] = quantized_allreduce(sums, bits)
     return mean
 
 
-def public_weights(start: Tensor, updates: Sequence[Tensor], momentum: float, period: int, share: float) -> Tensor:
+def public_weights(
+    start: Tensor, updates: Sequence[Tensor], momentum: float, periods: Sequence[int], shares: Sequence[float]
+) -> Tensor:
     """Return the weights after these nonzero updates. The shard must be small enough to be sampled whole."""
-    horizon = period + 1 + (1 / share - 1) / 2
-    ahead = (momentum - momentum ** (horizon + 1)) / (1 - momentum)
     weights = start.flatten().clone()
     trajectory = weights.clone()
-    for update in map(Tensor.flatten, updates):
+    for update, period, share in zip(map(Tensor.flatten, updates), periods, shares, strict=True):
+        horizon = 0 if period == share == 1 else period + 1 + (1 / share - 1) / 2
+        ahead = (momentum - momentum ** (horizon + 1)) / (1 - momentum)
         trajectory += update
         target = trajectory + ahead * update
         farthest = (target - weights).abs().argsort(descending=True)[: math.ceil(share * len(weights))]
@@ -53,11 +55,13 @@ def public_weights(start: Tensor, updates: Sequence[Tensor], momentum: float, pe
     return weights.view_as(start)
 
 
-def _due(history: History, period: int, turn_of: Callable[[int], int]) -> tuple[slice, Tensor]:
-    step = len(history)
-    if step == 1:
-        return slice(None), history[0]
-    turn = turn_of(step) % period
-    last_sent = max(t for t in range(1, step) if t == 1 or turn_of(t) % period == turn)
-    rows = slice(len(history[0]) * turn // period, len(history[0]) * (turn + 1) // period)
-    return rows, torch.stack(list(history[last_sent:])).sum(0)[rows]
+def _due(history: History, periods: Sequence[int], turn_of: Callable[[int, int], int]) -> tuple[slice, Tensor]:
+    """Return the rows of the latest step's turn, and each one's sum since it was last sent."""
+    unsent = torch.zeros_like(history[0])
+    for step, (gradient, period) in enumerate(zip(history, [1, *periods[1:]], strict=True), 1):
+        turn = turn_of(step, period) % period
+        rows = slice(len(gradient) * turn // period, len(gradient) * (turn + 1) // period)
+        unsent += gradient
+        sums = unsent[rows].clone()
+        unsent[rows] = 0
+    return rows, sums

@@ -43,7 +43,7 @@ class _Method(NamedTuple):
 # were above 0.75 on some rank.
 _METHODS = {
     "allreduce": _Method({"micro_batches": MICRO_BATCHES}, sgd, 0.1),
-    "sparse": _Method({"micro_batches": MICRO_BATCHES}, sgd, 0.35),
+    "sparse": _Method({"micro_batches": MICRO_BATCHES, "tau": 0.5}, sgd, 0.35),
     # In a ring, the error would grow with the number of ranks.
     "cpd": _Method({"period": 1}, sgd, 0.35),
     # With AdamW, the local steps are scaled.

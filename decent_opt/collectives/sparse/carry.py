@@ -5,6 +5,7 @@
     3. if one of those is not finite, make the due slice of its matrix NaN, so that its receivers learn of it now
 
 The host knows which slices hold a sum, so nothing is zeroed, and with p = 2 each element crosses PCIe once per step.
+Step 1 adds all sums, however they were cut, so p may change between any two steps.
 """
 
 from __future__ import annotations
@@ -12,13 +13,12 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence, Set
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import groupby
 
 import torch
 from torch import Tensor
 
 from decent_opt.collectives.sharded.memory import MemoryPool
-from decent_opt.collectives.turns import WHOLE, Turn, is_sliced
+from decent_opt.collectives.turns import Turn, is_sliced
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
@@ -31,10 +31,10 @@ Places = Iterable[tuple[Hashable, Matrix]]
 
 @dataclass
 class _Sums:
-    """The carry of one matrix, and the slices that hold a sum."""
+    """The carry of one matrix, and the elements that hold a sum."""
 
     buffer: Tensor
-    filled: frozenset[int] = frozenset()
+    filled: tuple[slice, ...] = ()
 
 
 class Carry:
@@ -42,8 +42,7 @@ class Carry:
 
     def __init__(self, config: DecentConfig) -> None:
         self.memory = MemoryPool(config, warns=False)
-        self._period = config.slices
-        self._slices = frozenset(range(self._period))
+        self._period = 2 if config.has_auto_share else config.slices  # the smallest that may slice
         self._sums: dict[Hashable, _Sums] = {}
         self._reserved: set[Hashable] = set()  # on all ranks
 
@@ -75,18 +74,16 @@ class Carry:
 
     def exchange_(self, values: Tensor, places: Places, turn: Turn, loss_scale: Tensor | float) -> list[Tensor]:
         """Run steps 1 to 3, and return the parts of `values` that are not due. Sums are stored without the scale."""
-        waiting = frozenset() if turn == WHOLE else self._slices - {turn.number}
         loads = []
         stores = []
         for key, matrix in places:
             if (sums := self._sums.get(key)) is None:
                 continue
             part = values.narrow(0, matrix.offset, matrix.numel)
-            shape = matrix._replace(offset=0)
             due = turn.slice_of(matrix).offset
-            loads += [(part[span], sums.buffer[span]) for span in _spans(shape, self._period, sums.filled)]
-            stores += [(part[span], sums.buffer[span], due) for span in _spans(shape, self._period, waiting)]
-            sums.filled = waiting
+            loads += [(part[span], sums.buffer[span]) for span in sums.filled]
+            sums.filled = _waiting(matrix._replace(offset=0), turn)
+            stores += [(part[span], sums.buffer[span], due) for span in sums.filled]
         is_scaled = isinstance(loss_scale, Tensor) or loss_scale != 1
 
         if loads:  # 1.
@@ -115,7 +112,7 @@ class Carry:
     def drop(self) -> None:
         """Forget all sums."""
         for sums in self._sums.values():
-            sums.filled = frozenset()
+            sums.filled = ()
 
     def clear(self) -> None:
         """Release the memory."""
@@ -125,11 +122,8 @@ class Carry:
 
 
 @lru_cache(maxsize=4096)
-def _spans(matrix: Matrix, period: int, numbers: frozenset[int]) -> list[slice]:
-    """Return the elements of these slices, with neighbors joined."""
-    spans = []
-    for is_included, run in groupby(range(period), numbers.__contains__):
-        if is_included:
-            slices = [Turn(number, period).slice_of(matrix) for number in run]
-            spans.append(slice(slices[0].offset, slices[-1].offset + slices[-1].numel))
-    return spans
+def _waiting(matrix: Matrix, turn: Turn) -> tuple[slice, ...]:
+    """Return the elements before and after the slice that is due."""
+    due = turn.slice_of(matrix)
+    spans = slice(0, due.offset), slice(due.offset + due.numel, matrix.numel)
+    return tuple(span for span in spans if span.start < span.stop)

@@ -2,6 +2,7 @@
 
     an exchange begins    the carry is dropped if the script has discarded gradients                     `usage.py`
                           the ranks vote on whether its steps are regular                              `pattern.py`
+    a step begins         with `tau="auto"`, the ranks may change p and `weight_share`                `auto_share.py`
     a collective sends    it asks for the `turn`, and passes its gradients through the carry             `carry.py`
     an optimizer steps    the weights move as their public copy                                 `public_weights.py`
 
@@ -24,6 +25,7 @@ from torch.optim import Optimizer
 from decent_opt._compile import untraced
 from decent_opt._patching import once
 from decent_opt._private_api import SPARSE
+from decent_opt.collectives.sparse.auto_share import AutoShare
 from decent_opt.collectives.sparse.carry import Carry, Places
 from decent_opt.collectives.sparse.optimizers import additive_class, follow_base_step, inherits_step, momentum_of
 from decent_opt.collectives.sparse.pattern import StepPattern
@@ -32,6 +34,7 @@ from decent_opt.collectives.sparse.usage import GradientUsage
 from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig
+from decent_opt.config.shares import weight_share_for
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.optimizer_events import Order, follow_scalers, members_of, scaled_step, subscribe
 from decent_opt.monitoring.report import RunReport
@@ -49,7 +52,8 @@ class Sparse:
     Attributes:
         steps: The counter that turns follow.
         has_attachment: Whether that counter is an attachment's, which reports the exchanges to it.
-        share: `weight_share` if weights cross the network, and otherwise 1.
+        period: The current p.
+        auto: Chooses it, unless the options have fixed it.
         warmup_steps: The last step of `steps` that is not compressed, or 0.
         loss_scale: Returns the factor that the current gradients include.
         dense_keys: The gradients that are never sliced.
@@ -59,7 +63,6 @@ class Sparse:
 
     def __init__(self, config: DecentConfig) -> None:
         self.config = config
-        self.period = config.slices
         self.carry = Carry(config)
         self.usage = GradientUsage()
         self.weights = PublicWeights(self._locate_exchanged)
@@ -70,6 +73,7 @@ class Sparse:
         self.has_optimizer = False
         self._streaks: dict[Hashable, range] = {}  # the latest consecutive steps that have exchanged a gradient
         self._exchanges = 0
+        self._earlier_steps = 0  # of a checkpoint
         self._notes: dict[str, str | None] = {}  # by topic; None once it is printed
         self._stepping: tuple[Optimizer, list[Tensor], bool] | None = None  # with whether its update is additive
         self.bind(())
@@ -97,12 +101,24 @@ class Sparse:
         self.pattern = StepPattern(levels, accumulates=ends_steps)
         self.steps = steps or StepCounter(lambda: None)
         self.steps.ignores_optimizers = True  # `after_update` knows which of them train this model.
-        if self.period > 1 or ends_steps:
+        if self.config.slices > 1 or ends_steps:
             self.steps.agree_by(self._begin_exchange, lambda _: True)
         self.has_attachment = steps is not None
         self.ends_steps = ends_steps
         self.has_replicas = has_replicas
-        self.share = self.config.weight_share if sends_weights else 1.0
+        self._sends_weights = sends_weights
+        self.auto = AutoShare(levels, self.config.bits, sends_weights) if self.config.has_auto_share else None
+        self.period = 1 if self.auto else self.config.slices
+
+    @property
+    def weight_share(self) -> float:
+        """The current value of that option."""
+        return weight_share_for(self.period) if self.config.weight_share == "auto" else self.config.weight_share
+
+    @property
+    def share(self) -> float:
+        """`weight_share` if weights cross the network, and otherwise 1."""
+        return self.weight_share if self._sends_weights else 1.0
 
     @property
     def is_warming_up(self) -> bool:
@@ -120,7 +136,8 @@ class Sparse:
         return self.usage.has_discarded or self.pattern.has_deviated
 
     def resume_at(self, steps: int) -> None:
-        """Shorten the warm-up by the steps of a checkpoint."""
+        """Count the steps of a checkpoint, which shorten the warm-up and allow a larger p."""
+        self._earlier_steps = steps - self.steps.number
         remaining = self.config.warmup_steps - steps
         self.warmup_steps = self.steps.number + remaining if remaining > 0 else 0
 
@@ -135,23 +152,29 @@ class Sparse:
         step = self.steps.number
         self._drop_discarded()
         self.usage.begin_exchange()
-        is_sliced = self.period > 1 and self._delays and self.pattern.allows_slices()
+        if self.auto and self._delays:
+            self.period = self.auto.choose(step, self._earlier_steps, self.period)
+        is_sliced = self.config.slices > 1 and self._delays and self.pattern.allows_slices()
         for key in keys:
             streak = self._streaks.get(key)
             first = streak.start if streak is not None and streak.stop >= step else step
             self._streaks[key] = range(first, step + 1)
             is_sliced &= first < step and key not in self.dense_keys
-        return Turn(step % self.period, self.period) if is_sliced else WHOLE
+        return Turn(step % self.period, self.period, bool(self.auto)) if is_sliced and self.period > 1 else WHOLE
 
     def delay_(self, values: Tensor, places: Places, turn: Turn) -> list[Tensor]:
         """Run `Carry.exchange_`."""
+        if self.auto:
+            self.auto.count(values)
         return self.carry.exchange_(values, places, turn, self.loss_scale())
 
     def end_exchange(self, report: RunReport) -> None:
         """Count an exchange, and tell the user if gradients cannot be sliced."""
         if not self.has_attachment:
             self.steps.is_exchanging = False
-        self.usage.may_be_cleared = self.period > 1 and not self.usage.has_stepped
+        if self.auto:
+            self.auto.end_exchange(report)
+        self.usage.may_be_cleared = self.config.slices > 1 and not self.usage.has_stepped
         self.usage.may_synchronize = not self.pattern.expects_another_pass or self.steps.number % _READ_EVERY == 0
         self._exchanges += 1
         if self._exchanges == _PATIENCE and not self.has_optimizer:
@@ -159,7 +182,8 @@ class Sparse:
                 f"sparse has seen no torch optimizer step this model's parameters in {_PATIENCE} backward passes. It "
                 "sends whole gradients until one does, so it cannot serve a script that keeps its own master weights."
             )
-        if self.pattern.was_interrupted and self.period > 1 and "optimizer" not in self._notes:
+        is_paused = self.pattern.was_interrupted and not self.pattern.is_slicing
+        if is_paused and self.period > 1 and "optimizer" not in self._notes:
             self._notes.setdefault(
                 "pattern",
                 f"sparse sends whole gradients in step {self.steps.number}, because the script has discarded "
@@ -214,6 +238,8 @@ class Sparse:
         pending = set(filter(self.usage.is_pending, own)) - claimed
         claimed |= pending
         self._stepping = optimizer, own, is_additive or not pending
+        if self.auto and pending:
+            self.auto.before_update(optimizer, is_additive, self.steps.number)
         momenta: dict[Tensor, float] = {}
         if is_additive and self.moves_weights and self._delays:
             for group in optimizer.param_groups:
@@ -234,9 +260,9 @@ class Sparse:
         _, own, is_additive = self._stepping
         self._stepping = None
         self.weights.publish(self.period, self.share)
-        if self.is_draining:
+        if self.is_draining or not self.moves_weights:
             self.weights.flush(tensor for tensor in own if tensor.grad is not None)
-        if self.moves_weights and not is_additive:
+        if (self.moves_weights or self.auto) and not is_additive:
             self.pattern.has_deviated = True
             self._notes.setdefault(
                 "optimizer",

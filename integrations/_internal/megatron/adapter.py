@@ -171,6 +171,8 @@ class MegatronAdapter(EngineAdapter):
         from decent_opt.integrations._internal.megatron.sparse import prepare_model
 
         prepare_model(self._model, self._buckets.values(), sparse, hooks)
+        if sparse.auto:  # The experts' groups may include tensor-parallel peers.
+            sparse.auto.max_over_peers = self.max_over_peers
         for allreduce in self._allreduces.values():
             allreduce.state.sparse = sparse
 

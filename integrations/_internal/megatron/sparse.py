@@ -23,7 +23,7 @@ def prepare_model(model: Any, buckets: Iterable[Bucket], sparse: Sparse, hooks: 
     Raises:
         ConfigError: With float16, whose loss scale the model does not know.
     """
-    if sparse.period > 1 and any(p.requires_grad and p.dtype == torch.float16 for p in model.parameters()):
+    if sparse.config.slices > 1 and any(p.requires_grad and p.dtype == torch.float16 for p in model.parameters()):
         raise ConfigError("Megatron's weights must be bfloat16 or float32 with sparse, got float16. Use --bf16.")
     keys = {parameter: key for bucket in buckets for parameter, key in bucket.keys.items()}
     # Another pipeline stage has a copy, and may be spread differently over the hosts.

@@ -44,7 +44,8 @@ def resumes(rank, options):
 
 
 @pytest.mark.parametrize(
-    ("options", "error"), [({}, 0), ({"algorithm": "blocks"}, 0), ({"algorithm": "sparse", "warmup_steps": 2}, 0.3)]
+    ("options", "error"),
+    [({}, 0), ({"algorithm": "blocks"}, 0), ({"algorithm": "sparse", "tau": 0.5, "warmup_steps": 2}, 0.3)],
 )
 def test_a_saved_state_resumes_with_the_same_options_only(ranks, options, error):
     assert max(ranks.run(resumes, 2, (options,))) <= error

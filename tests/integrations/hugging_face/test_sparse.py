@@ -46,7 +46,9 @@ def trained(rank, root, kind, options, checkpoint=None):
 @pytest.mark.parametrize("kind", quick(["zero3"], ["ddp", "fsdp", "zero2", "zero3"]))
 def test_lora_trains_and_resumes_in_new_processes_with_and_without_decent_opt(deepspeed_ranks, tmp_path, kind):
     small.save_base(tmp_path)
-    (method, loss, weights), (*_, other) = deepspeed_ranks.run(trained, 2, (tmp_path, kind, {"algorithm": "sparse"}))
+    (method, loss, weights), (*_, other) = deepspeed_ranks.run(
+        trained, 2, (tmp_path, kind, {"algorithm": "sparse", "tau": 0.5})
+    )
     gain = small.saved_loss(tmp_path, tmp_path / "base") - loss
     assert method == PRESET and gain > 0.1 and torch.equal(weights, other)
     with RankPool(timeout=200) as pool:
@@ -59,7 +61,7 @@ def test_lora_trains_and_resumes_in_new_processes_with_and_without_decent_opt(de
 def with_flag(rank, root, kind):
     try:
         with small.as_on_gpus(kind, "ab"):
-            trainer = small.trainer_of(root, small.Setup(kind, {"algorithm": "sparse"}, hosts="ab"))
+            trainer = small.trainer_of(root, small.Setup(kind, {"algorithm": "sparse", "tau": 0.5}, hosts="ab"))
             trainer.train()
             return outcome_of(trainer)[0]
     finally:

@@ -76,7 +76,7 @@ class Run:
 
 @contextmanager
 def sparse(**options):
-    with launcher(**{"host_size": 1, "algorithm": "sparse", **options}) as output:
+    with launcher(**{"host_size": 1, "algorithm": "sparse", "tau": 0.5, **options}) as output:
         yield output
 
 

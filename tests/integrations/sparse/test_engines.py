@@ -72,7 +72,7 @@ def slow_steps(run, attachment):
 def loses_nothing(rank, driver):
     start, *_, expected = slow_steps(driver.start(), lambda: None)
     others = set(pools)
-    with launched(driver, algorithm="sparse", bits=4) as (run, _):
+    with launched(driver, algorithm="sparse", tau=0.5, bits=4) as (run, _):
         history = slow_steps(run, lambda: attachment_of(run.model))
         is_sharded = attachment_of(run.model).state.is_sharded
         run.destroy()
@@ -141,7 +141,7 @@ def overflows(rank, driver):
         mock.patch.object(get_accelerator(), "supported_dtypes", return_value=[torch.float32, torch.float16]),
     ):
         expected, _ = train(driver.start())
-        with launched(driver, algorithm="sparse", bits=4) as (run, _):
+        with launched(driver, algorithm="sparse", tau=0.5, bits=4) as (run, _):
             update, skipped = train(run)
     assert skipped == 1
     error = (update - expected).norm() / expected.norm()
@@ -159,7 +159,7 @@ def compares(rank, driver):
     plain.set_lr(1e-4)
     start = plain.weights()
     play(plain, "l " * 8)
-    with comparing(driver, options={"algorithm": "sparse", "bits": 4}) as (run, _, clock):
+    with comparing(driver, options={"algorithm": "sparse", "tau": 0.5, "bits": 4}) as (run, _, clock):
         run.set_lr(1e-4)
         for step in range(13):
             before = run.weights()
@@ -177,7 +177,7 @@ def test_compare_loses_nothing_in_its_pause_and_is_sparse_again_afterward(own_ra
 
 
 def starts_paused(rank, driver):
-    with comparing(driver, options={"algorithm": "sparse"}) as (run, _, clock):
+    with comparing(driver, options={"algorithm": "sparse", "tau": 0.5}) as (run, _, clock):
         for step in range(13):
             if step == 7:  # among the plain steps
                 run = driver.start()

@@ -25,10 +25,10 @@ def follow_reference(rank, engine, make_optimizer, period, steps):
         for step in range(1, steps + 1):
             histories = [[gradient_of(t, host) for t in range(1, step + 1)] for host in range(hosts)]
             if engine == "ddp":
-                expected = reference.replicated_gradient(histories, period, bits)
+                expected = reference.replicated_gradient(histories, [period] * step, bits)
             else:
                 shards = [[gradient.split(SIDE)[rank] / hosts for gradient in history] for history in histories]
-                expected = reference.sharded_gradient(shards, rank, period, bits)
+                expected = reference.sharded_gradient(shards, rank, [period] * step, bits)
             before = run.weights
             (gradient,) = run.train([step])
             # Rounding moves a few codes to the next level. The quantization error is 0.35 at 2 bits, and 0.1 at 4.
@@ -39,7 +39,8 @@ def follow_reference(rank, engine, make_optimizer, period, steps):
             optimizer.step()
             updates.append(shadow - before)
             share = 1 if engine == "ddp" else 0.1
-            torch.testing.assert_close(run.weights, reference.public_weights(start, updates, 0.9, period, share))
+            weights = reference.public_weights(start, updates, 0.9, [period] * step, [share] * step)
+            torch.testing.assert_close(run.weights, weights)
 
 
 @pytest.mark.parametrize("engine", ["fsdp2", "ddp"])

@@ -410,7 +410,7 @@ def test_an_earlier_wrapper_of_the_same_module_moves_no_weights(own_ranks, algor
 
 def joins(rank, wrap):
     model = wrap(Prescribed(torch.float32))
-    optimizer = decentralize(model, ADAMW(model.parameters()), algorithm="sparse")
+    optimizer = decentralize(model, ADAMW(model.parameters()), algorithm="sparse", tau=0.5)
     for steps in (3 + 2 * rank, 2):
         with optimizer.join():
             for step in range(steps):
@@ -427,7 +427,7 @@ def test_replicas_stay_identical_after_uneven_inputs(own_ranks, wrap):
 
 def scales_plain_module(rank):
     model = Prescribed(torch.float32)
-    optimizer = decentralize(model, SGD(model.parameters()), algorithm="sparse")
+    optimizer = decentralize(model, SGD(model.parameters()), algorithm="sparse", tau=0.5)
     scaler = torch.amp.GradScaler("cpu", growth_interval=1)
     for _ in range(4):
         optimizer.zero_grad()

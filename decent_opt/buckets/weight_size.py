@@ -1,0 +1,45 @@
+"""The size of a model's weights, against which a learning rate counts as high or low."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor
+
+from decent_opt.buckets.bucket import flatten
+
+_LARGEST_WEIGHTS = 1e3  # A tensor with a larger RMS holds a mask or packed codes.
+
+
+@torch.no_grad()
+def weight_rms(weights: Iterable[tuple[Tensor, bool]], device: torch.device) -> Tensor:
+    """Return the norm of all weights, including frozen ones, divided by the square root of the number of trained ones.
+
+    For an adapter, that is far more than the size of its own weights, and it tolerates a higher rate to match. A rank
+    that holds a shard of each weight gets nearly the same value from those. Quantized weights do not count.
+
+    Args:
+        weights: Each with whether it is trained.
+    """
+    squares, trained = squares_and_trained(weights, device)
+    return (squares / trained).sqrt() if trained else torch.zeros_like(squares)
+
+
+@torch.no_grad()
+def squares_and_trained(weights: Iterable[tuple[Tensor, bool]], device: torch.device) -> tuple[Tensor, int]:
+    """Return the two sums of `weight_rms`, which ranks with unequal shards can add up."""
+    weights = [(weight, is_trained) for weight, is_trained in weights if _has_plain_values(weight)]
+    squares = [torch.zeros((), dtype=torch.float32, device=device)]
+    for weight, is_trained in weights:
+        values = flatten(weight)[0]
+        square = torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32)).square()
+        if not is_trained:  # No round repairs a frozen NaN.
+            square = square.nan_to_num(0.0)
+        squares.append(square.masked_fill(square > len(values) * _LARGEST_WEIGHTS**2, 0).to(squares[0]))
+    return torch.stack(squares).sum(), sum(weight.numel() for weight, is_trained in weights if is_trained)
+
+
+def _has_plain_values(weight: Tensor) -> bool:
+    is_dense = type(weight.data) is Tensor and weight.layout == torch.strided and not weight.is_meta
+    return is_dense and weight.dtype.itemsize > 1 and (weight.is_floating_point() or weight.is_complex())

@@ -1,0 +1,168 @@
+"""`sparse` fits its share to the link and the learning rate, alike on all ranks, and a change loses nothing."""
+
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed import fsdp
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from decent_opt.collectives.attachment import attachment_of
+from decent_opt.collectives.sparse.auto_share import AutoShare
+from decent_opt.communication.link_probe import LinkProbe, LinkTimes
+from decent_opt.config.shares import most_slices
+from decent_opt.integrations.ddp_quantized import QuantizedState
+from decent_opt.monitoring.report import RunReport
+from tests.integrations.engine_scripts import launched, play
+from tests.integrations.engines import DRIVERS, Ddp, Fsdp2, Megatron, Zero, launcher, mesh_of, with_sgd
+from tests.integrations.sparse.prescribed import ADAMW, SIDE, Prescribed, Run, gradient_of, local
+from tests.reference import sparse as reference
+
+SHARES = {1: 1, 2: 0.1, 4: 0.05, 8: 0.025, 16: 0.02}
+CHOICES = [1, 1, 2, 2, 2, 4, 4, 8, 8, 8, 16, 16, 16, 4, 4, 2, 1, 1, 8, 8, 1]
+
+
+class WholeFsdp2(Fsdp2):
+    def build(self, model):
+        return with_sgd(fsdp.fully_shard(model, mesh=mesh_of(dist.group.WORLD, (2,))))
+
+
+def follows_reference(rank, driver):
+    is_sharded = not isinstance(driver, Ddp)
+    seen = []  # the weights and the gradient of this rank's optimizer before each step
+
+    def record(optimizer, *_):
+        (tensor,) = (tensor for group in optimizer.param_groups for tensor in group["params"])
+        seen.append([local(one).view(-1, SIDE).to(torch.float64, copy=True) for one in (tensor, tensor.grad)])
+
+    with (
+        mock.patch.object(AutoShare, "choose", lambda _, step, *args: [*CHOICES, 1][step - 1]),
+        mock.patch("tests.integrations.engines.Model", return_value=Prescribed(torch.float32)),
+        launcher(host_size=1, algorithm="sparse"),
+        register_optimizer_step_pre_hook(record),
+    ):
+        run = driver.but(momentum=0.9).start()
+        run.set_lr(1e-3)
+        run.loss = lambda step, _: run.model(gradient_of(step, rank).float() / 6)
+        for step in range(1, len(CHOICES) + 2):
+            run.backward(step, is_last=True)
+            run.step()
+
+    periods = [min(period, 4 if is_sharded else 8) for period in CHOICES]  # Thinner slices could not be quantized.
+    shares = [SHARES[period] if is_sharded else 1 for period in CHOICES]
+    momentum = 0
+    updates = []
+    for step in range(1, len(CHOICES) + 1):
+        # Without the factor, sums of 16 steps are still exact in bfloat16.
+        histories = [[gradient_of(t, host) / 6 for t in range(1, step + 1)] for host in range(2)]
+        if is_sharded:
+            shards = [[gradient.split(SIDE)[rank] / 2 for gradient in history] for history in histories]
+            expected = reference.sharded_gradient(shards, rank, periods[:step], bits=2)
+        else:
+            expected = reference.replicated_gradient(histories, periods[:step], bits=2)
+        gradient = seen[step - 1][1]
+        # Rounding moves a few codes to the next level. The quantization error is 0.35.
+        assert (gradient - expected).norm() < 0.03 * expected.norm(), step
+
+        momentum = 0.9 * momentum + gradient
+        updates.append(-1e-3 * momentum)
+        weights = reference.public_weights(seen[0][0], updates, 0.9, CHOICES[:step], shares[:step])
+        # Updates are about 0.05. The residuals are in bfloat16, and may break a tie differently.
+        assert ((seen[step][0] - weights).abs() > 0.005).float().mean() < 0.005, step
+
+
+ZERO_3 = Zero(stage=3, settings={"gradient_clipping": 0, "gradient_accumulation_steps": 1})
+
+
+@pytest.mark.parametrize("driver", [WholeFsdp2(), ZERO_3, Megatron(), Ddp()], ids=lambda driver: driver.name)
+def test_a_changing_share_matches_the_reference(own_ranks, driver):
+    own_ranks.run(follows_reference, 2, (driver,))
+
+
+@contextmanager
+def link(transfer):
+    """Probe the link as usual, but let a whole gradient take so many steps. Only rank 1 computes for that long."""
+    measure = LinkProbe.measure
+
+    def slowly(*args):
+        measure(*args)
+        return LinkTimes(0.0, transfer)
+
+    with (
+        mock.patch.object(LinkProbe, "measure", slowly),
+        mock.patch.object(RunReport, "compute_seconds", 1.0 if dist.get_rank() == 1 else 0.01),
+    ):
+        yield
+
+
+def agrees(rank, driver):
+    periods = []
+    with link(transfer=0.9), launched(driver, algorithm="sparse") as (run, output):
+        for step in range(1, 34):
+            run.set_lr(1e-5)
+            if step == 30 and rank == 3:
+                run.optimizer.param_groups[0]["max_lr"] = 1.0
+            play(run, "l ", batch=step)
+            periods.append(attachment_of(run.model).state.sparse.period)
+    assert periods == [1] * 7 + [2] * 8 + [4] * 16 + [1] * 2
+    assert ("chose 1/4 of each gradient from step 16; to keep that fixed" in output.getvalue()) == (rank == 0)
+    assert ('"tau": 0.25' in output.getvalue()) == (rank == 0)
+
+
+@pytest.mark.parametrize("driver", DRIVERS, ids=repr)
+def test_ranks_with_different_times_and_rates_choose_alike(own_ranks, driver):
+    own_ranks.run(agrees, 4, (driver,))
+
+
+def last_period(rank, transfer, lr, schedule, frozen):
+    def make_optimizer(parameters):
+        return ADAMW(parameters, lr=torch.tensor(lr))
+
+    with link(transfer), launcher(host_size=1, algorithm="sparse"):
+        run = Run("fsdp2", make_optimizer)  # Its weights have an RMS of 1.
+        run.module.frozen = torch.nn.Parameter(torch.full_like(run.weights, frozen), requires_grad=False)
+        if schedule == "declared":
+            torch.optim.lr_scheduler.LambdaLR(run.optimizer, lambda _: 1e-3)
+        for step in range(1, 17):
+            if schedule == "rising":
+                run.optimizer.param_groups[0]["lr"] = lr * step / 16
+            run.train([step])
+        return run.attachment.state.sparse.period
+
+
+@pytest.mark.parametrize(
+    ("transfer", "lr", "schedule", "frozen", "period"),
+    [
+        (0.2, 1e-5, None, 0.0, 1),
+        (0.4, 1e-5, None, 0.0, 2),
+        (9.0, 1e-5, None, 0.0, 4),
+        (9.0, 0.008, None, 0.0, 2),
+        (9.0, 0.008, "rising", 0.0, 1),
+        (9.0, 0.05, None, 0.0, 1),
+        (9.0, 0.05, "declared", 0.0, 1),
+        (9.0, 0.05, None, 100.0, 4),
+    ],
+)
+def test_the_link_the_peak_rate_and_all_weights_decide(own_ranks, transfer, lr, schedule, frozen, period):
+    assert own_ranks.run(last_period, 2, (transfer, lr, schedule, frozen)) == [period] * 2
+
+
+def test_short_runs_replicas_and_unknown_rates_get_less_delay():
+    assert [most_slices(1e-5, steps, True) for steps in (7, 8, 63, 64, 10**6)] == [1, 2, 8, 16, 16]
+    assert most_slices(1e-3, 1000, False) < most_slices(1e-3, 1000, True)
+    assert most_slices(float("nan"), 1000, True) == 1
+
+
+def loads_fixed_share(rank):
+    options = {"algorithm": "blocks", "estimator": "cyclic", "tau": 0.5, "bits": 2, "weight_share": 0.1}
+    state = QuantizedState(algorithm="sparse", host_size=1)
+    state.load_state_dict({"options": options, "steps": 5})
+    assert state.state_dict()["options"] == options | {"algorithm": "sparse"}
+    assert state.allreduce.state.sparse.period == 2
+    state.close()
+
+
+def test_a_hook_continues_with_the_share_that_0_6_saved(own_ranks):
+    own_ranks.run(loads_fixed_share, 2)
