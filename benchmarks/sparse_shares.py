@@ -32,6 +32,7 @@ PLAIN = 0
 AUTO = -1
 SLOW_RATE = 2 * 10**6  # bits per second, for `AUTO`
 BETA1 = 0.9
+USUAL_RATE = 5e-5
 
 
 class Case(NamedTuple):
@@ -54,13 +55,13 @@ class Case(NamedTuple):
 
 
 CASES = [
-    *(Case("finetune", True, 5e-5, slices, 240) for slices in (AUTO, 2, 4, 8, 16)),
+    *(Case("finetune", True, USUAL_RATE, slices, 240) for slices in (AUTO, 2, 4, 8, 16)),
     *(Case("finetune", True, lr, 2, 240) for lr in (1e-3, 3e-3)),
-    *(Case("finetune", False, 5e-5, slices, 240) for slices in (2, 8)),
+    *(Case("finetune", False, USUAL_RATE, slices, 240) for slices in (2, 8)),
     *(Case("scratch", True, lr, 2, 400) for lr in (7.5e-4, 1.5e-3)),
     *(Case("scratch", False, lr, 2, 400) for lr in (7.5e-4, 1.5e-3)),
 ]
-CALIBRATED = [case for case in CASES if case.lr in (5e-5, 7.5e-4, 1e-3)]
+CALIBRATED = [case for case in CASES if case.lr in (USUAL_RATE, 7.5e-4, 1e-3)]
 
 
 def measure(case: Case, folder: Path) -> jsonl.Row:

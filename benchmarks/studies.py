@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import jsonl
+from benchmarks import jsonl, sparse_shares
 from benchmarks.methods import averager, find
 from benchmarks.second_host.plan import FAST, SLOW, schedules
 from benchmarks.second_host.protocol import PLAIN as BF16_DDP
@@ -69,7 +69,7 @@ TEXT, TOPICS, PICTURES = "language model", "classify texts", "classify pictures"
 PRESETS = {
     "allreduce": (quantized_key(4), 1),
     "bits2": (quantized_key(2), 1),
-    "sparse": (CYCLIC, 1),
+    "sparse": (CYCLIC, 2),
     "cpd": (CPD, 8),
     "pd": ("parameters", 8),
 }
@@ -185,12 +185,15 @@ def time_to_quality() -> Iterator[Run]:
     """Yield the runs of `time_to_quality`, except `blocks`, which the planner offers with other options."""
     kinds = {"finetune": "masked tokens", "classify": TOPICS, "scratch": TEXT}
     names = {PLAIN: (DDP, 1), "ddp-bf16": ("bf16", 1), "powersgd-4": ("powersgd", 1), **PRESETS}
+    names["sparse-half"] = names.pop("sparse")
     for row in jsonl.read(RESULTS):
         if row["kind"] != "quality" or row["method"] not in names:
             continue
         job = JOBS[row["job"]]
         task = Task(kinds[row["job"]], "adamw", bool(job.pretrained), row["parameters"], job.steps, job.hosts)
         yield Run(task, *names[row["method"]], row["seed"], row["test"]["loss"], RESULTS.name)
+        if row["method"] == "bits2":  # `sparse` with whole gradients
+            yield Run(task, CYCLIC, 1, row["seed"], row["test"]["loss"], RESULTS.name)
         if (row["job"], row["method"]) == ("finetune", PLAIN):
             # No single worker has trained on this task. The plain run stands in, when it has seen as much data.
             curve = [score["loss"] for score in row["validation"]]
@@ -212,6 +215,18 @@ def second_host(rows: Sequence[jsonl.Row]) -> Iterator[Study]:
                 gap = jsonl.find(runs, {"seed": plain["seed"]})["loss"] - plain["loss"]
                 found = {"seeds": len(runs), "source": SECOND_HOST.name, "loss_gap": round(gap, 3)}
                 yield Study(method, period, round(factor, 3), **task._asdict(), **found)
+
+
+def shares() -> Iterator[Study]:
+    """Yield the studies of `sparse_shares.py` in which a sharded model is fine-tuned at a usual rate."""
+    rows = jsonl.read(sparse_shares.RESULTS)
+    for case in sparse_shares.CALIBRATED:
+        if case.is_sharded and case.lr == sparse_shares.USUAL_RATE and case.slices != sparse_shares.AUTO:
+            row = jsonl.find(rows, case._asdict())
+            task = Task("masked tokens", "adamw", True, row["parameters"], case.steps, JOBS[case.job].hosts)
+            gap = row["loss"] - sparse_shares.loss_of(case.plain, rows)
+            found = {"seeds": 1, "source": sparse_shares.RESULTS.name, "loss_gap": round(gap, 3)}
+            yield Study(CYCLIC, case.slices, round(sparse_shares.step_factor(case, rows), 3), **task._asdict(), **found)
 
 
 def fitted(runs: list[Run]) -> list[Study]:
@@ -246,7 +261,7 @@ def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
 def main() -> None:
     readers = (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks, time_to_quality)
     runs = [run for read in readers for run in read()]
-    found = merged(studies(), [*fitted(runs), *second_host(valid_rows(SECOND_HOST))])
+    found = merged(studies(), [*fitted(runs), *shares(), *second_host(valid_rows(SECOND_HOST))])
     OUTPUT.write_text("[\n" + ",\n".join(json.dumps(vars(study)) for study in found) + "\n]\n", "utf-8")
     table = Table(*Study.__annotations__)
     for study in found:

@@ -69,7 +69,7 @@ METHODS = {
     "bits2-accumulate": Method(
         "`allreduce`, 2 bits, accumulating 4", {"algorithm": "allreduce", "bits": 2}, accumulate=4
     ),
-    "sparse": Method("`sparse`", {"algorithm": "sparse"}),
+    "sparse": Method("`sparse`, tau 1/2", {"algorithm": "sparse", "tau": 0.5}),
     "pd": Method("`pd`", {"algorithm": "pd"}),
     "cpd": Method("`cpd`, period 8, unscaled", {"algorithm": "cpd", "period": 8, "scale_steps": False}),
 }

@@ -17,6 +17,7 @@ BETAS = (0.2, 0.6, 0.8, 0.9, 0.95, 0.975)  # Each doubles the momentum's horizon
 EVALUATIONS = 20
 PLAIN = "plain"
 ACCUMULATE = "accumulate"
+SPARSE_MBIT = 10  # On an unlimited link, the preset of `sparse` would always send whole gradients.
 
 
 @dataclass(frozen=True)
@@ -129,7 +130,8 @@ def methods_of(job: Job) -> dict[str, Method]:
         "allreduce": Method("`allreduce` (default)", {"algorithm": "allreduce"}),
         "allreduce-accumulate": Method("`allreduce`, accumulating 4", {"algorithm": "allreduce"}, accumulate=4),
         "bits2": Method("`allreduce`, 2 bits", {"algorithm": "allreduce", "bits": 2}),
-        "sparse": Method("`sparse`", {"algorithm": "sparse"}),
+        "sparse": Method(f"`sparse`, at {SPARSE_MBIT} Mbit/s", {"algorithm": "sparse"}),
+        "sparse-half": Method("`sparse`, tau 1/2", {"algorithm": "sparse", "tau": 0.5}),
         "onebit": Method("`onebit`", {"algorithm": "onebit"}),
         "cpd": Method("`cpd`", {"algorithm": "cpd", "period": 8}),  # "auto" would choose 1 on these unlimited links.
         "pd": Method("`pd`", {"algorithm": "pd"}, seeds=SEEDS[:1]),

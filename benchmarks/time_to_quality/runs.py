@@ -17,7 +17,7 @@ from benchmarks.machine import provenance
 from benchmarks.time_to_quality import data, plan
 from benchmarks.time_to_quality.launch import fork_module
 from benchmarks.time_to_quality.plan import Run
-from benchmarks.time_to_quality.protocol import JOBS
+from benchmarks.time_to_quality.protocol import JOBS, SPARSE_MBIT
 
 
 def measure(run: Run, folder: Path) -> jsonl.Row:
@@ -28,7 +28,8 @@ def measure(run: Run, folder: Path) -> jsonl.Row:
         data.model_of(JOBS[run.job], splits["tokens"], run.seed)  # The emulated hosts cannot download.
         torch.save(splits, data_file)
     row = asdict(run) | {"fingerprint": plan.fingerprint(run.job, run.method)} | provenance()
-    with Cluster(run.hosts, name=f"do{os.getpid()}q") as cluster:
+    rate = SPARSE_MBIT * 10**6 if run.method == "sparse" else 0
+    with Cluster(run.hosts, rate, name=f"do{os.getpid()}q") as cluster:
         arguments = ["benchmarks.time_to_quality.rank", json.dumps(asdict(run)), str(data_file)]
         return row | fork_module(cluster, run.settings.config, *arguments)
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
 
-from decent_opt.theory.methods import CPD
+from decent_opt.theory.methods import CPD, CYCLIC
 from decent_opt.theory.time import Job
 
 FAR = 1.0
@@ -157,6 +157,8 @@ def estimate(job: Job, method: str, period: int, workers: int) -> Estimate | Non
         workers: The number of replicas that the job synchronizes.
     """
     found = [study for study in studies() if study.method == method]
+    if method == CYCLIC:  # Each share was measured.
+        found = [study for study in found if study.period == period]
     tried, slope = {study.period for study in found}, growth(found)
     if method == CPD:
         slope = 0.0

@@ -52,7 +52,9 @@ def gradient_bits(job: Job, bits: int, shards: int, slices: int = 1) -> float:
 
 
 def _matrix_bits(rows: float, columns: float, bits: int, slices: int) -> float:
-    if slices > 1 and Matrix(0, int(rows / slices), int(columns)).quantized:  # Thinner matrices are sent whole.
+    if slices > 1:
+        if not Matrix(0, int(rows / slices), int(columns)).quantized:
+            return _matrix_bits(rows, columns, bits, slices // 2)
         return _matrix_bits(rows / slices, columns, bits, 1) / slices
     rows /= math.ceil(rows / TILE)
     columns /= math.ceil(columns / TILE)
@@ -66,7 +68,14 @@ def learning_rate(job: Job) -> float:
     return FINE_TUNING_RATE if job.pretrained and not job.adapters else PRETRAINING_RATE
 
 
-def weight_bits(job: Job, scale: float = 1.0, is_sparse: bool = False) -> float:
+def relative_rate(job: Job) -> float:
+    """Return the learning rate divided by the weights' RMS, as a run measures it. Only AdamW's rate is guessed."""
+    if job.learning_rate is None and job.optimizer != "adamw":
+        return math.inf
+    return learning_rate(job) / (job.weight_rms * math.sqrt(job.parameters / job.trained))
+
+
+def weight_bits(job: Job, scale: float = 1.0, share: float = 1.0) -> float:
     """Return the bits per trained weight of one step's differences, if updates are `scale` times their usual size."""
     if job.precision == "fp32":
         return 32.0
@@ -75,24 +84,25 @@ def weight_bits(job: Job, scale: float = 1.0, is_sparse: bool = False) -> float:
     early = math.sqrt((1 + BETA1**step) / (1 - BETA1**step))
     update = scale * early * UPDATE_RMS * learning_rate(job)
     if not job.lora_rank:
-        return difference_bits(update / job.weight_rms, has_masters=not job.trains_in_bf16, is_sparse=is_sparse)
+        return difference_bits(update / job.weight_rms, has_masters=not job.trains_in_bf16, share=share)
     # PEFT draws A uniformly within 1 / sqrt(width). B starts at zero, and a random walk takes it to about
     # sqrt(t) times the learning rate after t steps.
     spread = learning_rate(job) * math.sqrt(step)
     sizes = math.hypot(1 / math.sqrt(3 * job.width), spread), spread
-    return sum(difference_bits(update / size, has_masters=True, is_sparse=is_sparse) for size in sizes) / 2
+    return sum(difference_bits(update / size, has_masters=True, share=share) for size in sizes) / 2
 
 
-def weight_bits_between(job: Job, is_sparse: bool = False) -> tuple[float, float]:
+def weight_bits_between(job: Job, share: float = 1.0) -> tuple[float, float]:
     """Return `weight_bits` for updates 3 times smaller and larger, or 10 times if the learning rate is unknown."""
     factor = 10 if job.learning_rate is None else 3
-    return weight_bits(job, 1 / factor, is_sparse), weight_bits(job, factor, is_sparse)
+    return weight_bits(job, 1 / factor, share), weight_bits(job, factor, share)
 
 
-def difference_bits(relative_update: float, has_masters: bool, is_sparse: bool = False) -> float:
+def difference_bits(relative_update: float, has_masters: bool, share: float = 1.0) -> float:
     """Interpolate the measured bits per weight for this ratio of the update's RMS to the weights'."""
-    if is_sparse:  # A fit to the preset with AdamW, which is about 50% too high for updates near 1e-4.
-        return min(difference_bits(relative_update, has_masters), 2.65 + 0.52 * math.log10(max(relative_update, 1e-4)))
+    if share < 1:  # A fit to `weight_share` with AdamW, which is about 50% too high for updates near 1e-4.
+        fitted = (2.65 + 0.52 * math.log10(max(relative_update, 1e-4))) * (share / 0.1) ** 0.7
+        return min(difference_bits(relative_update, has_masters), fitted)
     updates = RELATIVE_UPDATES
     bits = BITS_WITH_MASTERS if has_masters else BITS_WITHOUT_MASTERS
     above = bisect(updates, relative_update)

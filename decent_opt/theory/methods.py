@@ -380,16 +380,16 @@ def across_hosts(job: Job) -> Iterator[Method]:
 
 
 def _with_sparse(job: Job, method: Method, shards: int) -> Iterator[Method]:
-    """Yield a variant of the all-reduce and, if it has the preset's bits, `sparse` in the same layout."""
+    """Yield a variant of the all-reduce and, if it has the preset's bits, `sparse` with whole gradients."""
     yield method
     preset = DecentConfig(algorithm="sparse")
     options = method.options | {"algorithm": "sparse"}
     if options.pop("bits", None) != preset.bits:
         return
-    share = gradient_bits(job, preset.bits, shards, 2) / gradient_bits(job, preset.bits, shards)
-    exchange = replace(method.exchange, sent=share * method.exchange.sent)
     on_gpu = method.memory + (0.0 if job.offload else memory.public_weights(job, shards))
-    yield Method(method.name.replace(method.key, "sparse"), exchange, on_gpu, CYCLIC, options, mixes=method.mixes)
+    yield Method(
+        method.name.replace(method.key, "sparse"), method.exchange, on_gpu, CYCLIC, options, mixes=method.mixes
+    )
 
 
 def quantized_key(bits: int) -> str:

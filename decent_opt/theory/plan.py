@@ -14,6 +14,7 @@ from dataclasses import replace
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
 from decent_opt.communication.link_probe import rung
 from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in_flight, transfer_bytes
+from decent_opt.config.shares import HIDDEN_SHARE, most_slices, weight_share_for
 from decent_opt.config.values import LONGEST_AUTO_PERIOD, share_of_pace
 from decent_opt.theory import host_memory, memory, message_sizes, overhead
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
@@ -21,6 +22,7 @@ from decent_opt.theory.methods import (
     CPD,
     DEFAULT_BITS,
     LOSSLESS,
+    PRESET_BITS,
     SHARDED_DDP,
     SIGN_CODEC,
     Method,
@@ -94,6 +96,8 @@ def row_of(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     group_hosts = run.gpus_per_host // job.gpus_per_host
     if method.key == CPD:
         method = _with_fitted_period(run, link, processor, method, group_hosts)
+    if method.is_sparse:
+        method = _with_fitted_share(run, link, method, group_hosts)
     sent = method.exchange.sent / method.exchange.period / group_hosts
     if group_hosts > 1:  # The plain collectives inside a shard group cross the network.
         link = replace(link, inside=min(link.inside, rate))
@@ -120,19 +124,20 @@ def row_of(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     if job.offload:  # The step is assumed to take as long as one core per GPU needs to copy what it updates.
         seconds += (2 * run.gradient_bytes + memory.moments(run)) / _shards(run, method) / CPU_COPIES
 
-    if method.is_sparse:  # Its own work is assumed to overlap with nothing.
+    if method.is_sparse and method.period > 1:  # Its own work is assumed to overlap with nothing.
         copied = overhead.SPARSE_COPIES * run.nbytes / _owners(run, method)
         seconds += copied / (CPU_COPIES if job.offload else processor.copies)
-        seconds += _carry_bytes(run, method) / processor.pcie if processor.is_gpu else 0.0
+        seconds += 2 * (1 - 1 / method.period) * _carry_bytes(run, method) / processor.pcie if processor.is_gpu else 0.0
 
     seconds += _wait_for_metrics(job, method, link.latency, processor.is_gpu)
 
     sent_between = None
     if method.cached:
-        bounds = message_sizes.weight_bits_between(run, method.is_sparse)
+        share = weight_share_for(method.period)
+        bounds = message_sizes.weight_bits_between(run, share)
         least, most = (message_sizes.to_other_hosts(run, bits) for bits in bounds)
         sent_between = sent + least, sent + most
-        weights = message_sizes.to_other_hosts(run, message_sizes.weight_bits(run, is_sparse=method.is_sparse))
+        weights = message_sizes.to_other_hosts(run, message_sizes.weight_bits(run, share=share))
         sent += weights
         seconds += _wait_for_weights(passes, weights, rate, link.latency)
         if job.uses_megatron:  # With CUDA_DEVICE_MAX_CONNECTIONS=1, the backward pass waits for the host's sums.
@@ -172,6 +177,14 @@ def _with_fitted_period(job: Job, link: Link, processor: Processor, method: Meth
     codec = method.exchange.codec * job.nbytes / processor.copies
     need = max(sending / (HEADROOM * (job.step + allowed)), codec / allowed)
     return method.with_period(rung(need, LONGEST_AUTO_PERIOD))
+
+
+def _with_fitted_share(job: Job, link: Link, method: Method, group_hosts: int) -> Method:
+    """Return `sparse` with the share that its preset would choose on this link, in the middle of the run."""
+    most = most_slices(message_sizes.relative_rate(job), int(job.steps / 2), method.cached)
+    slices = rung(method.exchange.sent / group_hosts / link.rate / (HIDDEN_SHARE * job.step), most)
+    whole, sliced = (message_sizes.gradient_bits(job, PRESET_BITS, _owners(job, method), p) for p in (1, slices))
+    return replace(method, period=slices, exchange=replace(method.exchange, sent=method.exchange.sent * sliced / whole))
 
 
 def _measured_bits_per_gpu(job: Job, link: Link, processor: Processor) -> float:
@@ -320,9 +333,10 @@ def _host_uses(job: Job, method: Method) -> tuple[host_memory.HostUse, host_memo
     """Return one rank's use of host memory for the cache and the carry, and for offloading."""
     cache = host_memory.cache(job, method.key == LOSSLESS) if method.caches_on_host else host_memory.HostUse()
     offloaded = host_memory.offloaded(job, _shards(job, method))
-    if method.is_sparse:  # A step loads one of the carry's two slices, and stores the other.
+    if method.is_sparse:  # A step loads and stores all of the carry's slices but one.
         carry = _carry_bytes(job, method)
-        cache = host_memory.HostUse(cache.nbytes + carry, cache.upload + carry / 2, cache.download + carry / 2)
+        copied = carry * (1 - 1 / method.period)
+        cache = host_memory.HostUse(cache.nbytes + carry, cache.upload + copied, cache.download + copied)
         if job.offload:
             offloaded = offloaded._replace(nbytes=offloaded.nbytes + memory.public_weights(job, _owners(job, method)))
     return cache, offloaded

@@ -100,8 +100,10 @@ def soonest(rows: Sequence[Row], job: Job, link: Link, processor: Processor, sig
 def presets(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CODEC) -> Iterator[Way]:
     """Yield the methods that change the training with their default options, if they fit and have been tested."""
     for method in filter(lambda method: method.is_preset, methods(job, sign_codec)):
-        study = worst_study(job, method.key, method.period, method.workers(in_layout(job, method.mixes)))
-        if study is not None and not (row := row_of(job, link, processor, method)).too_large and row.estimate:
+        row = row_of(job, link, processor, method)
+        period = (row.method if method.is_sparse else method).period
+        study = worst_study(job, method.key, period, method.workers(in_layout(job, method.mixes)))
+        if study is not None and not row.too_large and row.estimate:
             yield Way(job, row, study)
 
 

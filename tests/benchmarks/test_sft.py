@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks import jsonl
 from benchmarks.cluster import why_not
-from benchmarks.sft.job import DEFAULT, HOSTS, PLAIN, SLOW_MBIT, SPARSE, Job, measure
+from benchmarks.sft.job import DEFAULT, HOSTS, PLAIN, SLOW_MBIT, Job, measure
 from benchmarks.sft.studies import RESULTS, STUDIES
 from benchmarks.sft.tables import table
 from benchmarks.speed import ROOT
@@ -102,4 +102,4 @@ def test_sparse_sends_half_of_the_gradient_at_2_bits(tmp_path: Path) -> None:
     row = measure(replace(job, ranks_per_host=1, untimed_steps=2, fast_steps=2, model=str(tmp_path)))
     gradient_bits = 8 * (row["bytes"] - row["weight_bytes"]) / (row["parameters"] / HOSTS)
     assert 1 < gradient_bits < 3  # Scales and checksums weigh more in a small model.
-    assert f"| FSDP2 + **`{SPARSE}`** | 0." in table("sparse", [asdict(job) | row, *jsonl.read(RESULTS)])
+    assert "| FSDP2 + `sparse`, `tau=0.5` | 0." in table("sparse", [asdict(job) | row, *jsonl.read(RESULTS)])

@@ -360,7 +360,10 @@ def pcie_cost(row: Row) -> str:
 
 
 def fitted_period(method: Method) -> str:
-    """Return the period that `cpd` is expected to choose, or "" for another method."""
+    """Return the period that `cpd` is expected to choose, or the share of `sparse`, or "" for another method."""
+    if method.is_sparse:
+        share = f"tau=1/{method.period}" if method.period > 1 else "whole gradients"
+        return f"On this link and at this --learning-rate, sparse should choose {share}."
     return f"On this link, cpd should choose a period of about {method.period}." if method.key == CPD else ""
 
 
@@ -399,7 +402,7 @@ def remedy_evidence(rows: Sequence[Row], job: Job) -> str:
     if 1 - row.trains <= MOSTLY_IDLE or _waits_in_micro_batches(row):
         return ""
     if not job.pretrained:
-        return "From scratch, accumulation, `sparse` and PowerSGD all lost quality in a small test: docs/benchmarks.md."
+        return "From scratch, accumulation and PowerSGD lost quality in a small test: docs/benchmarks.md."
     retune = "Retune the learning rate for a larger batch."
     if any(other.method.key == "powersgd" and not other.too_large for other in rows) and not row.method.sharded:
         return f"{retune} With DDP, also try torch's PowerSGD: docs/benchmarks.md."

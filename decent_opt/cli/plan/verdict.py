@@ -53,7 +53,7 @@ def costs(choice: Choice) -> str:
         setting = f"{parameter_count(study.parameters)} parameters on {study.workers} hosts"
         if period := fitted_period(best.row.method):
             sentences.append(period)
-            setting += f" and a period of {study.period}"
+            setting += f" and tau=1/{study.period}" if best.row.method.is_sparse else f" and a period of {study.period}"
         sentences.append(
             f"This changes the training, so check the loss. In its worst comparable test, with {setting}, {steps}, "
             "which the estimate includes."

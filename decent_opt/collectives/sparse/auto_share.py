@@ -134,11 +134,12 @@ class AutoShare:
         transport, receivers, senders, share = self.link or Link.of_replicas(self._levels)
         own = [0.0 if report is None else report.compute_seconds, share * self._elements * self._bits / 8]
         compute, nbytes = self._max_over_ranks(own)  # As a barrier, this keeps stragglers out of the link's time.
-        times = self._probe.measure(
-            transport, receivers, senders, round(nbytes), compute / 2, self._device, self._max_over_ranks
-        )
-        if report is not None:
-            report.add_probe(self._probe.sent_bytes)
+        for _ in range(1 if self._times else 2):  # A probe's first messages may fit into a shaped link's burst.
+            times = self._probe.measure(
+                transport, receivers, senders, round(nbytes), compute / 2, self._device, self._max_over_ranks
+            )
+            if report is not None:
+                report.add_probe(self._probe.sent_bytes)
         return compute, times.transfer
 
     def _max_over_ranks(self, values: list[float]) -> list[float]:
