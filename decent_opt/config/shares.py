@@ -9,17 +9,16 @@ from __future__ import annotations
 
 FIXED_SHARES = {"tau": 0.5, "weight_share": 0.1}  # Each applies if only the other is given.
 MOST_SLICES = 16
+MOST_SLICES_OF_REPLICAS = 2  # They delay their own host's gradient too, which took three times the extra steps.
 HIDDEN_SHARE = 0.25  # of a step's compute time. The weights need the link too, and the forward pass hides no gradient.
 STEPS_PER_SLICE = 4  # What is delayed when a run ends is lost, and any step may be its last.
 LARGEST_DELAY = 0.024  # p times rate / rms
-REPLICAS_DELAY = 0.008  # A replica delays its own host's gradient too.
 
 
 def most_slices(relative_rate: float, steps: int, is_sharded: bool) -> int:
     """Return the largest p that suits a run after so many steps. It is 1 if the relative rate is NaN."""
-    largest_delay = LARGEST_DELAY if is_sharded else REPLICAS_DELAY
-    slices = MOST_SLICES
-    while slices > 1 and not (slices * relative_rate <= largest_delay and slices * STEPS_PER_SLICE <= steps):
+    slices = MOST_SLICES if is_sharded else MOST_SLICES_OF_REPLICAS
+    while slices > 1 and not (slices * relative_rate <= LARGEST_DELAY and slices * STEPS_PER_SLICE <= steps):
         slices //= 2
     return slices
 

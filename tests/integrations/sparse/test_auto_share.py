@@ -105,10 +105,11 @@ def agrees(rank, driver):
             if step == 30 and rank == 3:
                 run.optimizer.param_groups[0]["max_lr"] = 1.0
             play(run, "l ", batch=step)
-            periods.append(attachment_of(run.model).state.sparse.period)
-    assert periods == [1] * 7 + [2] * 8 + [4] * 16 + [1] * 2
-    assert ("chose 1/4 of each gradient from step 16; to keep that fixed" in output.getvalue()) == (rank == 0)
-    assert ('"tau": 0.25' in output.getvalue()) == (rank == 0)
+            state = attachment_of(run.model).state
+            periods.append(state.sparse.period)
+    assert periods == [1] * 7 + [2] * 8 + [4 if state.is_sharded else 2] * 16 + [1] * 2
+    assert ("chose 1/2 of each gradient from step 8; to keep that fixed" in output.getvalue()) == (rank == 0)
+    assert ('"tau": 0.5' in output.getvalue()) == (rank == 0)
 
 
 @pytest.mark.parametrize("driver", DRIVERS, ids=repr)
@@ -151,7 +152,7 @@ def test_the_link_the_peak_rate_and_all_weights_decide(own_ranks, transfer, lr, 
 
 def test_short_runs_replicas_and_unknown_rates_get_less_delay():
     assert [most_slices(1e-5, steps, True) for steps in (7, 8, 63, 64, 10**6)] == [1, 2, 8, 16, 16]
-    assert most_slices(1e-3, 1000, False) < most_slices(1e-3, 1000, True)
+    assert most_slices(1e-5, 1000, False) == 2
     assert most_slices(float("nan"), 1000, True) == 1
 
 
