@@ -172,7 +172,7 @@ def test_the_advice_for_a_waiting_job_follows_the_benchmark() -> None:
         line = f"plan --parameters 1B --gpu h100 --tokens 64K --hosts 2 --gpus-per-host 1 {flags}"
         return " ".join(runner.invoke(app, line.split()).output.split())
 
-    assert "From scratch, accumulation, `sparse` and PowerSGD all lost" in advice("--bandwidth 100mbit")
+    assert "From scratch, accumulation and PowerSGD lost" in advice("--bandwidth 100mbit")
     assert "also try torch's PowerSGD" in advice("--bandwidth 100mbit --pretrained")
     sharded = advice("--bandwidth 100mbit --pretrained --engine zero3")
     assert "Retune the learning rate" in sharded and "PowerSGD" not in sharded

@@ -57,7 +57,7 @@ def update_of(run, script):
 def errors_of(rank, driver, method):
     errors = {}
     # With a period of 1, the message thread may post a round while `play` watches for gradients' messages.
-    options = {"period": 8} if method == "cpd" else {}
+    options = {"period": 8} if method == "cpd" else {"tau": 0.5}
     for name, script in SCRIPTS.items():
         expected = update_of(driver.start(), script)
         with launched(driver, algorithm=method, **options) as (run, _):

@@ -96,8 +96,8 @@ def test_a_job_trains_saves_resumes_and_loads(name, tmp_path):
         assert rank["moments"][SAVED_STEP] == earlier["moments"][SAVED_STEP]
     assert losses_in(output)[SAVED_STEP] == losses[SAVED_STEP]
     check_learned(output)
-    # Checkpoints lack sparse's carry and residual, so its later steps differ.
-    assert torch.equal(weights_in(output), expected) == (job["decent_opt"]["algorithm"] != "sparse")
+    # Checkpoints lack sparse's carry and residual, so its later steps may differ.
+    assert torch.equal(weights_in(output), expected) or job["decent_opt"]["algorithm"] == "sparse"
 
     method = DecentConfig.load(job["decent_opt"]).model_dump(exclude_unset=True)
     for rank in trained + resumed:

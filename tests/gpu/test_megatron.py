@@ -80,7 +80,7 @@ def test_training_matches_the_plain_run_and_equal_weights_stay_equal(ranks, sett
 def past_the_strict_steps(algorithm):
     train = partial(trained, {"overlaps": True}, STRICT_STEPS + 4)
     expected, _, _ = train()
-    with launcher(host_size=None, algorithm=algorithm):
+    with launcher(host_size=None, algorithm=algorithm, **({"tau": 0.5} if algorithm == "sparse" else {})):
         update, _, _ = train()
     return update, float((update - expected).norm() / expected.norm())
 

@@ -423,7 +423,7 @@ def test_horovodrun(tmp_path: Path, loses_path: bool) -> None:
 
 
 def sparse_steps(rank: int, repeats: bool) -> Tensor:
-    with under_launcher(algorithm="sparse"):
+    with under_launcher(algorithm="sparse", tau=0.5):
         torch.manual_seed(0)
         model = nn.Linear(64, 64, bias=False)
         base = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)

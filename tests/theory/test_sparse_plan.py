@@ -29,7 +29,7 @@ def test_sparse_is_offered_on_a_slow_link_and_never_recommended(engine: str | No
     rows = planned(engine=engine)
     sparse = faster_sparse(rows)
     assert rows[0].method.is_default and sparse.method.mixes == rows[0].method.mixes
-    assert sparse.estimate.most > 1 and rows[0] is not sparse
+    assert max(sparse.estimate.factor, sparse.estimate.most or 1) > 1 and rows[0] is not sparse
     assert f"`sparse` (--row {rows.index(sparse) + 1}) waits less, but changes the training" in idle_warning(rows)
     assert command(sparse.method, JOB).startswith("decent-opt run --config sparse --")
 

@@ -76,7 +76,9 @@ class Run:
 
 @contextmanager
 def sparse(**options):
-    with launcher(**{"host_size": 1, "algorithm": "sparse", "tau": 0.5, **options}) as output:
+    """Run under the launcher, by default with a fixed half of each gradient."""
+    method = {} if "algorithm" in options else {"algorithm": "sparse", "tau": 0.5}
+    with launcher(**{"host_size": 1, **method, **options}) as output:
         yield output
 
 

@@ -392,9 +392,10 @@ def test_optimizers_that_take_turns_never_apply_each_others_gradients(on_hosts, 
 def wraps_again(rank, algorithm, factor):
     module = Prescribed(torch.float32)
     kept = []
+    shares = {"sparse": {"tau": 0.5}}
     for name in ("sparse", algorithm):
         model = nn.parallel.DistributedDataParallel(module)
-        optimizer = decentralize(model, SGD(module.parameters()), algorithm=name)
+        optimizer = decentralize(model, SGD(module.parameters()), algorithm=name, **shares.get(name, {}))
         before = module.weight.detach().clone()
         optimizer.zero_grad()
         model(gradient_of(0, rank)).backward()
