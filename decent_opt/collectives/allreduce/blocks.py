@@ -91,7 +91,7 @@ class BlockAllReduce:
         buffers: BufferBlocks | None = None,
     ) -> None:
         self.config = config
-        self.tau = config.tau or 1 / transport.size
+        self.tau = float(config.tau or 1 / transport.size)
         self._transport = transport
         self._intra_node = intra_node
         self._scratch = scratch

@@ -124,7 +124,7 @@ class AutoShare:
         return max((float(rate) for rate in rates if rate is not None), default=math.inf)
 
     def _weight_rms(self) -> float:
-        squares, trained = map(float, self._sums or (0, 0))
+        squares, trained = (float(self._sums[0]), float(self._sums[1])) if self._sums else (0.0, 0.0)
         self._sums = None
         for level in self._levels:
             squares, trained = map(sum, zip(*level.gather((squares, trained)), strict=True))
