@@ -112,7 +112,7 @@ def test_the_report_shows_every_row_and_marks_what_is_missing_or_extrapolated(
     assert "| 8 x H100 | 32,768 | 3.9 Gbit/s | 39 Gbit/s |" in page
     report.draw(rows, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text("utf-8")
-    assert chart.count(">one host<") == chart.count(">sparse<") == chart.count(">DDP, bf16 traffic<") == 2
+    assert chart.count(">one host<") == chart.count(">sparse, tau 1/2<") == chart.count(">DDP, bf16 traffic<") == 2
 
 
 def slowed(row: jsonl.Row, factor: float) -> jsonl.Row:
