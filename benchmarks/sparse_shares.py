@@ -80,7 +80,7 @@ def measure(case: Case, folder: Path) -> jsonl.Row:
     options: dict[str, Any] | None = None if case.slices == PLAIN else {"algorithm": "sparse"}
     if case.slices > 0:
         options = {"algorithm": "sparse", "tau": 1 / case.slices, "weight_share": weight_share_for(case.slices)}
-    run = Run("quality", case.job, "plain" if options is None else "sparse", 0, case.lr, BETA1)
+    run = Run("quality", case.job, "plain" if options is None else "sparse-half", 0, case.lr, BETA1)
     changes = {"steps": case.steps, "is_sharded": case.is_sharded}
     with Cluster(job.hosts, SLOW_RATE if case.slices == AUTO else 0, name=f"do{os.getpid()}s") as cluster:
         arguments = json.dumps(changes), json.dumps(asdict(run)), str(data_file)

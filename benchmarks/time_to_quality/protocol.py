@@ -137,6 +137,8 @@ def methods_of(job: Job) -> dict[str, Method]:
         "pd": Method("`pd`", {"algorithm": "pd"}, seeds=SEEDS[:1]),
         "blocks": Method("`blocks`", {"algorithm": "blocks"}, seeds=SEEDS[:1]),
     }
+    if job.pretrained:
+        del ours["sparse"]
     if job.is_sharded:
         return rivals | {"ddp-bf16": Method("DDP, bf16 hook", hook="ddp-bf16")} | ours | SWEEP
     return rivals | ours
