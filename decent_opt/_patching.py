@@ -107,6 +107,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.serialization", "location_tag", "Average them before a parameter is pickled."),
         ("safetensors.torch", "storage_ptr", "Do the same for safetensors."),
         ("torch.distributed", "destroy_process_group", "Average them while the ranks are still connected."),
+        ("sys", "exit", "Do not wait for the other ranks after a failure."),
         ("torch.distributed", "barrier", "Average the replicas at barriers."),
         ("torch.distributed.checkpoint", "save async_save", "Average FSDP2's replicas before their shards are saved."),
         ("torch.distributed.checkpoint.state_dict_saver", "save async_save", "Cover another import path."),

@@ -47,6 +47,7 @@ class LauncherState:
         self.numbers = count()
         self.habits: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # the steps of the last reads, by kind
         self.has_used_own_replica = False
+        self.failed_at: int | None = None  # the step after which the script has called `sys.exit` with an error
 
         # local steps, in `launcher/stages.py` and `launcher/skips.py`
         self.optimizers: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # oldest first

@@ -308,6 +308,15 @@ def patch_reads() -> None:
         return destroy(group)
 
     patch_everywhere("torch.distributed", "destroy_process_group", read_and_destroy)
+    sys_exit = sys.exit
+
+    @functools.wraps(sys_exit)
+    def note_and_exit(status: Any = None) -> None:
+        if status and _may_read():  # `atexit` cannot see it, and `mp.spawn` ends like this after any exception.
+            script.failed_at = _steps()
+        sys_exit(status)
+
+    patch("sys", exit=note_and_exit)
 
 
 def _end_script() -> None:
@@ -321,7 +330,7 @@ def _end_script() -> None:
 
 def _is_ending_normally() -> bool:
     error = sys.exc_info()[1] or getattr(sys, "last_value", None)
-    return error is None or (isinstance(error, SystemExit) and not error.code)
+    return script.failed_at != _steps() and (error is None or (isinstance(error, SystemExit) and not error.code))
 
 
 def _reading(method: Callable[..., Any], kind: str, alone: bool = True) -> Callable[..., Any]:

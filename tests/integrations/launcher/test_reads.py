@@ -113,13 +113,23 @@ def test_the_others_may_wait_for_the_file(ranks, tmp_path):
     assert_is_average(saved, replicas)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("ending", ["exit", "destroy first", "destroy last"])
-def test_rank_0_may_save_when_the_others_have_finished(ending, tmp_path):
+def run_last_save(ending, tmp_path):
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
     script = [str(Path(__file__).with_name("scripts") / "last_save.py"), ending, str(tmp_path)]
     command = [*launcher, "--nproc-per-node", "2", "-m", "decent_opt.run", "--config", "cpd", *script]
-    subprocess.run(command, check=True, timeout=200)
+    return subprocess.run(command, check=False, timeout=200).returncode
+
+
+@pytest.mark.long
+def test_a_rank_that_fails_does_not_wait_for_the_others(tmp_path):
+    assert run_last_save("failure", tmp_path) == 1
+    assert (tmp_path / "1.pt").exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ending", ["exit", "destroy first", "destroy last"])
+def test_rank_0_may_save_when_the_others_have_finished(ending, tmp_path):
+    assert run_last_save(ending, tmp_path) == 0
     first, second, saved = (torch.load(tmp_path / f"{name}.pt") for name in (0, 1, "saved"))
     assert not torch.equal(first, second)
     torch.testing.assert_close(saved, (first + second) / 2)

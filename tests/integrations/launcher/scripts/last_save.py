@@ -20,6 +20,9 @@ for _ in range(10):
     optimizer.zero_grad()
 torch.save(model.module.weight.detach().clone(), f"{folder}/{rank}.pt")
 
+if ending == "failure":
+    time.sleep(0 if rank else 600)
+    sys.exit(3)
 if ending == "destroy first":
     destroy_process_group()
 if rank == 0:
