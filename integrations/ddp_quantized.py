@@ -130,7 +130,7 @@ class QuantizedState:
         """
         config = self.config or DecentConfig(bits=self.bits)
         saved = SavedMethod(state_dict["options"]) if "options" in state_dict else None
-        if saved is not None and saved.name == "sparse" and config.has_auto_share:  # A saved share stays fixed.
+        if saved is not None and saved.name == "sparse" and config.tau == "auto":  # A saved share stays fixed.
             method = resolve_method(config, saved)
             if saved.matches(method.config):
                 self.allreduce.resume_with(method)

@@ -5,7 +5,7 @@ therefore r times shorter than DDP's step, with r between 1 and sqrt(n). On a sa
 
     1. Normalize:  s_k = g_k / sqrt(v_k), where v_k is the running mean of g_k^2. It travels with the round's message.
     2. Compare:    P = mean_k |s_k|^2 and M = |mean_k s_k|^2, each smoothed by 0.9 per step;  r = sqrt(P / M).
-    3. Scale:      a = clamp(0.003 rms / rate, 1, r), where rms is the size of the weights (`weight_rms`).
+    3. Scale:      a = clamp(0.003 rms / rate, 1, r), where rms is the size of the weights (`weight_sums`).
 
 The limit in step 3 leaves a rate alone that is already large for the weights, because one worker's noise then does
 harm. A worker that hears from only some of the others gets M from the mean inner product C of their samples, as
@@ -32,7 +32,7 @@ from torch import Tensor
 from decent_opt.algorithms.adam.detect import LearnsFromAverages, stepping_optimizer
 from decent_opt.buckets.bucket import flatten
 from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.buckets.weight_size import weight_rms
+from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.config import DecentConfig
 from decent_opt.state.param_groups import observed, set_observed
 from decent_opt.state.replica import Replica
@@ -155,7 +155,8 @@ class StepScale:
         self._terms = self._terms.to(device)
         if self._rms_tensors != trainable_tensors or math.isnan(self.measured.rms):
             self._rms_tensors = trainable_tensors
-            self._terms[2] = weight_rms(self._replica.weights(), device)
+            squares, trained = weight_sums(self._replica.weights(), device)  # Even shards give nearly the same ratio.
+            self._terms[2] = (squares / trained).sqrt() if trained else 0.0
         own, mean, rms = self._terms
         ratio = (own / mean.clamp(min=0)).sqrt().nan_to_num(nan=1.0)
         rates = [group.get("lr") for group in self._replica.optimizer.param_groups]

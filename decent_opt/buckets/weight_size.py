@@ -13,22 +13,12 @@ _LARGEST_WEIGHTS = 1e3  # A tensor with a larger RMS holds a mask or packed code
 
 
 @torch.no_grad()
-def weight_rms(weights: Iterable[tuple[Tensor, bool]], device: torch.device) -> Tensor:
-    """Return the norm of all weights, including frozen ones, divided by the square root of the number of trained ones.
+def weight_sums(weights: Iterable[tuple[Tensor, bool]], device: torch.device) -> tuple[Tensor, int]:
+    """Return the sum of all squared weights, including frozen ones, and the number of those that are marked as trained.
 
-    For an adapter, that is far more than the size of its own weights, and it tolerates a higher rate to match. A rank
-    that holds a shard of each weight gets nearly the same value from those. Quantized weights do not count.
-
-    Args:
-        weights: Each with whether it is trained.
+    The root of their ratio is the weights' RMS. For an adapter, that is far more than the size of its own weights, and
+    it tolerates a higher rate to match. Quantized weights do not count.
     """
-    squares, trained = squares_and_trained(weights, device)
-    return (squares / trained).sqrt() if trained else torch.zeros_like(squares)
-
-
-@torch.no_grad()
-def squares_and_trained(weights: Iterable[tuple[Tensor, bool]], device: torch.device) -> tuple[Tensor, int]:
-    """Return the two sums of `weight_rms`, which ranks with unequal shards can add up."""
     weights = [(weight, is_trained) for weight, is_trained in weights if _has_plain_values(weight)]
     squares = [torch.zeros((), dtype=torch.float32, device=device)]
     for weight, is_trained in weights:

@@ -513,15 +513,12 @@ class Attachment:
         sparse.carry.memory.ranks_on_host = self.sharded.memory.ranks_on_host
         if sparse.auto:
             sparse.auto.parameters = partial(_parameters_of, self._modules)
-            sparse.auto.link = self._link()
+            if group := self.sharded.active and self.sharded.active[0].group:
+                share = 1 / max(1, len(group.represented))
+                sparse.auto.link = Link(group.gradients, group.represented, group.counterparts, share)
+            else:
+                sparse.auto.link = Link.of_replicas(self.allreduce.levels)
         self.adapter.prepare_sparse(sparse, self.step_hooks)
-
-    def _link(self) -> Link:
-        """Return the connection that carries most gradients between hosts."""
-        if not self.sharded.active:
-            return Link.of_replicas(self.allreduce.levels)
-        group = self.sharded.active[0].group
-        return Link(group.gradients, group.represented, group.counterparts, 1 / max(1, len(group.represented)))
 
     def _connect_control(self) -> list[DistributedTransport]:
         """Return the transports for votes. Only a shard group inside one host has none yet."""

@@ -146,8 +146,7 @@ class ExchangeState:
         report.add_wait(costs.control_seconds)
         method = Method("allreduce", self.bits, is_lossless=self.lossless)
         if self.sparse is not None and self.sparse.config.is_sparse:
-            slices = self.sparse.period
-            method = replace(method, algorithm="sparse", bits=self.bits / slices, slices=slices)
+            method = replace(method, algorithm="sparse", bits=self.bits / self.sparse.period, slices=self.sparse.period)
             method = replace(method, weight_share=self.sparse.share, adapts=bool(self.sparse.auto))
         if self.sparse is not None:
             self.sparse.end_exchange(report)

@@ -8,11 +8,7 @@ from decent_opt.compression.tiles import Matrix
 
 
 class Turn(NamedTuple):
-    """Selects one of `period` slices of each matrix.
-
-    Attributes:
-        may_halve: Whether a matrix that is too small for them gets fewer. Otherwise it is sent whole.
-    """
+    """Selects one of `period` slices of each matrix. One that is too small gets fewer if `may_halve`, or is whole."""
 
     number: int
     period: int

@@ -155,11 +155,6 @@ class DecentConfig(OptionSchema):
         return self.is_sparse or (self.algorithm == "allreduce" and self.warmup_steps > 0)
 
     @property
-    def has_auto_share(self) -> bool:
-        """Whether the run chooses `tau` and `weight_share`."""
-        return self.tau == "auto"
-
-    @property
     def slices(self) -> int:
         """The most steps in which cyclic blocks send a whole gradient, or 1 with any other method."""
         if self.tau == "auto":

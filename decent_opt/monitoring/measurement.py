@@ -53,7 +53,7 @@ class Measurement:
         self._plain_bytes_per_step = 0  # according to the last round
         self._step_ended: float | None = None  # None if the step in progress is not timed
         self._covered_steps = 0  # those whose plain all-reduce is counted
-        self._compute_seconds: deque[float] = deque(maxlen=16)  # of the latest steps
+        self.compute_seconds: deque[float] = deque(maxlen=16)  # of the latest steps
         self._unrecorded = Costs()  # the part of the next record that is counted already
         self._paused_at: float | None = None
         self._paused_seconds = 0.0
@@ -164,11 +164,6 @@ class Measurement:
         return self._paused_at is not None
 
     @property
-    def compute_seconds(self) -> float:
-        """See `RunReport.compute_seconds`."""
-        return max(0.0, median(self._compute_seconds or [0.0]))
-
-    @property
     def has_times(self) -> bool:
         """Whether any step was timed, with seconds that measure the network."""
         return self.network.is_timed and self.timed.seconds > 0
@@ -202,8 +197,8 @@ class Measurement:
 
     def _is_outlier(self, step: Costs) -> bool:
         seconds = step.seconds - step.wait_seconds - step.codec_seconds
-        self._compute_seconds.append(seconds)
-        return seconds > max(_MIN_OUTLIER_SECONDS, _OUTLIER_RATIO * median(self._compute_seconds))
+        self.compute_seconds.append(seconds)
+        return seconds > max(_MIN_OUTLIER_SECONDS, _OUTLIER_RATIO * median(self.compute_seconds))
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
+from statistics import median
 
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import REQUESTED, TITLES, options_to_save
@@ -162,7 +163,7 @@ class RunReport:
     @property
     def compute_seconds(self) -> float:
         """The usual time of the latest steps without their waits and their codec, or 0 if none was timed."""
-        return self._measurement.compute_seconds
+        return max(0.0, median(self._measurement.compute_seconds or [0.0]))
 
     @property
     def is_new(self) -> bool:

@@ -68,13 +68,6 @@ def learning_rate(job: Job) -> float:
     return FINE_TUNING_RATE if job.pretrained and not job.adapters else PRETRAINING_RATE
 
 
-def relative_rate(job: Job) -> float:
-    """Return the learning rate divided by the weights' RMS, as a run measures it. Only AdamW's rate is guessed."""
-    if job.learning_rate is None and job.optimizer != "adamw":
-        return math.inf
-    return learning_rate(job) / (job.weight_rms * math.sqrt(job.parameters / job.trained))
-
-
 def weight_bits(job: Job, scale: float = 1.0, share: float = 1.0) -> float:
     """Return the bits per trained weight of one step's differences, if updates are `scale` times their usual size."""
     if job.precision == "fp32":

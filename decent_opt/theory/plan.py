@@ -181,7 +181,10 @@ def _with_fitted_period(job: Job, link: Link, processor: Processor, method: Meth
 
 def _with_fitted_share(job: Job, link: Link, method: Method, group_hosts: int) -> Method:
     """Return `sparse` with the share that its preset would choose on this link, in the middle of the run."""
-    most = most_slices(message_sizes.relative_rate(job), int(job.steps / 2), method.cached)
+    rate = message_sizes.learning_rate(job) if job.learning_rate or job.optimizer == "adamw" else math.inf
+    most = most_slices(
+        rate / job.weight_rms * math.sqrt(job.trained / job.parameters), int(job.steps / 2), method.cached
+    )
     slices = rung(method.exchange.sent / group_hosts / link.rate / (HIDDEN_SHARE * job.step), most)
     whole, sliced = (message_sizes.gradient_bits(job, PRESET_BITS, _owners(job, method), p) for p in (1, slices))
     return replace(method, period=slices, exchange=replace(method.exchange, sent=method.exchange.sent * sliced / whole))

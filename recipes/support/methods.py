@@ -113,7 +113,7 @@ def name_of(settings: Any, optimizer: Any = None) -> str:
 
 def describe(config: DecentConfig) -> str:
     """Name the method of a running optimizer's configuration."""
-    if config.has_auto_share:
+    if config.tau == "auto":
         return f"sparse, {config.bits} bits"
     if config.is_sparse:
         return f"sparse, tau={1 / config.slices:.2g}, {config.bits} bits"

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.buckets.weight_size import weight_rms
+from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.integrations.ddp import GossipState
 from decent_opt.state.replica import Replica
 from decent_opt.testing import RankPool, run_ranks
@@ -356,7 +356,8 @@ def test_weight_rms_counts_frozen_weights_but_no_masks_or_codes() -> None:
     model.append(nn.Parameter(torch.full((2,), math.nan), requires_grad=False))
     model[1].requires_grad = model[2].requires_grad = False
     replica = Replica(torch.optim.AdamW([model[0]]), model)
-    assert weight_rms(replica.weights(), replica.device) == math.sqrt((4 * 9 + 7 * 4) / 4)
+    squares, trained = weight_sums(replica.weights(), replica.device)
+    assert (squares / trained).sqrt() == math.sqrt((4 * 9 + 7 * 4) / 4)
 
 
 def slow_adamw(parameters: Any, **options: Any) -> Decentralized:

@@ -25,7 +25,7 @@ def new_process():
 def waiting_run(options, is_sharded: bool, steps: int) -> Simulated:
     config = DecentConfig(**options)
     method = Method("sparse", config.bits, is_lossless=config.lossless, has_weights=is_sharded, adapts=True)
-    if not config.has_auto_share:
+    if config.tau != "auto":
         method = replace(method, bits=config.bits / config.slices, slices=config.slices, adapts=False)
         method = replace(method, weight_share=config.weight_share if is_sharded else 1.0)
     run = Simulated(method)

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decent_opt.buckets.weight_size import squares_and_trained
+from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.communication import Transport
 from decent_opt.communication.link_probe import Link, LinkProbe, MaxOverRanks, rung
 from decent_opt.config.shares import HIDDEN_SHARE, most_slices, weight_share_for
@@ -30,48 +30,34 @@ _MIN_TRANSFER = 0.005  # Shorter times are mostly the scheduler's.
 
 
 class AutoShare:
-    """Chooses one model's p.
-
-    Args:
-        levels: Transports that, one after the other, reach all of its ranks.
+    """Chooses one model's p. `levels` are transports that, one after the other, reach all of its ranks.
 
     Attributes:
         link: By default, that of an all-reduce over `levels`.
         parameters: Returns the model's, including frozen ones. Without any, the optimizers' tensors count.
         max_over_peers: Includes ranks that `levels` do not reach, and that must choose alike.
+        elements: Counts the gradients on `device` that this rank would have sent so far, if all were whole.
+        report: The model's, from its first exchange on.
     """
 
     def __init__(self, levels: Sequence[Transport], bits: int, is_sharded: bool) -> None:
         self.link: Link | None = None
         self.parameters: Callable[[], Iterable[Tensor]] = tuple
         self.max_over_peers: MaxOverRanks = list
+        self.elements = 0
+        self.device = torch.device("cpu")
+        self.report = RunReport()
         self._levels = levels
         self._bits = bits
         self._is_sharded = is_sharded
         self._probe = LinkProbe()
-        self._report: RunReport | None = None
         self._optimizers: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()  # with whether each is additive
-        self._device = torch.device("cpu")
-        self._counted = 0  # elements in the current exchange
-        self._elements = 0  # in the previous one
         self._sums: tuple[Tensor, int] | None = None  # of the weights, until the ranks have added them up
         self._rms = 0.0
         self._rate = math.inf
         self._times: tuple[float, float] | None = None  # of a step's compute, and of sending a whole gradient
         self._rate_step = FIRST_STEP
         self._link_step = FIRST_STEP
-        self._is_announced = False
-
-    def count(self, values: Tensor) -> None:
-        """Note gradients that this rank would send if they were whole."""
-        self._counted += values.numel()
-        self._device = values.device
-
-    def end_exchange(self, report: RunReport) -> None:
-        """End the count."""
-        self._report = report
-        self._elements = self._counted or self._elements
-        self._counted = 0
 
     def before_update(self, optimizer: Optimizer, is_additive: bool, step: int) -> None:
         """Note one of the model's optimizers. Measure the weights if that is due, since no pass has gathered them."""
@@ -79,16 +65,16 @@ class AutoShare:
         if step + 1 >= self._link_step and self._sums is None:
             stepped = [tensor for one in self._optimizers for group in one.param_groups for tensor in group["params"]]
             for tensors, are_trained in ((self.parameters(), False), (stepped, True)):
-                shards = ((_shard_of(tensor), are_trained or tensor.requires_grad) for tensor in tensors)
-                self._sums = squares_and_trained(shards, self._device)
+                marked = ((getattr(one, "ds_tensor", one), are_trained or one.requires_grad) for one in tensors)
+                self._sums = weight_sums(((getattr(w, "_local_tensor", w), mark) for w, mark in marked), self.device)
                 if self._sums[1]:
                     return
 
     def choose(self, step: int, earlier_steps: int, current: int) -> int:
         """Return p for a step, after a checkpoint's `earlier_steps`. Collective if that is due, on an idle link."""
-        report = self._report
         if step < self._rate_step:
             return current
+        is_first = self._rate_step == FIRST_STEP
         self._rate_step = step + min(step, RATE_GAP)
         if is_due := step >= self._link_step:
             self._link_step = step + min(step, LINK_GAP)
@@ -104,15 +90,17 @@ class AutoShare:
         slices = 1
         if most > 1:
             if is_due or self._times is None:
-                self._times = self._measure_times(report)
+                self._times = self._measure_times(step)
             compute, transfer = self._times
             need = transfer / (HIDDEN_SHARE * compute) if compute and transfer > _MIN_TRANSFER else 0.0
             slices = min(most, rung(need, most, current))
             spelled = [format_seconds(round(seconds, 4)) for seconds in self._times]
             reasons.append("a step computes for {}; a whole gradient takes {} to send".format(*spelled))
-        if report is not None and (slices != current or not self._is_announced):
-            self._is_announced = True
-            self._announce(report, slices, step + earlier_steps, "; ".join(reasons))
+        if slices != current or is_first:
+            sent = "whole gradients" if slices == 1 else f"1/{slices} of each gradient"
+            options = self.report.spell(algorithm="sparse", tau=1 / slices, weight_share=weight_share_for(slices))
+            choice = f"chose {sent} from step {earlier_steps + step}; to keep that fixed, use {options}"
+            self.report.note(with_details(choice, "; ".join(reasons)))
         return slices
 
     def _peak_rate(self) -> float:
@@ -128,31 +116,19 @@ class AutoShare:
         self._sums = None
         for level in self._levels:
             squares, trained = map(sum, zip(*level.gather((squares, trained)), strict=True))
-        return math.sqrt(squares / trained) if trained else 0.0
+        return math.sqrt(squares / trained) if trained else self._rms  # A loss scaler may have skipped the step.
 
-    def _measure_times(self, report: RunReport | None) -> tuple[float, float]:
+    def _measure_times(self, step: int) -> tuple[float, float]:
         transport, receivers, senders, share = self.link or Link.of_replicas(self._levels)
-        own = [0.0 if report is None else report.compute_seconds, share * self._elements * self._bits / 8]
+        own = [self.report.compute_seconds, share * self.elements / (step - 1) * self._bits / 8]
         compute, nbytes = self._max_over_ranks(own)  # As a barrier, this keeps stragglers out of the link's time.
         for _ in range(1 if self._times else 2):  # A probe's first messages may fit into a shaped link's burst.
-            times = self._probe.measure(
-                transport, receivers, senders, round(nbytes), compute / 2, self._device, self._max_over_ranks
-            )
-            if report is not None:
-                report.add_probe(self._probe.sent_bytes)
+            sizes = round(nbytes), compute / 2
+            times = self._probe.measure(transport, receivers, senders, *sizes, self.device, self._max_over_ranks)
+            self.report.add_probe(self._probe.sent_bytes)
         return compute, times.transfer
 
     def _max_over_ranks(self, values: list[float]) -> list[float]:
         for level in self._levels:
             values = [max(column) for column in zip(*level.gather(values), strict=True)]
         return self.max_over_peers(values)
-
-    def _announce(self, report: RunReport, slices: int, step: int, reasons: str) -> None:
-        sent = "whole gradients" if slices == 1 else f"1/{slices} of each gradient"
-        options = report.spell(algorithm="sparse", tau=1 / slices, weight_share=weight_share_for(slices))
-        report.note(with_details(f"chose {sent} from step {step}; to keep that fixed, use {options}", reasons))
-
-
-def _shard_of(tensor: Tensor) -> Tensor:
-    shard: Tensor = getattr(tensor, "ds_tensor", getattr(tensor, "_local_tensor", tensor))
-    return shard

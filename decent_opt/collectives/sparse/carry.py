@@ -42,7 +42,7 @@ class Carry:
 
     def __init__(self, config: DecentConfig) -> None:
         self.memory = MemoryPool(config, warns=False)
-        self._period = 2 if config.has_auto_share else config.slices  # the smallest that may slice
+        self._period = 2 if config.tau == "auto" else config.slices  # the smallest that may slice
         self._sums: dict[Hashable, _Sums] = {}
         self._reserved: set[Hashable] = set()  # on all ranks
 

@@ -107,7 +107,7 @@ class Sparse:
         self.ends_steps = ends_steps
         self.has_replicas = has_replicas
         self._sends_weights = sends_weights
-        self.auto = AutoShare(levels, self.config.bits, sends_weights) if self.config.has_auto_share else None
+        self.auto = AutoShare(levels, self.config.bits, sends_weights) if self.config.tau == "auto" else None
         self.period = 1 if self.auto else self.config.slices
 
     @property
@@ -165,7 +165,8 @@ class Sparse:
     def delay_(self, values: Tensor, places: Places, turn: Turn) -> list[Tensor]:
         """Run `Carry.exchange_`."""
         if self.auto:
-            self.auto.count(values)
+            self.auto.elements += values.numel()
+            self.auto.device = values.device
         return self.carry.exchange_(values, places, turn, self.loss_scale())
 
     def end_exchange(self, report: RunReport) -> None:
@@ -173,7 +174,7 @@ class Sparse:
         if not self.has_attachment:
             self.steps.is_exchanging = False
         if self.auto:
-            self.auto.end_exchange(report)
+            self.auto.report = report
         self.usage.may_be_cleared = self.config.slices > 1 and not self.usage.has_stepped
         self.usage.may_synchronize = not self.pattern.expects_another_pass or self.steps.number % _READ_EVERY == 0
         self._exchanges += 1
