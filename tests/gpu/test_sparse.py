@@ -18,6 +18,7 @@ from decent_opt.collectives.sparse.carry import Carry
 from decent_opt.collectives.sparse.usage import GradientUsage
 from decent_opt.testing import _clear_dtensor_cache
 from tests.gpu.frameworks import flat, launched, on_hosts
+from tests.helpers.slow_link import link
 from tests.integrations.deepspeed import small_deepspeed
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(600)]
@@ -322,3 +323,28 @@ def test_zeros_count_as_a_discard_only_where_the_host_may_wait_but_none_always_d
         usage.begin_backward([parameter])
         found.append(usage.has_discarded)
     assert found == [False, may_synchronize, True]
+
+
+def fits_its_share(wrap):
+    def train():
+        model = wrap(torch.bfloat16)
+        optimizer = torch.optim.AdamW(model.parameters(), torch.tensor(1e-4, device="cuda"), fused=True)
+        x = micro_batches()[0]
+
+        def take_step(step):
+            model(x).float().square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+        return record(take_step, list(model.parameters()), steps=11)
+
+    with link(transfer=9.0):
+        fixed = launched(train, algorithm="sparse", tau=0.5)
+        fitted = launched(train, algorithm="sparse")
+    assert fitted.has_carried
+    assert fitted.syncs.total() <= fixed.syncs.total(), fitted.syncs - fixed.syncs
+
+
+@pytest.mark.parametrize("wrap", [fsdp2, pytest.param(ddp, marks=long)])
+def test_the_preset_waits_for_the_gpu_only_when_it_measures(ranks, wrap):
+    on_hosts(ranks, partial(fits_its_share, wrap), TWO_RANKS)

@@ -30,6 +30,7 @@ from decent_opt.integrations.horovod import decentralize, gather_compressed, qua
 from decent_opt.monitoring import activity, report
 from decent_opt.monitoring.process import process
 from tests.helpers.reports import fresh_reports
+from tests.helpers.slow_link import link
 from tests.horovod.pool import HorovodPool
 from tests.horovod.quantized_checks import TOLERANCE, Worlds, backward, common, error_of
 from tests.horovod.shared_checks import horovod_optimizer, shared, train
@@ -452,3 +453,20 @@ def sparse_steps(rank: int, repeats: bool) -> Tensor:
 @pytest.mark.parametrize("repeats", [False, True], ids=["one exchange", "step synchronizes again"])
 def test_sparse_takes_turns_looks_ahead_and_restarts_on_all_ranks_after_a_join(worlds: Worlds, repeats: bool) -> None:
     assert torch.equal(*worlds[2].run(sparse_steps, repeats))
+
+
+def fitted_steps(rank: int) -> list[int]:
+    with under_launcher(algorithm="sparse"), link(transfer=9.0):
+        model = nn.Linear(64, 64, bias=False)
+        optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters(), 1e-5), model.named_parameters())
+        rows = []
+        for _ in range(10):
+            optimizer.zero_grad()
+            model(torch.randn(8, 64)).square().mean().backward()
+            optimizer.step()
+            rows.append(int(model.weight.grad.any(1).sum()))
+    return rows
+
+
+def test_sparse_measures_the_link_and_all_ranks_change_their_share_together(worlds: Worlds) -> None:
+    assert worlds[2].run(fitted_steps) == [[64] * 7 + [32] * 3] * 2

@@ -1,6 +1,5 @@
 """`sparse` fits its share to the link and the learning rate, alike on all ranks, and a change loses nothing."""
 
-from contextlib import contextmanager
 from unittest import mock
 
 import pytest
@@ -11,10 +10,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from decent_opt.collectives.attachment import attachment_of
 from decent_opt.collectives.sparse.auto_share import AutoShare
-from decent_opt.communication.link_probe import LinkProbe, LinkTimes
 from decent_opt.config.shares import most_slices
 from decent_opt.integrations.ddp_quantized import QuantizedState
-from decent_opt.monitoring.report import RunReport
+from tests.helpers.slow_link import link
 from tests.integrations.engine_scripts import launched, play
 from tests.integrations.engines import DRIVERS, Ddp, Fsdp2, Megatron, Zero, launcher, mesh_of, with_sgd
 from tests.integrations.sparse.prescribed import ADAMW, SIDE, Prescribed, Run, gradient_of, local
@@ -81,25 +79,9 @@ def test_a_changing_share_matches_the_reference(own_ranks, driver):
     own_ranks.run(follows_reference, 2, (driver,))
 
 
-@contextmanager
-def link(transfer):
-    """Probe the link as usual, but let a whole gradient take so many steps. Only rank 1 computes for that long."""
-    measure = LinkProbe.measure
-
-    def slowly(*args):
-        measure(*args)
-        return LinkTimes(0.0, transfer)
-
-    with (
-        mock.patch.object(LinkProbe, "measure", slowly),
-        mock.patch.object(RunReport, "compute_seconds", 1.0 if dist.get_rank() == 1 else 0.01),
-    ):
-        yield
-
-
 def agrees(rank, driver):
     periods = []
-    with link(transfer=0.9), launched(driver, algorithm="sparse") as (run, output):
+    with link(transfer=0.9, compute=1.0 if rank == 1 else 0.01), launched(driver, algorithm="sparse") as (run, output):
         for step in range(1, 34):
             run.set_lr(1e-5)
             if step == 30 and rank == 3:
