@@ -194,6 +194,7 @@ def upgrade_state(replica: Any, averaged_moment: bool) -> bool:
                 _restore_second_moments(replica, index, first)
             _drop_global_model(group, optimizer.state)
             group["decent_rule"] = json.dumps(upgrade_method(method))
+            group.setdefault("decent_per_rank", "the run began so")  # The second moments suit the saved workers.
         elif method["name"] == "onebit" and '"name"' not in group["decent_rule"]:
             group.setdefault("decent_per_rank", "the run began so")  # With other optimizers, it gossiped by rank.
     return had_global_model

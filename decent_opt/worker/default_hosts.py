@@ -8,10 +8,12 @@ different numbers of backward passes. If the ranks of a host diverge anyway, eac
 from __future__ import annotations
 
 import logging
+from statistics import fmean
 from typing import Any, cast
 
 import torch
 import torch.distributed as dist
+from torch.nn.utils import get_total_norm
 
 from decent_opt._compile import untraced
 from decent_opt.buckets.collectives import average_, broadcast_
@@ -94,7 +96,7 @@ class DefaultHosts:
     def merge_resumed_(self) -> bool:
         """Make each host one worker if its ranks have resumed from several, and return whether any has. Collective.
 
-        They average their parameters, and take the first rank's optimizer state, which may not have a meaningful mean.
+        They average their parameters, and take the first rank's optimizer state, since only Adam's is understood.
         """
         if not self._is_resumed:
             return False
@@ -111,6 +113,7 @@ class DefaultHosts:
         bucket_bytes = bytes_of_buckets(self._config)
         average_(inside, list(self._replica.stepped().values()), bucket_bytes)
         if all(other.keys() == first.keys() for other in others):  # Otherwise the next comparison ends the grouping.
+            _merge_adam_moments_(inside, [optimizer.state.get(p, {}) for p in parameters.values()], bucket_bytes)
             broadcast_(inside, list(tensors.values()), bucket_bytes)
         observed = inside.gather([group.get(AUTO) for group in optimizer.param_groups])[0]
         for group, entry in zip(optimizer.param_groups, observed, strict=True):
@@ -186,6 +189,19 @@ class DefaultHosts:
             logger.warning(
                 "Every rank sends its own messages across hosts, because %s. Set host_size=1 to silence this.", obstacle
             )
+
+
+def _merge_adam_moments_(inside: DistributedTransport, states: list[dict[str, Any]], bucket_bytes: int) -> None:
+    """Average the first moments, and shrink the second ones by as much as that has removed noise.
+
+    Otherwise the steps on the host's mean gradient would be too short until Adam has forgotten the ranks' own.
+    """
+    states = [one for one in states if all(type(one.get(key)) is torch.Tensor for key in ("exp_avg", "exp_avg_sq"))]
+    moments = [one["exp_avg"] for one in states]
+    own = fmean(inside.gather(float(get_total_norm(moments)) ** 2))
+    average_(inside, moments, bucket_bytes)
+    if 0 < (mean := float(get_total_norm(moments)) ** 2) < own:
+        torch._foreach_div_([one["exp_avg_sq"] for one in states], min(own / mean, inside.size))
 
 
 def _has_size(topology: Any, workers: int) -> bool:

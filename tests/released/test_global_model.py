@@ -58,8 +58,7 @@ def sgd(model: nn.Module) -> torch.optim.Optimizer:
 def in_checkpoint(module: Model, model: nn.Module, optimizer: Any, exact: bool = True) -> Run:
     def step(number: int) -> None:
         optimizer.zero_grad()
-        rounds = optimizer.rounds  # By default, a host's ranks become one worker, but each keeps its own data.
-        model(dist.get_rank() if rounds.hosts.is_active else rounds.transport.rank, number).backward()
+        model(optimizer.rounds.transport.rank, number).backward()
         optimizer.step()
 
     def save(folder: Path) -> None:

@@ -97,6 +97,29 @@ def test_regrouped_hosts_are_the_workers_of_a_resumed_run(ranks, before, after, 
     assert len({replica.sum().item() for replica in replicas}) == workers
 
 
+def merged_second_moment(rank):
+    """The gradients are noise of variance 1, so the mean of a host's two has 1/2."""
+    noise = torch.Generator().manual_seed(rank)
+    saved = None
+    for hosts, steps in (("0123", 30), ("0011", 1)):
+        with launched("bare cpd"):
+            os.environ["GROUP_RANK"] = hosts[rank]
+            model = DistributedDataParallel(nn.Linear(1, 4096, bias=False))
+            optimizer = AdamW(model.parameters(), 1e-3)
+            if saved is not None:
+                optimizer.load_state_dict(saved)
+            for _ in range(steps):
+                model(torch.ones(1)).backward(torch.randn(4096, generator=noise))
+                optimizer.step()
+                optimizer.zero_grad()
+            saved = copy.deepcopy(optimizer.state_dict())
+    return float(saved["state"][0]["exp_avg_sq"].mean()) / (1 - 0.999**31)
+
+
+def test_regrouped_ranks_get_the_second_moment_of_their_mean_gradient(ranks):
+    assert ranks.run(merged_second_moment, 4) == pytest.approx([0.5] * 4, rel=0.1)
+
+
 def irregular(rank, kind):
     with launched("bare cpd"):
         model = DistributedDataParallel(network())
