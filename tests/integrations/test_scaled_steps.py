@@ -127,7 +127,7 @@ def as_island(rank: int, address: str, engine: str) -> list[float]:
         optimizer = decentralize(model, base, meet=address, **CPD)
     started.set()
     while shard(optimizer)[1] == 1:
-        model(0).backward()
+        model(1).backward()  # With the seed 0, the gradients would equal the weights.
         optimizer.step()
         optimizer.zero_grad()
     for _ in range(STEPS):
