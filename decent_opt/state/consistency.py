@@ -116,7 +116,7 @@ class LastMixed:
             return True  # `agree` reports the error to the other workers
 
     def agree(
-        self, tensors: dict[str, Tensor], anew: Iterable[str], transport: Transport, peers: Peers | None, round: int
+        self, tensors: dict[str, Tensor], restarted: Iterable[str], transport: Transport, peers: Peers | None, round: int
     ) -> None:
         """Check that all workers are about to mix the same tensors. This is a collective call.
 
@@ -136,7 +136,7 @@ class LastMixed:
             all_compare(transport, peers, round, self._max_message_bytes)
         with agreement(transport) as fingerprint:
             self._lines = describe(tensors)
-            fingerprint.update(self._lines | {f"public copy of {name}": "begins anew" for name in anew})
+            fingerprint.update(self._lines | {f"public copy of {name}": "restarts" for name in restarted})
         self._max_message_bytes = self._message_size_bound(tensors)
 
     def _message_size_bound(self, tensors: dict[str, Tensor]) -> int:
