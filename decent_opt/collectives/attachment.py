@@ -513,6 +513,7 @@ class Attachment:
         sparse.carry.memory.ranks_on_host = self.sharded.memory.ranks_on_host
         if sparse.auto:
             sparse.auto.parameters = partial(_parameters_of, self._modules)
+            sparse.auto.device = self.device  # On unequal hosts, some ranks only receive gradients.
             if group := self.sharded.active and self.sharded.active[0].group:
                 share = 1 / max(1, len(group.represented))
                 sparse.auto.link = Link(group.gradients, group.represented, group.counterparts, share)

@@ -341,10 +341,14 @@ def fits_its_share(wrap):
     with link(transfer=9.0):
         fixed = launched(train, algorithm="sparse", tau=0.5)
         fitted = launched(train, algorithm="sparse")
-    assert fitted.has_carried
+    assert fitted.has_carried == fixed.has_carried
     assert fitted.syncs.total() <= fixed.syncs.total(), fitted.syncs - fixed.syncs
 
 
 @pytest.mark.parametrize("wrap", [fsdp2, pytest.param(ddp, marks=long)])
 def test_the_preset_waits_for_the_gpu_only_when_it_measures(ranks, wrap):
     on_hosts(ranks, partial(fits_its_share, wrap), TWO_RANKS)
+
+
+def test_a_rank_that_sends_no_gradients_probes_the_link_on_its_gpu(ranks):
+    on_hosts(ranks, partial(fits_its_share, fsdp2), (0, 0, 1))
