@@ -116,7 +116,12 @@ class LastMixed:
             return True  # `agree` reports the error to the other workers
 
     def agree(
-        self, tensors: dict[str, Tensor], restarted: Iterable[str], transport: Transport, peers: Peers | None, round: int
+        self,
+        tensors: dict[str, Tensor],
+        restarted: Iterable[str],
+        transport: Transport,
+        peers: Peers | None,
+        round: int,
     ) -> None:
         """Check that all workers are about to mix the same tensors. This is a collective call.
 

@@ -8,6 +8,7 @@ Each value is a maximum over the ranks, so all of them decide alike. Other steps
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from weakref import WeakKeyDictionary
 
@@ -18,7 +19,7 @@ from torch.optim import Optimizer
 from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.communication import Transport
 from decent_opt.communication.link_probe import Link, LinkProbe, MaxOverRanks, rung
-from decent_opt.config.shares import HIDDEN_SHARE, most_slices, weight_share_for
+from decent_opt.config.shares import HIDDEN_SHARE, LARGEST_DELAY, most_slices, weight_share_for
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.wording import format_seconds
@@ -86,7 +87,8 @@ class AutoShare:
         self._rate = rate
         (ratio,) = self._max_over_ranks([expected / self._rms if self._rms > 0 else math.inf])
         most = most_slices(ratio, earlier_steps + step, self._is_sharded)
-        reasons = [f"the learning rate is {ratio:.2g} times the weights' RMS"] if ratio < math.inf else []
+        limit = f", and any delay needs at most {LARGEST_DELAY / 2:g}" if most == 1 else ""
+        reasons = [f"the learning rate is {ratio:.2g} times the weights' RMS{limit}"] if ratio < math.inf else []
         slices = 1
         if most > 1:
             if is_due or self._times is None:
@@ -96,6 +98,10 @@ class AutoShare:
             slices = min(most, rung(need, most, current))
             spelled = [format_seconds(round(seconds, 4)) for seconds in self._times]
             reasons.append("a step computes for {}; a whole gradient takes {} to send".format(*spelled))
+            if slices == 1:
+                reasons.append("the link is fast enough for that")
+            elif (later := rung(need, most_slices(ratio, sys.maxsize, self._is_sharded))) > most:
+                reasons.append(f"the link calls for 1/{later}, which a longer run gets")
         if slices != current or is_first:
             sent = "whole gradients" if slices == 1 else f"1/{slices} of each gradient"
             options = self.report.spell(algorithm="sparse", tau=1 / slices, weight_share=weight_share_for(slices))
