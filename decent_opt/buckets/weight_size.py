@@ -10,6 +10,9 @@ from torch import Tensor
 from decent_opt.buckets.bucket import flatten
 
 _LARGEST_WEIGHTS = 1e3  # A tensor with a larger RMS holds a mask or packed codes.
+_OUTLIER = 3
+_SMALLEST_MATRIX = 4096
+_SIZE_RANGE = 256
 
 
 @torch.no_grad()
@@ -27,7 +30,22 @@ def weight_sums(weights: Iterable[tuple[Tensor, bool]], device: torch.device) ->
         if not is_trained:  # No round repairs a frozen NaN.
             square = square.nan_to_num(0.0)
         squares.append(square.masked_fill(square > len(values) * _LARGEST_WEIGHTS**2, 0).to(squares[0]))
-    return torch.stack(squares).sum(), sum(weight.numel() for weight, is_trained in weights if is_trained)
+    return _sum_without_outliers(squares, [0, *(weight.numel() for weight, _ in weights)]), sum(
+        weight.numel() for weight, is_trained in weights if is_trained
+    )
+
+
+def _sum_without_outliers(squares: list[Tensor], sizes: list[int]) -> Tensor:
+    """Sum the tensors' squared norms, with each large tensor's RMS limited by the upper quartile of theirs.
+
+    `nn.Embedding` starts at an RMS of 1, and would otherwise make any rate look low for the other layers.
+    """
+    smallest = max(_SMALLEST_MATRIX, max(sizes) // _SIZE_RANGE)  # Adapters and vectors say nothing about the model.
+    means = {index: squares[index] / size for index, size in enumerate(sizes) if size >= smallest}
+    if means:
+        limit = _OUTLIER**2 * torch.stack([*means.values()]).sort().values[3 * (len(means) - 1) // 4]
+        squares = [means[i].minimum(limit) * sizes[i] if i in means else one for i, one in enumerate(squares)]
+    return torch.stack(squares).sum()
 
 
 def _has_plain_values(weight: Tensor) -> bool:

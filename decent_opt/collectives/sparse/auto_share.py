@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from weakref import WeakKeyDictionary
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -27,6 +28,7 @@ from decent_opt.monitoring.wording import format_seconds
 FIRST_STEP = 8
 RATE_GAP = 16
 LINK_GAP = 256
+_USUAL_RMS = 0.02
 _MIN_TRANSFER = 0.005  # Shorter times are mostly the scheduler's.
 
 
@@ -55,6 +57,7 @@ class AutoShare:
         self._optimizers: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()  # with whether each is additive
         self._sums: tuple[Tensor, int] | None = None  # of the weights, until the ranks have added them up
         self._rms = 0.0
+        self._ranks = 1.0  # that `levels` reach
         self._rate = math.inf
         self._times: tuple[float, float] | None = None  # of a step's compute, and of sending a whole gradient
         self._rate_step = FIRST_STEP
@@ -85,12 +88,20 @@ class AutoShare:
         rate = self._peak_rate()
         expected = rate * self._rate_step / step if rate > self._rate else rate
         self._rate = rate
-        (ratio,) = self._max_over_ranks([expected / self._rms if self._rms > 0 else math.inf])
+        own = [expected / self._rms if self._rms > 0 else math.inf, expected, self._ranks]
+        ratio, expected, ranks = self._max_over_ranks(own)
+        # Other groups may hold copies of these weights. A vote with them could deadlock a pipeline.
+        has_other_groups = dist.is_initialized() and ranks < dist.get_world_size() and self.max_over_peers is list
+        if has_other_groups:
+            ratio = expected / _USUAL_RMS
         most = most_slices(ratio, earlier_steps + step, self._is_sharded)
         limit = f", and any delay needs at most {LARGEST_DELAY / 2:g}" if most == 1 else ""
         reasons = [f"the learning rate is {ratio:.2g} times the weights' RMS{limit}"] if ratio < math.inf else []
         slices = 1
-        if most > 1:
+        if has_other_groups:
+            slices = min(most, 2)
+            reasons.append("the job has other data-parallel groups, so the RMS is assumed and the link is not measured")
+        elif most > 1:
             if is_due or self._times is None:
                 self._times = self._measure_times(step)
             compute, transfer = self._times
@@ -120,8 +131,9 @@ class AutoShare:
     def _weight_rms(self) -> float:
         squares, trained = (float(self._sums[0]), float(self._sums[1])) if self._sums else (0.0, 0.0)
         self._sums = None
+        self._ranks = 1.0
         for level in self._levels:
-            squares, trained = map(sum, zip(*level.gather((squares, trained)), strict=True))
+            squares, trained, self._ranks = map(sum, zip(*level.gather((squares, trained, self._ranks)), strict=True))
         return math.sqrt(squares / trained) if trained else self._rms  # A loss scaler may have skipped the step.
 
     def _measure_times(self, step: int) -> tuple[float, float]:

@@ -79,6 +79,24 @@ def test_a_changing_share_matches_the_reference(own_ranks, driver):
     own_ranks.run(follows_reference, 2, (driver,))
 
 
+def in_two_groups(rank):
+    group, _ = dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])
+    with launcher(host_size=1, algorithm="sparse"), link(transfer=0.9 * (rank % 2), compute=1.0):
+        model = torch.nn.Linear(64, 64)
+        torch.nn.init.constant_(model.weight, 1.0 if rank % 2 else 1e-4)
+        model = torch.nn.parallel.DistributedDataParallel(model, process_group=group)
+        optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
+        for _ in range(9):
+            model(torch.ones(64)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return attachment_of(model).state.sparse.period
+
+
+def test_groups_with_other_links_and_weights_choose_alike(own_ranks):
+    assert own_ranks.run(in_two_groups, 4) == [2] * 4
+
+
 def agrees(rank, driver):
     periods = []
     with link(transfer=0.9, compute=1.0 if rank == 1 else 0.01), launched(driver, algorithm="sparse") as (run, output):
