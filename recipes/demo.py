@@ -174,7 +174,7 @@ def caption(outcomes: Sequence[Outcome]) -> str:
     """Explain the table's rows and columns."""
     return (
         "allreduce  sends quantized gradients. Replicas stay identical, and any optimizer works.\n"
-        "sparse     sends half of each gradient at 2 bits, and the other half with the next step.\n"
+        "sparse     sends gradients at 2 bits. At a fine-tuning rate, it also sends only a part per step.\n"
         "cpd        takes local steps, and sends 1/8 bit per parameter in each. A real run fits its link.\n"
         "speed      compares steps of equal tokens. Below 1, the second host slows the job down.\n"
         "loss       One host draws other batches than DDP, so its difference shows the noise. A higher loss\n"

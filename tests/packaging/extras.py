@@ -58,7 +58,7 @@ def transformers(shell):
 def accelerate(shell):
     (shell.folder / "accelerate.yaml").write_text(readme_block("yaml"), "utf-8")
     line = command("accelerate.md", "_example.py").replace("launch", f"launch --main_process_port {reserve_port()}")
-    assert "a step sends 1/2 of each gradient" in run_example(shell, "accelerate", line)
+    assert "gradients take 2 bits, and their share per step adapts" in run_example(shell, "accelerate", line)
 
 
 def deepspeed(shell):

@@ -114,7 +114,7 @@ def test_the_quick_demo_writes_everything(
     assert ddp["bytes_sent"] == 16 * 4 * ddp["parameters"]  # On two workers, a ring sends the model once per step.
     # Scales and headers add to the 4 bits per parameter.
     assert 32 / 5 < allreduce["allreduce_ratio"] < 32 / 4
-    assert cpd["bytes_sent"] < sparse["bytes_sent"] < allreduce["bytes_sent"] / 2
+    assert cpd["bytes_sent"] < sparse["bytes_sent"] < 0.6 * allreduce["bytes_sent"]
     assert [row["rounds"] for row in (allreduce, sparse, cpd)] == [0, 0, 16]
     assert allreduce["loss"] == pytest.approx(ddp["loss"], rel=0.01)
 
