@@ -35,7 +35,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from benchmarks import jsonl
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.collectives.sharded import fast_path
-from decent_opt.theory.plan import plan
+from decent_opt.theory.methods import Layout, Method
+from decent_opt.theory.plan import row_of
 from decent_opt.theory.time import CPU_COPIES, Job, Link, Processor
 
 RESULTS = jsonl.RESULTS / "latency.jsonl"
@@ -216,8 +217,8 @@ def planned(row: jsonl.Row) -> float:
     job = Job(2, row["layers"] * WIDTH**2, step=1e-3, accumulation=MICRO_BATCHES, engine=engine)
 
     def seconds(latency: float) -> float:
-        rows = plan(job, Link.nominal(RATE, latency), Processor(CPU_COPIES))
-        return next(one.seconds for one in rows if one.method.is_default and one.method.cached == bool(engine))
+        method = Method("allreduce", Layout.FULLY_SHARDED if engine else Layout.REPLICATED)
+        return row_of(job, Link.nominal(RATE, latency), Processor(CPU_COPIES), method).seconds
 
     return (seconds(ROUND_TRIP / 2) - seconds(0)) / ROUND_TRIP
 

@@ -25,7 +25,6 @@ from benchmarks.markdown import markdown
 from benchmarks.time_to_quality.plan import Run
 from benchmarks.time_to_quality.protocol import JOBS
 from decent_opt.config.shares import weight_share_for
-from decent_opt.theory.time import steps_to_equal_loss
 
 RESULTS = jsonl.RESULTS / "sparse_shares.jsonl"
 PLAIN = 0
@@ -91,6 +90,11 @@ def measure(case: Case, folder: Path) -> jsonl.Row:
 
 def loss_of(case: Case, rows: Sequence[jsonl.Row]) -> float:
     return float(jsonl.find(rows, case._asdict())["loss"])
+
+
+def steps_to_equal_loss(gap: float, per_doubling: float) -> float:
+    """Return the factor on the steps that closes a gap in the loss, if twice the steps lower it by `per_doubling`."""
+    return float(2 ** (gap / per_doubling))
 
 
 def step_factor(case: Case, rows: Sequence[jsonl.Row]) -> float:

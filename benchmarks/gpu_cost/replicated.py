@@ -2,7 +2,7 @@
 
     python -m benchmarks.gpu_cost                                                    # the whole table
     python -m benchmarks.gpu_cost --model 1B --layout ddp --dtype float32 --method cpd --lines
-    python -m benchmarks.gpu_cost --write                                            # refresh the planner's figures
+    python -m benchmarks.gpu_cost --write                                            # refresh the stored figures
     python -m benchmarks.gpu_cost sharded                                            # FSDP2 and ZeRO-3 across hosts
 
 Rank 0 of four workers runs the package's GPU code, with fused AdamW and clipping, on a simulated device
@@ -42,9 +42,9 @@ from benchmarks.gpu_cost.timing import TimingDevice
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 
-DATA = Path(__file__).resolve().parents[2] / "decent_opt" / "theory" / "gpu_costs.json"
+DATA = Path(__file__).resolve().parents[1] / "results" / "gpu_costs.json"
 
-WORKERS = 4  # of the planner's figures
+WORKERS = 4  # of the stored figures
 FIRST_STEADY = 1027  # a step long after the start
 COUNTED_STEPS = 2
 TIMED_STEPS = 8
@@ -178,14 +178,14 @@ def cells(counts: Counts, seconds: Sequence[float]) -> list[str]:
 
 
 def stored(counts: Counts, seconds: Sequence[float]) -> dict[str, object]:
-    """Return a row's figures as the fields of `theory.overhead.Counted`."""
+    """Return a row's figures as they are stored."""
     figures = {name: value for name, value in vars(counts).items() if name != "last_step"}
     figures["bytes_per_parameter"] = round(counts.bytes_per_parameter, 1)
     return {**figures, "cpu_seconds": [round(part, 4) for part in seconds]}
 
 
 def write(rows: Iterable[dict[str, object]]) -> None:
-    """Replace these rows in the planner's data file, which stays sorted with the smaller model first."""
+    """Replace these rows in the data file, which stays sorted with the smaller model first."""
     by_key = {tuple(row[name] for name in KEYS): row for row in (*json.loads(DATA.read_text("utf-8")), *rows)}
     lines = (json.dumps(by_key[key]) for key in sorted(by_key))
     DATA.write_text("[\n" + ",\n".join(lines) + "\n]\n", "utf-8")
@@ -221,7 +221,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--options", type=json.loads, default={}, help="""of the method, as '{"bucket_mb": 400}'""")
     parser.add_argument("--lines", action="store_true", help="list launches, syncs and traffic by source line")
     parser.add_argument("--markdown", action="store_true")
-    parser.add_argument("--write", action="store_true", help="store the figures for `decent-opt plan` and the tests")
+    parser.add_argument("--write", action="store_true", help="store the figures for the tests")
 
 
 def print_table(arguments: argparse.Namespace) -> None:

@@ -45,7 +45,7 @@ app.add_typer(topology.app, name="topology")
 app.command(context_settings={"allow_interspersed_args": False}, options_metavar="[OPTIONS] --", no_args_is_help=True)(
     run.run
 )
-app.command()(plan.plan)
+app.command(cls=plan.Command)(plan.plan)
 app.command()(status.status)
 app.command()(doctor)
 

@@ -97,7 +97,6 @@ STEPS = Quantity(
 )
 MEMORY = Quantity("memory", "a size from 1mb to 1000tb, such as 80gb", _BYTES, 1e6, 1e15)
 HOST_MEMORY = Quantity("host-memory", "a size from 1mb to 1000tb, such as 512gb", _BYTES, 1e6, 1e15)
-SHARD_GROUP = Quantity("shard-group-size", "host or an integer from 1 to 10**6", {"": 1}, 1, 1e6, whole=True)
 LEARNING_RATE = Quantity("learning-rate", "a number from 1e-12 to 10, such as 2e-5", {"": 1}, 1e-12, 10)
 WEIGHT_RMS = Quantity("weight-rms", "a number from 1e-6 to 100, such as 0.02", {"": 1}, 1e-6, 100)
 ACTIVATIONS = Quantity("activations", "0 or a size up to 1000tb, such as 20gb", {"": 1, **_BYTES}, 0, 1e15)

@@ -68,14 +68,21 @@ def learning_rate(job: Job) -> float:
     return FINE_TUNING_RATE if job.pretrained and not job.adapters else PRETRAINING_RATE
 
 
-def weight_bits(job: Job, scale: float = 1.0, share: float = 1.0) -> float:
-    """Return the bits per trained weight of one step's differences, if updates are `scale` times their usual size."""
+def relative_rate(job: Job) -> float:
+    """Return the learning rate relative to the weights, as `cpd` and `sparse` measure it. SGD's counts as high."""
+    if job.optimizer == "sgd":
+        return math.inf
+    return learning_rate(job) / job.weight_rms * math.sqrt(job.trained / job.parameters)
+
+
+def weight_bits(job: Job, share: float = 1.0) -> float:
+    """Return the bits per trained weight of one step's differences, of which `share` are sent."""
     if job.precision == "fp32":
         return 32.0
     step = max(1.0, job.steps / 2)  # the middle of the run
     # Adam's first moment averages fewer noisy gradients in the first steps, so these updates are larger.
     early = math.sqrt((1 + BETA1**step) / (1 - BETA1**step))
-    update = scale * early * UPDATE_RMS * learning_rate(job)
+    update = early * UPDATE_RMS * learning_rate(job)
     if not job.lora_rank:
         return difference_bits(update / job.weight_rms, has_masters=not job.trains_in_bf16, share=share)
     # PEFT draws A uniformly within 1 / sqrt(width). B starts at zero, and a random walk takes it to about
@@ -83,12 +90,6 @@ def weight_bits(job: Job, scale: float = 1.0, share: float = 1.0) -> float:
     spread = learning_rate(job) * math.sqrt(step)
     sizes = math.hypot(1 / math.sqrt(3 * job.width), spread), spread
     return sum(difference_bits(update / size, has_masters=True, share=share) for size in sizes) / 2
-
-
-def weight_bits_between(job: Job, share: float = 1.0) -> tuple[float, float]:
-    """Return `weight_bits` for updates 3 times smaller and larger, or 10 times if the learning rate is unknown."""
-    factor = 10 if job.learning_rate is None else 3
-    return weight_bits(job, 1 / factor, share), weight_bits(job, factor, share)
 
 
 def difference_bits(relative_update: float, has_masters: bool, share: float = 1.0) -> float:

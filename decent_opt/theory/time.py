@@ -1,26 +1,9 @@
-"""Formulas and constants for the time of a training step when workers communicate over a link.
-
-    without a network           t = step
-    DDP, gradients              t = max(step + last bucket, time before the last backward pass + all buckets) + codec
-    a blocking round            t = step + (transfer + codec) / p
-    an overlapped round, FSDP   t = max(step, transfer / p) + codec / p
-
-    transfer = bytes / rate + (sequential messages) latency       for an all-reduce, see `collectives`
-    codec    = compute time to encode, decode and mix, counted in copies of the model
-
-Bytes are those that leave a host through its network card, summed over its ranks. This module uses only floats and does
-not import torch. "Measured" refers to `benchmarks/speed.py`: 4 emulated hosts on two cores, 5.0 million float32
-parameters, 0.275 s of simulated compute (a sleep) per step, and links of 100 Mbit/s (1 ms one way) and 1 Gbit/s
-(0.2 ms).
-"""
+"""What the planner knows about a training job, its network and its devices. Sizes are bytes, and times seconds."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Literal
-
-from decent_opt.theory.collectives import Group, all_reduce
 
 FLOAT32 = 4  # bytes
 BFLOAT16 = 2
@@ -33,6 +16,10 @@ LINK_SHARE = 0.87
 # The limit of a host's sockets in bytes per second, with any NIC: 16 hosts of 8 V100 at 100 Gbit/s without RDMA
 # (tutorials.baguasys.com/benchmark, PyTorch-DDP). NCCL_NSOCKS_PERTHREAD and NCCL_SOCKET_NTHREADS can raise it.
 SOCKETS = 2.9e9
+
+# The payload that one TCP connection carries per round trip with Linux's default send buffer of 4 MB: 214 Mbit/s at
+# 100 ms in `benchmarks/copying.py`.
+WINDOW = 2.7e6
 
 # DDP sends a bucket of 25 MiB as soon as it is full (`bucket_cap_mb`), so only the last one has to wait for the end of
 # the backward pass, which takes two thirds of a step (two multiplications by each weight; the forward pass has one).
@@ -52,10 +39,6 @@ PCIE = 14.2e9
 # ZeRO-3 keeps this many parameters gathered for the backward pass: half of its default `stage3_max_reuse_distance`.
 ZERO3_REUSED = 5e8
 
-# The gap in final loss that doubles the steps needed to reach DDP's loss. One of 4 workers training alone on a quarter
-# of the data has a gap of two doublings (benchmarks/studies.py computes this for each task).
-PER_DOUBLING = 0.264
-
 
 @dataclass(frozen=True)
 class Job:
@@ -64,7 +47,7 @@ class Job:
     Attributes:
         workers: The number of ranks, each with one GPU.
         parameters: The size of the whole model.
-        step: The seconds per optimizer step of one host alone, including its internal communication.
+        step: The seconds that a host computes on its share of an optimizer step.
         gpus_per_host: The ranks that share one network card.
         optimizer: "adamw", "sgd", or "muon" with AdamW for the embeddings.
         steps: The length of the run.
@@ -75,12 +58,10 @@ class Job:
         eight_bit: Whether the optimizer stores its moments in 8 bits.
         adapters: The number of LoRA parameters, which are float32 as in PEFT. With 0, the whole model is trained.
         accumulation: The micro-batches per optimizer step.
-        single_host: Whether all GPUs are in one machine. Each then counts as a host, and the link is the machine's bus.
         engine: How the script shards the model: "fsdp2", "zero3", "zero2", or "megatron" for Megatron-Core's
             distributed optimizer. With None, it may use DDP or FSDP2.
         offload: Whether the optimizer's state is in host memory, and its step runs on the CPU.
-        shard_group_size: The ranks that shard one of several replicas, a multiple of `gpus_per_host`; None for a host.
-        learning_rate: The mean learning rate on AdamW's scale, or None if it is unknown.
+        learning_rate: The peak learning rate on AdamW's scale, or None if it is unknown.
         weight_rms: The root mean square of the weights.
         embeddings: The parameters of the input embedding and the output layer, or 0 if they are unknown.
         lora_rank: The adapters' rank, or 0 if it is unknown. It needs `width`.
@@ -88,7 +69,6 @@ class Job:
         gradient_checkpointing: Whether the backward pass recomputes each layer's activations.
         active_parameters: The parameters that a token passes through in a mixture of experts; 0 for a dense model.
         micro_batch_tokens: The tokens per GPU and forward pass, or 0 if they are unknown.
-        micro_batch_limit: The most tokens in a micro-batch if `activations` is estimated from the tokens, or else 0.
         trl: "sft" or "dpo" if the script uses that trainer of TRL, or else None.
     """
 
@@ -105,10 +85,8 @@ class Job:
     eight_bit: bool = False
     adapters: float = 0.0
     accumulation: int = 1
-    single_host: bool = False
     engine: str | None = None
     offload: bool = False
-    shard_group_size: int | None = None
     learning_rate: float | None = None
     weight_rms: float = 0.02
     embeddings: float = 0.0
@@ -117,13 +95,12 @@ class Job:
     gradient_checkpointing: bool = True
     active_parameters: float = 0.0
     micro_batch_tokens: float = 0.0
-    micro_batch_limit: float = 0.0
     trl: str | None = None
 
     @property
     def must_shard(self) -> bool:
         """Whether the script is known to shard the model, which rules out DDP."""
-        return self.engine is not None or self.offload or self.shard_group_size is not None
+        return self.engine is not None or self.offload
 
     @property
     def uses_zero(self) -> bool:
@@ -232,6 +209,7 @@ class Link:
         all_reduce_rate: The throughput of an all-reduce, if it differs from `rate`.
         inside: The throughput between the ranks of a host, in bytes per second.
         trees: Whether an all-reduce may use a tree. NCCL's may; gloo has only rings.
+        window: The bytes that one connection carries per round trip.
     """
 
     rate: float
@@ -239,6 +217,7 @@ class Link:
     all_reduce_rate: float | None = None
     inside: float = math.inf
     trees: bool = False
+    window: float = math.inf
 
     @classmethod
     def nominal(
@@ -247,11 +226,11 @@ class Link:
         """Return the link for a nominal bandwidth in bits per second. With RDMA, all-reduces bypass the sockets."""
         payload = LINK_SHARE * bits / 8
         sockets = min(payload, SOCKETS)
-        return cls(sockets, latency, payload if rdma else sockets, inside, trees)
+        return cls(sockets, latency, payload if rdma else sockets, inside, trees, math.inf if rdma else WINDOW)
 
-    def bus(self, gpus: int) -> Link:
-        """Return the link between the GPUs of a single host. NCCL uses its bus, and gloo shares its sockets."""
-        return Link(min(self.inside, SOCKETS / gpus), self.latency, self.inside, self.inside)
+    def limit(self, connections: int) -> float:
+        """Return the bytes per second that the windows of this many connections allow."""
+        return connections * self.window / (2 * self.latency) if self.latency else math.inf
 
 
 @dataclass(frozen=True)
@@ -260,95 +239,17 @@ class Processor:
 
     Attributes:
         copies: The copy throughput in bytes per second.
-        crowd: The number of workers per core, at least 1. In a blocking round, all of them compute at once.
         memory: The GPU's memory in bytes; infinite for a CPU.
         pcie: The bytes per second between a GPU and host memory, in each direction at once.
         host_memory: The bytes of one host's memory; infinite if unknown.
     """
 
     copies: float = GPU_COPIES
-    crowd: float = 1.0
     memory: float = math.inf
     pcie: float = PCIE
     host_memory: float = math.inf
 
     @property
     def is_gpu(self) -> bool:
-        """Whether the counted costs of a GPU apply (`overhead.py`)."""
+        """Whether it is a GPU, and so communicates with NCCL."""
         return self.memory < math.inf
-
-
-@dataclass(frozen=True)
-class Exchange:
-    """The communication pattern of a method.
-
-    Attributes:
-        sent: The bytes that leave a host in one exchange. For an all-reduce, those of a ring.
-        messages: The number of sequential messages or all-reduces.
-        codec: The compute time, in copies of the model.
-        when: "backward" overlaps with DDP's backward pass, "waits" blocks after the step, and "hides" overlaps with the
-            following steps.
-        period: The steps per exchange.
-        all_reduce: Whether the exchange is an all-reduce.
-        group: The ranks that take part in an all-reduce, or None for all.
-        bucket: The bytes of the model per bucket, if buckets are sent sequentially.
-        in_step: The number of workers that run in lockstep because DDP averages gradients among them.
-        same_backend: Whether its messages use the backend of DDP's all-reduce, and with it RDMA, instead of sockets.
-    """
-
-    sent: float
-    messages: int
-    codec: float
-    when: Literal["backward", "waits", "hides"]
-    period: int = 1
-    all_reduce: bool = False
-    group: Group | None = None
-    bucket: float = BUCKET
-    in_step: int = 1
-    same_backend: bool = False
-
-
-def seconds_per_step(job: Job, link: Link, processor: Processor, exchange: Exchange) -> float:
-    """Return the mean time of a training step, using the formulas in the module's docstring."""
-    codec = exchange.codec * job.nbytes / processor.copies
-    if exchange.when == "hides":  # workers drift out of lockstep, so they rarely encode at the same time
-        codec *= max(1.0, processor.crowd * exchange.in_step / job.workers)
-        return with_rounds(job.step, transfer(job, link, exchange), codec, exchange.period, hides=True)
-    codec *= processor.crowd
-    reduced = job.gradient_bytes if exchange.when == "backward" else job.nbytes
-    buckets = max(1.0, reduced / exchange.bucket)
-    bucket = transfer(job, link, exchange, buckets)
-    if exchange.when == "waits":
-        return with_rounds(job.step, buckets * bucket, codec, exchange.period, hides=False)
-    last_backward = (1 - FORWARD) * job.step / job.accumulation  # earlier micro-batches run under `no_sync`
-    return max(job.step + bucket, job.step - last_backward + buckets * bucket) + codec
-
-
-def with_rounds(step: float, way: float, codec: float, period: int, hides: bool) -> float:
-    """Return the mean step time if a round starts every `period` steps.
-
-    Args:
-        way: The transfer time of a round in seconds.
-        codec: The compute time of a round in seconds.
-        hides: Whether the transfer overlaps with the following steps.
-    """
-    return (max(step, way / period) if hides else step + way / period) + codec / period
-
-
-def transfer(job: Job, link: Link, exchange: Exchange, parts: float = 1.0) -> float:
-    """Return the transfer time in seconds of one of `parts` equal parts of an exchange."""
-    sent = exchange.sent / parts
-    if not exchange.all_reduce:
-        rate = (link.all_reduce_rate or link.rate) if exchange.same_backend else link.rate
-        return sent / rate + exchange.messages * link.latency
-    group = exchange.group or Group(job.hosts, job.gpus_per_host)
-    rate = min(link.all_reduce_rate or link.rate, link.inside) if group.hosts > 1 else link.inside
-    return exchange.messages * all_reduce(sent / exchange.messages, group, rate, link.latency, link.trees)
-
-
-def steps_to_equal_loss(excess: float, per_doubling: float = PER_DOUBLING) -> float:
-    """Return the steps to DDP's loss, relative to DDP, of a method whose loss is `excess` higher after equal steps.
-
-    The loss is assumed to fall linearly in the logarithm of the steps, on the line through DDP and a single worker.
-    """
-    return float(2 ** (excess / per_doubling))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from decent_opt.theory import memory
-from decent_opt.theory.methods import CPD, Method
+from decent_opt.theory.methods import Method
 from decent_opt.theory.time import Job, Link
 
 COMPRESSED_AVERAGE_BITS = 4.7  # per parameter, of `worker/compressed_average.py` on two hosts
@@ -30,32 +30,30 @@ class OutsideSteps:
     save_shared: float = 0.0
 
 
-def outside_steps(job: Job, link: Link, method: Method, hosts: int) -> OutsideSteps:
-    """Return the estimates for a job in the method's layout, on this many machines."""
-    if job.single_host:
+def outside_steps(job: Job, link: Link, method: Method) -> OutsideSteps:
+    """Return the estimates for a job in the method's layout."""
+    if job.hosts == 1:
         return OutsideSteps()
-    remote = 1 - 1 / hosts
-    is_ours = bool(method.options)
-    is_zero3 = method.sharded and job.engine == "zero3"
-    has_loader = job.pretrained and method.sharded and not job.replicates_weights and (is_zero3 or job.trainer)
+    remote = 1 - 1 / job.hosts
+    is_ours = not method.is_plain
+    is_zero3 = method.is_sharded and job.engine == "zero3"
+    has_loader = job.pretrained and method.is_sharded and not job.replicates_weights and (is_zero3 or job.trainer)
 
     start = 0.0 if is_ours and job.pretrained else _plain_start_bytes(job, method, remote, has_loader)
-    if method.cached and not (job.replicates_weights or has_loader):  # The first forward pass fills the cache.
+    if method.caches_weights and not (job.replicates_weights or has_loader):  # The first forward pass fills the cache.
         start += remote * job.gathered_bytes
-    readers = 1 if has_loader and not is_ours else hosts  # The frameworks' loaders read on rank 0 only.
+    readers = 1 if has_loader and not is_ours else job.hosts  # The frameworks' loaders read on rank 0 only.
     read = readers * job.gathered_bytes if job.pretrained else 0.0
 
     save = 0.0
     written = job.gradient_bytes + memory.moments(job) + (job.scattered_bytes if job.uses_zero else 0.0)
-    if method.local_steps:  # The replicas are averaged, and each has its own moments.
-        workers = method.workers(job)
-        bits = COMPRESSED_AVERAGE_BITS if method.key == CPD else 32
-        save = 2 * (1 - 1 / workers) * job.nbytes * bits / 32
-        written += (workers - 1) * memory.moments(job)
+    if method.algorithm == "cpd":  # The replicas are averaged, and each has its own moments.
+        save = 2 * remote * job.trained * COMPRESSED_AVERAGE_BITS / 8
+        written += (job.hosts - 1) * memory.moments(job)
     elif is_zero3 and not is_ours:  # It gathers the 16-bit model, and then broadcasts it.
         save = (remote + 1) * job.gathered_bytes
 
-    rate = link.all_reduce_rate or link.rate
+    rate = min(link.all_reduce_rate or link.rate, link.limit(job.gpus_per_host))
     round_trip = 2 * link.latency if is_ours else 0.0  # The frameworks' own round trips are not known.
     start_seconds = start / rate + (START_ROUND_TRIPS + START_ROUND_TRIPS_PER_RANK * job.workers) * round_trip
     save_seconds = save / rate + SAVE_ROUND_TRIPS * round_trip
@@ -66,7 +64,7 @@ def outside_steps(job: Job, link: Link, method: Method, hosts: int) -> OutsideSt
 
 def _plain_start_bytes(job: Job, method: Method, remote: float, has_loader: bool) -> float:
     """Return what the first host sends before the first step, if `remote` is the other hosts' share of the shards."""
-    if not method.sharded:
+    if not method.is_sharded:
         return job.weight_bytes
     if job.uses_zero:  # Loading under ZeRO-3 was measured to cost as much as two broadcasts and three all-gathers.
         return (2 + 3 * remote if has_loader else 1) * job.gathered_bytes

@@ -45,8 +45,8 @@ GPU_MODELS = {
     "a100-40gb": Gpu(40, 312, 1555, "nvlink"),
     "l40s": Gpu(45, 362, 864, "pcie"),  # sold as 48 GB, but has 46,068 MiB
     "a6000": Gpu(48, 155, 768, "pcie"),
-    "a10": Gpu(24, 125, 600, "pcie"),
-    "l4": Gpu(24, 121, 300, "pcie"),
+    "a10": Gpu(22.5, 125, 600, "pcie"),  # This and the L4 are sold as 24 GB, but have about 23,030 MiB.
+    "l4": Gpu(22.5, 121, 300, "pcie"),
     "rtx5090": Gpu(32, 210, 1792, "pcie"),
     "rtx4090": Gpu(24, 165, 1008, "pcie"),
     "rtx3090": Gpu(24, 71, 936, "pcie"),

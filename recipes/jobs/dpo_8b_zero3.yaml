@@ -8,7 +8,7 @@
 #         --master-addr $MASTER_ADDR --nproc-per-node 8 dpo.py --config jobs/dpo_8b_zero3.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 8.2B --pretrained --trl dpo --engine zero3 --tokens 524288 --micro-batch 8192 \
-#         --hosts 2 --gpus-per-host 8 --gpu a100 --host-memory 256gb --bandwidth 10gbit
+#         --hosts 2 --gpus-per-host 8 --gpu a100 --host-memory 256gb --bandwidth 10gbit --learning-rate 5e-7
 #
 # The estimate assumes pairs of the maximum length. It omits the reference model, which adds a forward pass,
 # 1 GB per GPU and 16 GB per host.

@@ -8,7 +8,7 @@
 #         --master-addr $MASTER_ADDR --nproc-per-node 1 sft.py --config jobs/sft_1.7b_cpd.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 1.72B --pretrained --trl sft --tokens 262144 --micro-batch 8192 \
-#         --hosts 2 --gpus-per-host 1 --gpu a100 --host-memory 64gb --bandwidth 100mbit
+#         --hosts 2 --gpus-per-host 1 --gpu a100 --host-memory 64gb --bandwidth 100mbit --learning-rate 2e-5
 #
 # Each checkpoint averages the replicas, which takes a calculated 1.5 minutes, so save rarely.
 # Keep output_dir on local disks. A save may take longer than the launch scripts allow after a preemption notice.

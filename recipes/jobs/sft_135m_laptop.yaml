@@ -5,9 +5,9 @@
 #     decent-opt run --config allreduce -- torchrun --nproc-per-node 2 sft.py --config jobs/sft_135m_laptop.yaml
 # Estimate its memory, and its time if the two were connected by a slow network:
 #     decent-opt plan --parameters 135M --pretrained --trl sft --device cpu --step 3 \
-#         --hosts 2 --memory 6gb --bandwidth 100mbit
+#         --hosts 2 --memory 6gb --bandwidth 100mbit --learning-rate 2e-4
 #
-# This job shows the workflow. On one machine compression gains nothing, so use plain DDP for real work there.
+# This job shows the workflow. On one machine it cannot be faster than plain training, so use DDP for real work.
 
 decent_opt: {algorithm: allreduce, host_size: 1}  # 4-bit gradients; each process counts as a host
 

@@ -8,7 +8,7 @@
 #         --master-addr $MASTER_ADDR --nproc-per-node 8 sft.py --config jobs/sft_72b_zero3.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 72.7B --pretrained --trl sft --engine zero3 --tokens 1048576 --micro-batch 4096 \
-#         --hosts 4 --gpus-per-host 8 --gpu h100 --host-memory 1000gb --bandwidth 25gbit
+#         --hosts 4 --gpus-per-host 8 --gpu h100 --host-memory 1000gb --bandwidth 25gbit --learning-rate 5e-6
 #
 # A checkpoint takes about 1 TB in all, plus 145 GB per host for recovery, and three exist while the newest is written.
 # Saving it may take longer than the 240 s that the launch scripts allow after a preemption notice.

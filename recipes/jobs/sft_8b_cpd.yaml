@@ -8,7 +8,7 @@
 #         --master-addr $MASTER_ADDR --nproc-per-node 8 sft.py --config jobs/sft_8b_cpd.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 8.2B --pretrained --trl sft --engine fsdp2 --tokens 524288 --micro-batch 8192 \
-#         --hosts 2 --gpus-per-host 8 --gpu h100 --host-memory 256gb --bandwidth 1gbit
+#         --hosts 2 --gpus-per-host 8 --gpu h100 --host-memory 256gb --bandwidth 1gbit --learning-rate 1e-5
 #
 # Each checkpoint averages the replicas, which takes a calculated 40 seconds. Keep output_dir on local disks.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.

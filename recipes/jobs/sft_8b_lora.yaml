@@ -8,7 +8,7 @@
 #     sbatch --nodes 2 --gpus-per-node 1 --cpus-per-task 4 --mem 0 launch/slurm.sh sft.py --config jobs/sft_8b_lora.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 8.2B --lora 16 --trl sft --tokens 49152 --micro-batch 1536 \
-#         --hosts 2 --gpus-per-host 1 --gpu rtx4090 --host-memory 32gb --bandwidth 100mbit --all
+#         --hosts 2 --gpus-per-host 1 --gpu rtx4090 --host-memory 32gb --bandwidth 100mbit --learning-rate 2e-4
 #
 # The estimate assumes chats of the maximum length.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.

@@ -8,7 +8,7 @@
 #         --master-addr $MASTER_ADDR --nproc-per-node 2 sft.py --config jobs/sft_8b_sparse.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 8.2B --pretrained --trl sft --engine fsdp2 --tokens 262144 --micro-batch 8192 \
-#         --hosts 4 --gpus-per-host 2 --gpu a100 --host-memory 256gb --bandwidth 1gbit
+#         --hosts 4 --gpus-per-host 2 --gpu a100 --host-memory 256gb --bandwidth 1gbit --learning-rate 1e-5
 #
 # The model does not fit one of these hosts. If it fits one of yours, see sft_8b_cpd.yaml.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.

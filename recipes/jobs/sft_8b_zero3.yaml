@@ -8,7 +8,7 @@
 #         --master-addr $MASTER_ADDR --nproc-per-node 4 sft.py --config jobs/sft_8b_zero3.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 8.2B --pretrained --trl sft --engine zero3 --tokens 262144 --micro-batch 8192 \
-#         --hosts 2 --gpus-per-host 4 --gpu l40s --host-memory 128gb --bandwidth 10gbit
+#         --hosts 2 --gpus-per-host 4 --gpu l40s --host-memory 128gb --bandwidth 10gbit --learning-rate 1e-5
 #
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 

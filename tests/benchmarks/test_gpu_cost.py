@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,10 +17,9 @@ pytest.importorskip("triton")
 
 from benchmarks.gpu_cost.counting import SMALL, CountingDevice
 from benchmarks.gpu_cost.device import CUDA
-from benchmarks.gpu_cost.replicated import MODELS, Counts, count, cpu_seconds
+from benchmarks.gpu_cost.replicated import DATA, MODELS, Counts, count, cpu_seconds
 from benchmarks.gpu_cost.step import Setup
 from decent_opt.native import gpu
-from decent_opt.theory.overhead import Counted, counted
 
 ADVICE = "If this is intended, run `python -m benchmarks.gpu_cost --write`."
 
@@ -27,13 +28,13 @@ def added(model: str, setup: Setup) -> Counts:
     return count(MODELS[model], setup).added_to(count(MODELS[model], replace(setup, method="none")))
 
 
-def case(row: Counted) -> Any:
+def case(row: SimpleNamespace) -> Any:
     name = f"{row.model}-{row.layout}-{row.dtype}"
     return pytest.param(row, id=name, marks=[] if name.startswith("1B-ddp-float32") else [pytest.mark.long])
 
 
-@pytest.mark.parametrize("row", list(map(case, counted())))
-def test_the_stored_counts_are_neither_exceeded_nor_stale(row: Counted) -> None:
+@pytest.mark.parametrize("row", [case(SimpleNamespace(**row)) for row in json.loads(DATA.read_text("utf-8"))])
+def test_the_stored_counts_are_neither_exceeded_nor_stale(row: SimpleNamespace) -> None:
     counts = added(row.model, Setup("allreduce", row.layout, getattr(torch, row.dtype)))
     assert counts.parameters == row.parameters
     assert counts.syncs[0] == row.syncs[0], ADVICE

@@ -29,7 +29,6 @@ from benchmarks.second_host.protocol import (
     valid_rows,
 )
 from decent_opt.cli import app
-from decent_opt.theory import evidence
 
 STORED = valid_rows(RESULTS)
 
@@ -170,11 +169,6 @@ def test_the_readme_states_the_stored_results() -> None:
     assert "](benchmarks/results/second_host.svg)" in readme
     for mbit in ROUND_TRIPS:
         assert f"{speedups(mbit)['cpd']:.2f} times as fast" in readme
-
-
-def test_the_planner_has_the_stored_losses() -> None:
-    known = {study for study in evidence.studies() if study.source == RESULTS.name}
-    assert known and known == set(studies.second_host(STORED))
 
 
 @pytest.mark.parametrize("mbit", ROUND_TRIPS)

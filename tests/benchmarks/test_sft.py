@@ -14,12 +14,12 @@ from benchmarks.sft.studies import RESULTS, STUDIES
 from benchmarks.sft.tables import table
 from benchmarks.speed import ROOT
 from decent_opt.theory import time
-from decent_opt.theory.methods import FSDP, SHARDED_DDP
-from decent_opt.theory.plan import plan
+from decent_opt.theory.plan import row_of
+from tests.theory.estimates import ALLREDUCE_SHARDED, FSDP, GPU, HSDP, network
 
 WIDTH = 576
 VOCABULARY = 49152
-PLANNED_AS = {PLAIN: FSDP, DEFAULT: "allreduce, 4 bits, host cache"}
+PLANNED_AS = {PLAIN: FSDP, DEFAULT: ALLREDUCE_SHARDED}
 JOBS = [job for study in ("headline", "lora", "loss") for job in STUDIES[study]]
 
 
@@ -51,9 +51,7 @@ def test_the_planner_predicts_the_bytes_within_15_percent(job: Job) -> None:
         trainer=True,
         gradient_checkpointing=False,
     )
-    rows = plan(described, time.Link.nominal(1e9, 1e-5, inside=1e11), time.Processor(1e12, memory=80e9))
-    name = SHARDED_DDP if job.layout == "HSDP" else PLANNED_AS[job.method]
-    (planned,) = (row.sent for row in rows if row.method.name == name)
+    planned = row_of(described, network(1), GPU, HSDP if job.layout == "HSDP" else PLANNED_AS[job.method]).sent
     assert planned == pytest.approx(stored["ring_bytes" if job.method == PLAIN else "bytes"], rel=0.15)
 
 

@@ -15,10 +15,8 @@ from benchmarks import jsonl
 from benchmarks.cluster import why_not
 from benchmarks.markdown import spread
 from benchmarks.speed import ROOT
-from benchmarks.studies import blocks, fine_tuning, fitted, time_to_quality
 from benchmarks.time_to_quality import data, plan, protocol, report, runs
 from benchmarks.time_to_quality.protocol import JOBS, RESULTS
-from decent_opt.theory.evidence import studies
 from tests.recipes import launching
 
 STORED = jsonl.read(RESULTS)
@@ -95,12 +93,6 @@ def test_stored_runs_are_complete_and_have_the_present_settings() -> None:
 
 def test_the_tables_show_the_stored_runs() -> None:
     assert RESULTS.with_suffix(".md").read_text("utf-8") == report.tables(STORED)
-
-
-def test_the_planner_has_the_stored_losses() -> None:
-    known = {study for study in studies() if study.source == RESULTS.name}
-    found = fitted([*fine_tuning(), *blocks(), *time_to_quality()])  # The first two calibrate the conversion to steps.
-    assert known and known == {study for study in found if study.source == RESULTS.name}
 
 
 @pytest.mark.long

@@ -41,7 +41,7 @@ def test_llama_8b_is_planned_from_its_configuration(tmp_path: Path) -> None:
     found = json.loads(CliRunner().invoke(app, command).stdout)
     assert found["job"]["parameters"] == 8_030_261_248
     assert found["job"]["embeddings"] == 2 * 128256 * 4096
-    assert found["baseline"] == "HSDP"
+    assert [row["fits"] for row in found["rows"] if row["method"] == "HSDP"] == [True]
     with_lora = json.loads(CliRunner().invoke(app, [*command, "--lora", "16"]).stdout)
     assert with_lora["job"]["adapters"] == 41_943_040  # PEFT's count with target_modules="all-linear"
 
@@ -154,8 +154,8 @@ def test_the_adapters_of_experts_rule_out_ddp(tmp_path: Path) -> None:
     assert (job["parameters"], job["active_parameters"]) == pytest.approx((30.5e9, 3.35e9), rel=0.002)
     assert job["step"] == pytest.approx(4 * job["active_parameters"] * 128e3 / (16 * 0.4 * 989e12))
     ddp = next(row for row in found["rows"] if row["method"] == "DDP")
-    assert ddp["gpu_memory_bytes"] == pytest.approx(2 * job["parameters"] + 20 * job["adapters"] + job["activations"])
-    assert ddp["would_fit"] and found["rows"][0]["sharded"]
+    assert ddp["gpu_memory_bytes"] >= 2 * job["parameters"] + 20 * job["adapters"] + job["activations"]
+    assert not ddp["fits"] and found["rows"][0]["layout"] != "replicated"
 
 
 def test_a_repositorys_code_is_never_run(tmp_path: Path) -> None:

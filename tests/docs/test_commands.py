@@ -46,7 +46,7 @@ def test_troubleshooting_commands_train(line: str, tmp_path: Path, monkeypatch: 
 
 def test_the_probe_recommends_a_method(tmp_path: Path) -> None:
     (line,) = commands("plan.md", "decent_opt.probe")
-    assert re.search("^(Use |The estimate cannot decide)", launch(line, tmp_path), re.MULTILINE)
+    assert re.search("^Use ", launch(line, tmp_path), re.MULTILINE)
 
 
 def test_the_saved_checkpoint_is_shown_and_exported(

@@ -25,8 +25,6 @@ from decent_opt.recipes.support import job_model
 from decent_opt.recipes.support.catalogue import HERE
 from decent_opt.recipes.support.job_checks import check_training_options
 from decent_opt.recipes.support.job_file import JobParser, parse_job
-from decent_opt.theory.evidence import worst_study
-from decent_opt.theory.time import Job
 from tests.recipes.sft_runs import ALPACA
 from tests.recipes.small_jobs import JOBS
 from tests.recipes.toys import chat_tokenizer, write_chat_model, write_lines
@@ -62,7 +60,7 @@ def parsed(text: str, *flags: str) -> tuple[Any, Any]:
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_the_header_plans_this_job_and_it_fits(name: str) -> None:
+def test_the_header_plans_this_job_and_it_fits_and_beats_fewer_hosts(name: str) -> None:
     header = JOBS[name]
     JobParser(name, RECIPES[name[:3]].Arguments).flags_with_job(["--config", str(HERE / header.file)])
     job = yaml.safe_load((HERE / header.file).read_text("utf-8"))
@@ -75,25 +73,26 @@ def test_the_header_plans_this_job_and_it_fits(name: str) -> None:
 
     is_sharded = "fsdp" in job or "deepspeed" in job
     assert job["decent_opt"].get("recovery") or job["use_cpu"]
-    method = DecentConfig.load(job["decent_opt"]).model_copy(update={"host_size": None, "recovery": False})
-    layout = "host shards" if job["decent_opt"]["algorithm"] == "cpd" else "fully sharded"
-    rows = [row for row in planned["rows"] if row["layout"] == (layout if is_sharded else "replicated")]
-    row = next(
-        row for row in rows if row["config"] and DecentConfig.load(row["config"]).model_dump() == method.model_dump()
-    )
-    assert row["would_fit"] is None  # advice for a row that does not fit
+    assert planned["job"]["learning_rate"] == job["learning_rate"]
+    method = DecentConfig.load(job["decent_opt"]).algorithm
     if job.get("use_cpu"):
-        assert 2 * row["gpu_memory_bytes"] < 8e9  # half of the laptop's memory
+        row = next(row for row in planned["rows"] if row["method"] == method)
+        assert row["fits"] and 2 * row["gpu_memory_bytes"] < 8e9  # half of the laptop's memory
+        assert "cannot be faster" in (HERE / header.file).read_text("utf-8")
         return
 
-    assert planned["answer"] == row["method"]
-    if (fewest := planned["ways"]["fewest_hosts"]) is not None:
-        nearest = row["nearest_run"]
-        study = worst_study(Job(**planned["job"]), nearest["method"], nearest["period"], 2)
-        steps = max(1.0, study.factor) if row["changes_training"] else 1.0
-        assert 1.2 * steps * row["seconds_per_step"] < fewest["seconds_per_step"]
+    row = planned["rows"][0]
+    layout = "host shards" if method == "cpd" else "fully sharded"
+    assert row["fits"] and row["config"] == {"algorithm": job["decent_opt"]["algorithm"]}
+    assert row["layout"] == (layout if is_sharded else "replicated")
+    fitting = [other for other in planned["rows"] if other["fits"]]
+    fewest = min(other["hosts"] for other in fitting)
+    # A job that needs all of its hosts is compared with plain training there.
+    rivals = [other for other in fitting if other["hosts"] == fewest and (fewest < row["hosts"] or not other["config"])]
+    assert 1.2 * row["seconds_to_loss"] < min(other["seconds_to_loss"] for other in rivals)
 
     hosts, gpus, gpu_gb, rate, host_gb = map(int, re.findall(r"\d+", header.cluster))
+    assert row["hosts"] == hosts and f"--host-memory {host_gb}gb " in plan
     by_hand, by_slurm = sorted(starts)
     assert f"--nodes {hosts} --gpus-per-node {gpus} " in by_slurm
     assert by_hand.startswith(f"decent-opt run --config {job['decent_opt']['algorithm']} -- torchrun --nnodes {hosts} ")

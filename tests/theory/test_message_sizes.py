@@ -9,13 +9,17 @@ from functools import cache
 import pytest
 import torch
 
+from decent_opt.collectives.sparse.public_weights import look_ahead
 from decent_opt.compression import lossless
 from decent_opt.compression.hadamard import MessageLayout
+from decent_opt.compression.public_copy import PROBE, Segment, publish_in_torch_
 from decent_opt.compression.tiles import Matrix, tiles_of
-from decent_opt.theory.message_sizes import difference_bits
-from decent_opt.theory.plan import Row, plan
-from decent_opt.theory.time import Job, Link, Processor
+from decent_opt.config.shares import weight_share_for
+from decent_opt.theory.message_sizes import UPDATE_RMS, difference_bits
+from decent_opt.theory.step_time import step
+from decent_opt.theory.time import Job
 from tests.collectives.sharded.connected import TWO_BY_TWO, on_hosts, reduce
+from tests.theory.estimates import ALLREDUCE_HOST_SHARDS, ALLREDUCE_SHARDED, GPU, network
 
 WIDTH = 576
 RANK = 16
@@ -27,10 +31,6 @@ ADAPTERS = [shape for rows, columns in LINEAR for shape in ((RANK, columns), (ro
 FULL = Job(4, sum(map(math.prod, DENSE)), 1.0, 2, steps=STEPS, precision="bf16-mixed", accumulation=2, engine="fsdp2")
 FULL = replace(FULL, learning_rate=2e-5, width=WIDTH)
 LORA = replace(FULL, adapters=sum(map(math.prod, ADAPTERS)), lora_rank=RANK, learning_rate=2e-4)
-
-
-def row_of(job: Job, name: str) -> Row:
-    return next(row for row in plan(job, Link.nominal(1e9, 0), Processor()) if row.method.name == name)
 
 
 @cache
@@ -52,7 +52,7 @@ def two_steps(job: Job) -> list[list[torch.Tensor]]:
     return history[-2:]
 
 
-def counted(job: Job, hosts: list[list[int]], options: dict[str, int]) -> int:
+def counted(job: Job, hosts: list[list[int]]) -> int:
     """Return the bytes that leave the first host in a step, once the cache is full."""
     steps = two_steps(job)
     frozen = [torch.randn(shape).bfloat16() for shape in DENSE if job.adapters]
@@ -67,34 +67,32 @@ def counted(job: Job, hosts: list[list[int]], options: dict[str, int]) -> int:
                 reduce(collectives, dict(enumerate(weights)), sizes.__getitem__, hold=micro < job.accumulation - 1)
         return sent()
 
-    return sum(on_hosts(hosts, work, lambda rank: options)[: job.gpus_per_host])
+    return sum(on_hosts(hosts, work, lambda rank: {"micro_batches": job.accumulation})[: job.gpus_per_host])
 
 
 @pytest.mark.parametrize(
-    ("job", "variant"),
+    "job",
     [
-        *((job, variant) for job in (FULL, LORA) for variant in ("4 bits", "2 bits", "lossless")),
-        (replace(FULL, weight_rms=0.2), "2 bits"),
-        (replace(FULL, learning_rate=1e-3), "2 bits"),
-        (replace(FULL, precision="bf16"), "2 bits"),
-        (replace(FULL, precision="fp32"), "4 bits"),
-        (replace(FULL, workers=3, gpus_per_host=1), "4 bits"),
+        FULL,
+        LORA,
+        replace(FULL, weight_rms=0.2),
+        replace(FULL, learning_rate=1e-3),
+        replace(FULL, precision="bf16"),
+        replace(FULL, precision="fp32"),
+        replace(FULL, workers=3, gpus_per_host=1),
     ],
 )
-def test_sharding_across_hosts_sends_the_planned_bytes(job: Job, variant: str) -> None:
-    row = row_of(job, f"allreduce, {variant}, host cache")
-    options = {name: value for name, value in row.method.options.items() if name != "algorithm"}
-    sent = counted(job, TWO_BY_TWO if job.hosts == 2 else [[0], [1], [2]], options)
-    assert row.sent == pytest.approx(sent, rel=0.05)  # The planner does not know each matrix's shape.
-    least, most = row.sent_between
-    assert job.precision == "fp32" or least < sent < most
+def test_sharding_across_hosts_sends_the_planned_bytes(job: Job) -> None:
+    sent = counted(job, TWO_BY_TWO if job.hosts == 2 else [[0], [1], [2]])
+    planned = step(job, network(1), GPU, ALLREDUCE_SHARDED).sent
+    assert planned == pytest.approx(sent, rel=0.05)  # The planner does not know each matrix's shape.
 
 
 @pytest.mark.parametrize(("job", "shapes"), [(FULL, DENSE[:2]), (LORA, ADAPTERS)])
 def test_one_replica_per_host_sends_the_planned_bytes(job: Job, shapes: list[tuple[int, int]]) -> None:
     tiles = [tile for rows, columns in shapes for tile in tiles_of(Matrix(0, rows // 2, columns))]
     per_rank = MessageLayout(tiles, 4, torch.bfloat16).nbytes
-    assert row_of(job, "allreduce, 4 bits").sent == pytest.approx(2 * per_rank, rel=0.05)
+    assert step(job, network(1), GPU, ALLREDUCE_HOST_SHARDS).sent == pytest.approx(2 * per_rank, rel=0.05)
 
 
 @pytest.mark.parametrize("has_masters", [True, False])
@@ -105,3 +103,21 @@ def test_the_bits_of_weight_differences_are_the_codecs(has_masters: bool) -> Non
         new = ((weights if has_masters else old) + size * update).bfloat16()
         bits = 8 * len(lossless.encode(new, old)) / len(old)
         assert difference_bits(size, has_masters) == pytest.approx(bits, rel=0.05, abs=0.03)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(("update", "slices"), [(2e-5, 2), (5e-4, 2), (5e-3, 2), (0.05, 2), (5e-4, 4), (5e-4, 16)])
+def test_the_bits_of_weight_differences_are_the_presets(dtype: torch.dtype, update: float, slices: int) -> None:
+    torch.manual_seed(0)
+    share = weight_share_for(slices)
+    weights = torch.randn(2**14).to(dtype)
+    optimizer = torch.optim.AdamW([weights], update / UPDATE_RMS)
+    segment = Segment(weights, torch.zeros_like(weights).bfloat16(), weights[:PROBE].clone())
+    for _ in range(60):
+        before = weights.clone()
+        weights.grad = torch.randn_like(weights)
+        optimizer.step()
+        publish_in_torch_([segment], before, look_ahead(0.9, slices, share), share)
+    bits = 8 * len(lossless.encode(weights.bfloat16(), before.bfloat16())) / len(weights)
+    # The threshold comes from a sample, so the share varies by about a tenth. The fit is high for small updates.
+    assert 0.8 < difference_bits(update, dtype == torch.float32, share) / bits < 1.5

@@ -1,253 +1,86 @@
-"""The planner's ranking of methods, memory limits and loss estimates."""
+"""The planner recommends the soonest way to the loss, which may be plain training or fewer hosts."""
 
 from __future__ import annotations
 
+import itertools
 import math
 from dataclasses import replace
 
 import pytest
-import torch
 
-from decent_opt.compression.hadamard import MessageLayout
-from decent_opt.compression.tiles import Matrix, tiles_of
-from decent_opt.config import DecentConfig
-from decent_opt.state.period_fit import Fit
-from decent_opt.theory import overhead
-from decent_opt.theory.evidence import FAR, estimate, studies
-from decent_opt.theory.methods import (
-    DDP,
-    FSDP,
-    LOSSLESS,
-    MOST_NEIGHBOURS,
-    SHARDED_DDP,
-    leaving,
-    methods,
-    neighbours,
-    quantized_key,
-)
-from decent_opt.theory.overhead import LAUNCH_SECONDS, counted
-from decent_opt.theory.plan import Row, plan
-from decent_opt.theory.time import FORWARD, Job, Link, Processor, seconds_per_step
-from decent_opt.topology import make_topology
-from decent_opt.worker.auto_period import Times, fit_period
+from benchmarks import studies
+from decent_opt.theory import extra_steps
+from decent_opt.theory.extra_steps import steps_factor
+from decent_opt.theory.plan import WORTH_IT, on_hosts, plan
+from decent_opt.theory.time import Job
+from tests.theory.estimates import ALLREDUCE, CPD, GPU, SPARSE, network
 
-SMALL = Job(4, 5e6, 0.275, optimizer="sgd")
-LARGE = Job(64, 7e9, 8.0, gpus_per_host=8)  # 4M tokens a step, at 50 % of what 64 H100 can do
-GPU = Processor(memory=80e9)
+TUNING = {"precision": "bf16-mixed", "pretrained": True, "accumulation": 8}
+SMALL = Job(2, 1e9, 4.0, **TUNING)
+MEDIUM = Job(16, 8e9, 4.0, 8, engine="zero3", **TUNING)
+LARGE = Job(32, 60e9, 30.0, 8, engine="zero3", **TUNING)
 
 
-def cluster(gbit: float) -> Link:
-    """Hosts with NVLink; from 100 Gbit/s on with RDMA."""
-    fast = gbit >= 100
-    return Link.nominal(1e9 * gbit, 1e-5 if fast else 5e-4, inside=235e9, rdma=fast, trees=True)
+def answer(job: Job, gbit: float) -> tuple[str, int]:
+    row = plan(job, network(gbit), GPU)[0]
+    assert row.fits
+    return row.method.algorithm, row.job.hosts
 
 
-@pytest.mark.parametrize(
-    ("job", "link"),
-    [
-        (Job(8, 250e6, 1.0), cluster(100)),  # a fast link
-        (Job(4, 1e4, 0.1), Link.nominal(1e9, 5e-4)),  # a tiny model
-        (Job(2, 5e6, 60.0), Link.nominal(1e8, 1e-3)),  # long steps
-    ],
-)
-def test_ddp_is_recommended_without_worthwhile_gain(job: Job, link: Link) -> None:
-    assert plan(job, link, Processor())[0].method.name == DDP
+@pytest.mark.parametrize(("job", "on_a_slow_link"), [(SMALL, "cpd"), (MEDIUM, "cpd"), (LARGE, "sparse")])
+def test_allreduce_by_default_and_otherwise_cpd_if_the_model_fits_one_host(job: Job, on_a_slow_link: str) -> None:
+    assert answer(job, 20) == ("allreduce", job.hosts)
+    assert answer(job, 1) == (on_a_slow_link, job.hosts)
 
 
-def test_on_a_slow_link_cpd_is_fastest_and_dense_gradients_are_slowest() -> None:
-    rows = [row for row in plan(SMALL, Link.nominal(1e8, 1e-3), Processor()) if row.method.key != "blocks"]
-    assert rows[0].method.is_default
-    rows.sort(key=lambda row: row.to_loss)
-    assert rows[0].method.key == "cpd"
-    assert [row.method.name for row in rows if row.estimate][-2:] == [DDP, FSDP]
+def test_plain_training_where_no_method_pays() -> None:
+    assert answer(replace(SMALL, step=100.0), 10) == ("plain", 2)
+    assert answer(SMALL, 0.001) == ("plain", 1)
+    assert answer(replace(MEDIUM, offload=True, optimizer="sgd"), 0.1) == ("plain", 1)
 
 
-@pytest.mark.parametrize("gbit", [1, 10, 100])
-def test_7b_on_64_gpus(gbit: float) -> None:
-    rows = plan(LARGE, cluster(gbit), GPU)
-    assert rows[0].plain == (gbit == 100)
-    cpd = next(row for row in rows if row.method.key == "cpd")
-    for row in (rows[0], cpd):
-        assert row.method.sharded and not row.too_large  # no GPU holds it whole
-    assert cpd.seconds < 1.05 * LARGE.step  # little time is lost to communication
-    whole = next(row for row in rows if row.method.name == DDP)
-    assert "the model sharded" in whole.too_large and whole.needs > 80e9
+def test_a_script_with_ddp_is_asked_to_shard_only_for_a_method_that_does_not_fit_otherwise() -> None:
+    job = Job(16, 1e9, 4.0, 8, **TUNING)
+    assert not any(row.method.is_sharded for row in plan(job, network(1), GPU))
+    rows = plan(replace(job, parameters=3e9), network(0.3), GPU)
+    assert (rows[0].method.algorithm, rows[0].method.is_sharded) == ("cpd", True)
+    assert not any(row.method.is_sharded for row in rows if not row.method.changes_training)
 
 
-def test_70b_on_512_gpus_waits_for_bytes_and_not_for_latencies() -> None:
-    job = Job(512, 70e9, 10.0, gpus_per_host=8)
-    rows = {row.method.name: row for row in plan(job, cluster(100), GPU)}
-    assert {row.method.mixes for row in rows.values() if not row.too_large} == {"world"}  # 16 bytes a parameter
-    sending = rows[DDP].sent / cluster(100).all_reduce_rate  # type: ignore[operator]
-    assert sending < rows[DDP].seconds < 1.3 * sending
+@pytest.mark.parametrize("gbit", [0.1, 1, 25])
+@pytest.mark.parametrize("job", [SMALL, MEDIUM, LARGE, replace(SMALL, pretrained=False)])
+def test_more_hosts_never_make_the_answer_much_slower(job: Job, gbit: float) -> None:
+    answers = [plan(on_hosts(job, hosts), network(gbit), GPU)[0] for hosts in (1, 2, 3, 4, 8)]
+    seconds = [row.seconds_to_loss for row in answers if row.fits]
+    assert len(seconds) >= 2
+    assert all(more <= WORTH_IT * fewer for fewer, more in itertools.combinations(seconds, 2))
 
 
-def test_suggested_layout_fits_in_memory() -> None:
-    job = Job(32, 7e9, 8.0, gpus_per_host=4, activations=30e9)
-    row = next(row for row in plan(job, cluster(10), Processor(memory=60e9)) if row.method.key == "cpd")
-    gpus = int(row.too_large.split()[0])
-    assert gpus > 4
-    larger = replace(job, workers=8 * gpus, gpus_per_host=gpus)
-    assert not next(r for r in plan(larger, cluster(10), Processor(memory=60e9)) if r.method.key == "cpd").too_large
-    for has_checkpointing in (False, True):
-        rows = plan(replace(job, gradient_checkpointing=has_checkpointing), cluster(10), Processor(memory=30e9))
-        assert all("a smaller micro-batch" in row.too_large for row in rows)
-        assert all(("checkpointing" in row.too_large) != has_checkpointing for row in rows)
+def test_a_row_needs_both_kinds_of_memory() -> None:
+    best = plan(LARGE, network(20), GPU)[0]
+    for limit in ({"memory": best.gpu_bytes - 1}, {"host_memory": best.host_bytes - 1}):
+        rows = plan(LARGE, network(20), replace(GPU, **limit))
+        assert not next(row for row in rows if (row.job, row.method) == (best.job, best.method)).fits
 
 
-def test_local_steps_with_adam_pay_for_their_warmup() -> None:
-    def parameters(job: Job) -> Row:
-        return next(row for row in plan(job, Link.nominal(1e8, 1e-3), Processor()) if row.method.key == "parameters")
-
-    adamw, sgd = parameters(replace(SMALL, optimizer="adamw")), parameters(SMALL)
-    assert adamw.seconds > 2 * sgd.seconds
-    assert adamw.method.options["warmup_steps"] == 3000
+def test_the_extra_steps_are_those_of_the_stored_runs() -> None:
+    assert studies.cpd_steps() == extra_steps.CPD_STEPS
+    assert studies.sparse_steps() == extra_steps.SPARSE_STEPS
 
 
-@pytest.mark.parametrize("topology", MOST_NEIGHBOURS)
-def test_workers_have_as_many_neighbors_as_is_planned_with(topology: str) -> None:
-    for workers in range(2, 30):
-        peers = make_topology(topology, workers).peers(0, 0)
-        assert len(peers.send) == neighbours(topology, workers)
+def test_cpd_needs_more_steps_at_a_higher_rate_and_on_more_hosts() -> None:
+    def factor(rate: float, hosts: int = 2, **changed: object) -> float:
+        return steps_factor(replace(SMALL, learning_rate=rate, workers=hosts, **changed), CPD)
+
+    assert 1 == factor(1e-6) < factor(2e-5) < factor(1e-4) < factor(3e-4) == pytest.approx(1.2)
+    assert factor(2e-5) < factor(2e-5, 4) < factor(2e-5, 16) < factor(2e-5, 17) == math.inf
+    assert factor(2e-4, weight_rms=0.2) == pytest.approx(factor(2e-5))
+    assert factor(2e-4, adapters=SMALL.parameters / 100) == pytest.approx(factor(2e-5))
+    assert factor(1e-6, pretrained=False) == factor(1e-6, optimizer="sgd") == pytest.approx(1.2)
+    assert steps_factor(SMALL, ALLREDUCE) == 1 < steps_factor(SMALL, SPARSE)
 
 
-@pytest.mark.parametrize("topology", MOST_NEIGHBOURS)
-@pytest.mark.parametrize(("hosts", "group"), [(2, 1), (4, 1), (9, 1), (2, 4), (4, 2), (3, 8), (8, 8), (16, 4)])
-def test_as_many_messages_leave_a_host_as_is_planned_with(topology: str, hosts: int, group: int) -> None:
-    graph = make_topology(topology, hosts * group)
-    rounds = []
-    for round in range(graph.period):
-        sent = [(rank // group, peer // group) for rank in range(graph.size) for peer in graph.peers(rank, round).send]
-        rounds.append(max(sum(host == there != to for there, to in sent) for host in range(hosts)))
-    assert leaving(topology, hosts * group, group) == pytest.approx(sum(rounds) / len(rounds))
-
-
-def test_every_method_names_its_nearest_run_and_how_far_it_is() -> None:
-    for row in plan(LARGE, cluster(10), GPU):
-        if row.method.key in ("ddp", "gradient signs", LOSSLESS) or row.method.is_sparse:
-            continue
-        assert row.estimate is not None and row.estimate.nearest is not None
-        assert row.estimate.distance > math.log10(LARGE.parameters / row.estimate.nearest.parameters) > FAR
-        least, most = row.between or (0, 0)
-        assert 0 < least <= row.to_loss * 1.0001 and (most is None or row.to_loss <= 1.0001 * most)
-
-
-def test_a_job_like_a_measured_one_gets_a_number() -> None:
-    for study in studies():
-        job = Job(study.workers, study.parameters, 1.0, 1, study.optimizer, study.steps, study.pretrained)
-        known = estimate(job, study.method, study.period, study.workers)
-        assert known is not None and known.distance == 0 and not known.is_far
-        assert known.least <= known.factor
-
-
-def test_periods_are_not_guessed_far_beyond_what_was_tried() -> None:
-    tried = max(study.period for study in studies() if study.method == "parameters")
-    assert estimate(SMALL, "parameters", 2 * tried, 4) is not None
-    assert estimate(SMALL, "parameters", 4 * tried, 4) is None
-    assert estimate(SMALL, "gradient signs", 1, 4) is None
-
-
-def test_more_local_steps_never_cost_less_loss() -> None:
-    for key in ("parameters", "average"):
-        factors = [found.factor for period in (4, 8) if (found := estimate(SMALL, key, period, 4))]
-        assert factors == sorted(factors)
-
-
-def test_all_variants_of_a_method_are_offered_to_hosts_with_several_gpus() -> None:
-    mixes = {method.key: {m.mixes for m in methods(LARGE) if m.key == method.key} for method in methods(LARGE)}
-    assert mixes["cpd"] == {"hosts", "shards"}
-    assert mixes["parameters"] == {"ranks", "hosts", "shards"}
-    assert [method.name for method in methods(LARGE) if method.key == "ddp"] == [DDP, SHARDED_DDP, FSDP]
-
-
-def seconds_with(monkeypatch: pytest.MonkeyPatch, processor: Processor, **figures: object) -> dict[str, float]:
-    """Return each method's step time if the quantized all-reduce had been counted with these figures."""
-    rows = [replace(row, **figures) for row in counted()]
-    monkeypatch.setattr(overhead, "counted", lambda: rows)
-    job = Job(8, 2e9, 10.0)
-    return {row.method.kind: row.seconds for row in plan(job, cluster(100), processor) if not row.plain}
-
-
-@pytest.mark.parametrize(
-    ("traffic", "cpu_seconds", "added"),
-    [(30, 0.0, 0.1), (0, 0.2, 0.2 + 100 * LAUNCH_SECONDS), (30, 0.2, 0.2 + 100 * LAUNCH_SECONDS), (30, 0.05, 0.1)],
-)
-def test_the_slower_of_gpu_and_host_is_added_to_its_own_method(
-    monkeypatch: pytest.MonkeyPatch, traffic: float, cpu_seconds: float, added: float
-) -> None:
-    """30 bytes for each of 2B parameters take 0.1 s at 600 GB/s."""
-    free = {"bytes_per_parameter": 0, "cpu_seconds": [0, 0], "launches": [0, 0]}
-    costly = {"bytes_per_parameter": traffic, "cpu_seconds": [cpu_seconds, 9], "launches": [100, 9]}
-    before = seconds_with(monkeypatch, GPU, **free)
-    after = seconds_with(monkeypatch, GPU, **costly)
-    for kind in ("allreduce", "cyclic"):
-        assert after.pop(kind) - before.pop(kind) == pytest.approx(added)
-    assert after == before
-    assert seconds_with(monkeypatch, Processor(), **free) == seconds_with(monkeypatch, Processor(), **costly)
-
-
-def test_cpd_gets_the_shortest_period_that_hides_its_messages() -> None:
-    """Two workers send 1 bit for each of 1B parameters, which takes 11.5 steps at 100 Mbit/s."""
-    job = Job(2, 1e9, 1.0, pretrained=True)
-    rows = [next(row for row in plan(job, cluster(gbit), GPU) if row.method.key == "cpd") for gbit in (25, 0.1, 0.001)]
-    assert [row.method.period for row in rows] == [2, 16, 128]
-    assert [row.trains >= 0.95 for row in rows] == [True, True, False]
-    assert all(row.estimate is not None and row.method.options == {"algorithm": "cpd"} for row in rows)
-
-
-@pytest.mark.parametrize("step", [0.3, 2.0, 9.0])
-@pytest.mark.parametrize("gbit", [0.02, 0.3, 1, 10])
-def test_the_planned_period_is_the_one_that_a_run_chooses(step: float, gbit: float) -> None:
-    job = Job(4, 1e9, step)
-    link = cluster(gbit)
-    method = next(row.method for row in plan(job, link, GPU) if row.method.key == "cpd")
-    times = Times(step, link.latency, method.exchange.sent / link.rate, method.exchange.codec * job.nbytes / GPU.copies)
-    assert method.period == fit_period(times, DecentConfig(algorithm="cpd"), Fit()).period
-
-
-def quantized_row(job: Job, link: Link) -> Row:
-    rows = [row for row in plan(job, link, GPU) if row.method.kind == "allreduce" and not row.method.cached]
-    return min(rows, key=lambda row: row.to_loss)
-
-
-@pytest.mark.parametrize(("gbit", "bits"), [(1, 2), (100, 4)])
-def test_fewer_bits_are_chosen_only_where_they_save_time(gbit: float, bits: int) -> None:
-    assert quantized_row(LARGE, cluster(gbit)).method.options == {
-        "algorithm": "allreduce",
-        "bits": bits,
-        "shard_group_size": "host",
-    }
-
-
-@pytest.mark.parametrize("bits", [2, 3, 4])
-@pytest.mark.parametrize(("hosts", "gpus", "messages"), [(2, 1, 1), (4, 1, 1.5), (2, 8, 1), (8, 8, 1.75)])
-def test_the_quantized_all_reduce_sends_the_bytes_of_its_format(
-    bits: int, hosts: int, gpus: int, messages: float
-) -> None:
-    matrix = Matrix(0, 768, 3072)
-    message = MessageLayout(list(tiles_of(matrix)), bits, torch.float32).nbytes
-    variants = [m for m in methods(Job(hosts * gpus, matrix.numel, 1.0, gpus)) if m.key == quantized_key(bits)]
-    variants = [m for m in variants if not m.cached]
-    assert [m.mixes for m in variants] == (["ranks"] if gpus == 1 else ["hosts", "shards"])
-    for method in variants:
-        assert method.exchange.sent == pytest.approx(messages * message, rel=1e-4)
-
-
-def test_the_quantized_all_reduce_overlaps_only_with_the_backward_pass() -> None:
-    job = Job(8, 1e9, 1.0)
-    slow = quantized_row(job, cluster(1))
-    codec = 22.2 * job.parameters / 2 / GPU.copies  # its counted memory traffic; a copy reads and writes
-    latency = 0.16
-    assert slow.seconds == pytest.approx(FORWARD * job.step + slow.sent / cluster(1).rate + codec + latency, abs=0.02)
-    fast = quantized_row(job, cluster(100))
-    assert fast.seconds == pytest.approx(job.step + codec, abs=0.01)  # only the codec is left
-
-
-def test_the_quantized_all_reduce_uses_rdma_and_little_more_memory_than_ddp() -> None:
-    job = Job(8, 1e9, 0.1)
-    sockets = Link.nominal(100e9, 1e-5)
-    exchange = next(method.exchange for method in methods(job) if method.key == quantized_key(4))
-    assert seconds_per_step(job, cluster(100), GPU, exchange) < seconds_per_step(job, sockets, GPU, exchange) - 0.15
-    ddp = next(row for row in plan(job, sockets, GPU) if row.method.name == DDP)
-    scratch = 26e6  # as counted by benchmarks/gpu_cost
-    assert 0 < quantized_row(job, sockets).needs - ddp.needs < scratch
+def test_the_learning_rate_can_change_the_answer() -> None:
+    job = Job(8, 1e9, 4.0, **TUNING)
+    assert answer(replace(job, learning_rate=2e-6), 3) == ("cpd", 8)
+    assert answer(replace(job, learning_rate=3e-4), 3) == ("allreduce", 8)

@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 import pytest
 
-from decent_opt.theory.methods import DDP, methods
-from decent_opt.theory.time import Job, Link, Processor, seconds_per_step
+from decent_opt.theory.step_time import step
+from decent_opt.theory.time import Job, Link
+from tests.theory.estimates import DDP, GPU
 
 NVLINK = 130e9  # bytes per second, of V100
 
@@ -61,12 +62,10 @@ PUBLISHED = {
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_ddp_is_within_30_percent_of_what_was_published(name: str) -> None:
     measured, job, link = PUBLISHED[name]
-    exchange = next(method.exchange for method in methods(job) if method.name == DDP)
-    assert seconds_per_step(job, link, Processor(), exchange) == pytest.approx(measured, rel=0.3)
+    assert step(job, link, GPU, DDP).seconds == pytest.approx(measured, rel=0.3)
 
 
 def test_latency_dominates_latency_bound_case() -> None:
     """With 4 ms a step takes 7 times as long as without, and a plan that knew no latency would be far off."""
     with_them, job, _ = PUBLISHED["latency-bound: BERT-Large, 128 GPUs, 100 Gbit/s, 4 ms"]
-    exchange = next(method.exchange for method in methods(job) if method.name == DDP)
-    assert seconds_per_step(job, tcp(100, 0), Processor(), exchange) < 0.3 * with_them
+    assert step(job, tcp(100, 0), GPU, DDP).seconds < 0.3 * with_them

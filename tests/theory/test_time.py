@@ -1,152 +1,115 @@
-"""The model of time against measured tables, and what has to hold whatever the constants are."""
+"""The planner's step times: against emulated hosts, and how they follow the link and the presets' own rules."""
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
-from pathlib import Path
-from typing import Any
 
 import pytest
+import torch
 
+from benchmarks import jsonl
 from benchmarks.methods import find
-from decent_opt.theory.methods import DDP, SIGN_CODEC, methods
-from decent_opt.theory.plan import Row, plan
-from decent_opt.theory.recommendation import WORTH_IT
-from decent_opt.theory.time import (
-    CPU_COPIES,
-    Exchange,
-    Job,
-    Link,
-    Processor,
-    seconds_per_step,
-    steps_to_equal_loss,
-    with_rounds,
-)
+from decent_opt.compression.hadamard import MessageLayout
+from decent_opt.compression.tiles import Matrix, tiles_of
+from decent_opt.config import DecentConfig
+from decent_opt.state.period_fit import Fit
+from decent_opt.theory.methods import methods
+from decent_opt.theory.plan import row_of
+from decent_opt.theory.step_time import CODEC_COPIES, step
+from decent_opt.theory.time import CPU_COPIES, FORWARD, Job, Link, Processor
+from decent_opt.topology import make_topology
+from decent_opt.worker.auto_period import Times, fit_period
+from tests.theory.estimates import ALLREDUCE, ALLREDUCE_HOST_SHARDS, CPD, DDP, GPU, SPARSE, network
 
-# 4 emulated hosts on two cores, 5.0 million parameters, 0.275 s per step without an exchange.
-JOB = Job(workers=4, parameters=5.0e6, step=0.275, optimizer="sgd")
-MODEL = JOB.nbytes
-PROCESSOR = Processor(CPU_COPIES, crowd=2.0)
-SLOW, FAST = Link.nominal(100e6, 1e-3), Link.nominal(1e9, 0.2e-3)
-
-# What rounds cost the processor then, in copies of the model.
-DENSE, BF16, SIGN = 12, 17, 25
-SIGNS, PARAMETERS = MODEL / 16, 2 * MODEL  # for the two neighbours on a ring
-
-PLANNED = {method.name: method.exchange for method in methods(JOB)}
-POWERSGD, AVERAGE = "DDP, PowerSGD rank 4", "pd, period 8, exact average"
-
-# Seconds per step as measured, and what was run.
-MEASURED = {
-    "no exchange": (SLOW, 0.275, Exchange(0, 0, 0, "waits")),
-    "DDP": (SLOW, 2.96, PLANNED[DDP]),
-    "DDP, bf16 hook": (SLOW, 1.58, PLANNED["DDP, bf16 hook"]),
-    "PowerSGD": (SLOW, 0.48, PLANNED[POWERSGD]),
-    "torch's averager": (SLOW, 0.61, PLANNED[AVERAGE]),
-    "ring": (SLOW, 0.74, Exchange(PARAMETERS, 1, DENSE, "waits", 8)),
-    "ring, bf16 messages, 8 late": (SLOW, 0.29, Exchange(MODEL, 1, BF16, "hides", 8)),
-    "one-peer, the same": (SLOW, 0.28, Exchange(MODEL / 2, 1, BF16, "hides", 8)),
-    "signs, p = 8, paper": (SLOW, 0.29, Exchange(SIGNS, 1, SIGN, "hides", 8)),
-    "signs, p = 8, fresh": (SLOW, 0.32, Exchange(SIGNS, 1, SIGN, "waits", 8)),
-    "signs, p = 1, paper": (SLOW, 0.39, Exchange(SIGNS, 1, SIGN, "hides")),
-    "signs, p = 1, fresh": (SLOW, 0.57, Exchange(SIGNS, 1, SIGN, "waits")),
-    "signs, p = 2, fresh": (SLOW, 0.42, Exchange(SIGNS, 1, SIGN, "waits", 2)),
-    # Both hooks send what they have to each of the three others: a quarter of the model, or its signs.
-    "DDP, m/n blocks": (SLOW, 1.67, Exchange(3 * MODEL / 4, 1, DENSE, "backward")),
-    "DDP, signs with error feedback": (SLOW, 0.63, Exchange(3 * MODEL / 32, 1, SIGN, "backward")),
-    # The second table gives speeds: 0.49, 0.60, 0.88, 0.83 and 0.57 of no exchange.
-    "1 Gbit/s: DDP": (FAST, 0.275 / 0.49, PLANNED[DDP]),
-    "1 Gbit/s: DDP, bf16 hook": (FAST, 0.275 / 0.60, PLANNED["DDP, bf16 hook"]),
-    "1 Gbit/s: torch's averager": (FAST, 0.275 / 0.88, PLANNED[AVERAGE]),
-    "1 Gbit/s: ring": (FAST, 0.275 / 0.83, Exchange(PARAMETERS, 1, DENSE, "waits", 8)),
-    "1 Gbit/s: signs, p = 1, fresh": (FAST, 0.275 / 0.57, Exchange(SIGNS, 1, SIGN, "waits")),
-}
+JOB = Job(2, 1e9, 1.0, precision="bf16-mixed", pretrained=True, steps=1000)
 
 
-@pytest.mark.parametrize("row", MEASURED)
-def test_the_formulas_are_within_a_quarter_of_what_was_measured(row: str) -> None:
-    link, seconds, exchange = MEASURED[row]
-    assert seconds_per_step(JOB, link, PROCESSOR, exchange) == pytest.approx(seconds, rel=0.25)
+def test_step_times_are_within_a_quarter_of_those_on_emulated_hosts() -> None:
+    cells = jsonl.select(jsonl.read(jsonl.RESULTS / "speed.jsonl"), optimizer="sgd")
+    cells = [cell for cell in cells if cell["method"].partition(":")[0] in ("ddp", "cpd")]
+    assert len(cells) >= 24
+    for cell in cells:
+        job = Job(cell["hosts"], 1e6 * cell["millions"], cell["alone"], optimizer="sgd")
+        link = Link.nominal(1e6 * cell["mbit"], 0.2e-3 if cell["mbit"] == 1000 else 1e-3)
+        period = find(cell["method"]).options.get("period", 1)
+        method = DDP if cell["method"] == "ddp" else replace(CPD, period=period)
+        assert step(job, link, Processor(CPU_COPIES), method).seconds == pytest.approx(cell["seconds"], rel=0.25), cell
 
 
-def test_a_faster_link_makes_no_step_longer() -> None:
-    rates = [Link.nominal(bits, 1e-3) for bits in (1e6, 1e7, 1e8, 1e9, 1e10)]
-    for exchange in PLANNED.values():
-        seconds = [seconds_per_step(JOB, link, PROCESSOR, exchange) for link in rates]
-        assert seconds == sorted(seconds, reverse=True)
-        assert seconds[-1] >= JOB.step
+@pytest.mark.parametrize("engine", [None, "fsdp2", "zero2", "zero3", "megatron"])
+def test_a_faster_link_makes_no_step_longer(engine: str | None) -> None:
+    job = replace(JOB, workers=8, gpus_per_host=2, engine=engine, accumulation=4)
+    for method in methods(job):
+        seconds = [step(job, network(gbit), GPU, method).seconds for gbit in (0.001, 0.1, 1, 10, 100)]
+        assert seconds == sorted(seconds, reverse=True) and seconds[0] > seconds[-1] >= job.step, method
 
 
-def test_a_measured_all_reduce_counts_for_all_reduces_only() -> None:
-    slower = replace(SLOW, all_reduce_rate=SLOW.rate / 2)
-    for exchange in PLANNED.values():
-        before, after = (seconds_per_step(JOB, link, PROCESSOR, exchange) for link in (SLOW, slower))
-        assert (after > before) == (exchange.all_reduce or exchange.same_backend)
+@pytest.mark.parametrize("method", [DDP, ALLREDUCE])
+@pytest.mark.parametrize("gpus", [1, 4])
+def test_a_gpu_sends_one_tcp_window_per_round_trip(method, gpus: int) -> None:
+    job = replace(JOB, workers=2 * gpus, gpus_per_host=gpus, step=0.01)
+    seconds, sent = step(job, network(10, latency=0.05), GPU, method)
+    assert sent / seconds == pytest.approx(gpus * 2.7e6 / 0.1, rel=0.2)  # Each transfer also pays the latency.
+    rdma = Link.nominal(10e9, 0.05, inside=235e9, rdma=True)
+    assert step(job, rdma, GPU, method).seconds < seconds / 1.5
 
 
-def test_overlapped_and_blocking_round_times() -> None:
-    assert with_rounds(1.0, way=3.0, codec=0.2, period=2, hides=True) == pytest.approx(1.6)
-    assert with_rounds(1.0, way=3.0, codec=0.2, period=4, hides=True) == pytest.approx(1.05)
-    assert with_rounds(1.0, way=3.0, codec=0.2, period=4, hides=False) == pytest.approx(1.8)
+def test_a_round_is_limited_by_the_windows_of_its_connections() -> None:
+    seconds, sent = step(replace(JOB, step=0.01), network(10, latency=0.05), GPU, CPD)
+    assert sent / seconds == pytest.approx(2.7e6 / 0.1, rel=0.05)
 
 
-def test_steps_to_equal_loss_are_those_of_ddp_and_of_one_worker_alone_at_the_ends() -> None:
-    assert steps_to_equal_loss(0.0) == 1.0
-    assert steps_to_equal_loss(0.528) == pytest.approx(4.0)
+@pytest.mark.parametrize("hosts", [2, 3, 5, 6, 9, 16])
+def test_a_round_sends_a_bit_per_parameter_to_each_neighbor(hosts: int) -> None:
+    neighbors = len(make_topology("auto", hosts).peers(0, 0).send)
+    assert step(replace(JOB, workers=hosts), network(1), GPU, CPD).sent == neighbors * JOB.parameters / 8
 
 
-SPEEDS = Path(__file__).parents[2] / "benchmarks" / "results" / "speed.jsonl"
-BENCHMARKED = {
-    "cpd": "cpd",
-    "cpd:period=2,parts=2": "cpd",
-    "cpd:period=4,parts=4": "cpd",
-    "pd": "pd, period 8",
-    "ddp": DDP,
-    "ddp-bf16": "DDP, bf16 hook",
-    "powersgd": POWERSGD,
-    "averager": AVERAGE,
-}
+@pytest.mark.parametrize("seconds", [0.3, 2.0, 9.0])
+@pytest.mark.parametrize("gbit", [0.02, 0.3, 1, 10])
+def test_the_planned_period_is_the_one_that_a_run_chooses(seconds: float, gbit: float) -> None:
+    job = Job(4, 1e9, seconds)
+    link = network(gbit)
+    times = Times(seconds, link.latency, 3 * 1e9 / 8 / link.rate, CODEC_COPIES["cpd"] * job.nbytes / GPU.copies)
+    assert row_of(job, link, GPU, CPD).method.period == fit_period(times, DecentConfig(algorithm="cpd"), Fit()).period
 
 
-def cells() -> list[dict[str, Any]]:
-    rows = map(json.loads, SPEEDS.read_text("utf-8").splitlines())
-    return [row for row in rows if row["method"] in BENCHMARKED and row["optimizer"] == "sgd"]
+def test_the_share_of_sparse_follows_the_link_the_rate_and_the_length_of_the_run() -> None:
+    def slices(gbit: float, **changed: object) -> int:
+        job = replace(JOB, workers=32, gpus_per_host=8, **changed)
+        return row_of(job, network(gbit), GPU, SPARSE).method.period
+
+    assert [slices(gbit) for gbit in (0.1, 2, 100)] == [16, 4, 1]
+    assert [slices(0.1, learning_rate=rate) for rate in (1e-4, 3e-4)] == [4, 1]
+    assert slices(0.1, steps=20) == 2
 
 
-def conditions(cell: dict[str, Any]) -> tuple[Job, Link]:
-    job = Job(cell["hosts"], 1e6 * cell["millions"], cell["alone"], optimizer="sgd")
-    return job, Link.nominal(1e6 * cell["mbit"], 0.2e-3 if cell["mbit"] == 1000 else 1e-3)
+@pytest.mark.parametrize("method", [ALLREDUCE, ALLREDUCE_HOST_SHARDS])
+@pytest.mark.parametrize(("hosts", "gpus", "messages"), [(2, 1, 1), (4, 1, 1.5), (2, 8, 1), (8, 8, 1.75)])
+def test_the_quantized_all_reduce_sends_the_bytes_of_its_format(method, hosts: int, gpus: int, messages: float) -> None:
+    matrix = Matrix(0, 768, 3072)
+    message = MessageLayout(list(tiles_of(matrix)), 4, torch.float32).nbytes
+    sent = step(Job(hosts * gpus, matrix.numel, 1.0, gpus), network(1), GPU, method).sent
+    assert sent == pytest.approx(messages * message, rel=1e-4)
 
 
-def test_benchmarks_seconds_per_step() -> None:
-    assert len(cells()) >= 12
-    for cell in cells():
-        job, link = conditions(cell)
-        exchange = next(m.exchange for m in methods(job) if m.name == BENCHMARKED[cell["method"]])
-        exchange = replace(exchange, period=find(cell["method"]).options.get("period", 1))
-        assert seconds_per_step(job, link, PROCESSOR, exchange) == pytest.approx(cell["seconds"], rel=0.25), cell
+@pytest.mark.parametrize("accumulation", [1, 8])
+def test_gradients_overlap_only_with_the_last_backward_pass(accumulation: int) -> None:
+    link = network(1, latency=0)
+    free_codec = replace(GPU, copies=1e18)
+    for method in (DDP, ALLREDUCE):
+        seconds, sent = step(replace(JOB, accumulation=accumulation), link, free_codec, method)
+        hidden = (1 - FORWARD) * JOB.step / accumulation
+        assert seconds == pytest.approx(JOB.step + sent / link.rate - hidden, rel=0.001)
 
 
-def test_the_fastest_estimate_is_the_measured_winner() -> None:
-    """Of the kinds of methods that were measured; with the losses that the planner knows."""
-    jobs: dict[tuple[float, ...], list[dict[str, Any]]] = {}
-    for cell in cells():
-        jobs.setdefault((cell["mbit"], cell["hosts"], cell["millions"], cell["compute"]), []).append(cell)
-    right = 0
-    for job in jobs.values():
-        measured = {BENCHMARKED[cell["method"]]: cell["seconds"] for cell in job if "period" not in cell["method"]}
-        rows = [row for row in planned(job[0]) if row.method.name in measured and row.estimate]
-        to_loss = {row.method.name: measured[row.method.name] * row.estimate.factor for row in rows if row.estimate}
-        right += winner({row.method.name: row.to_loss for row in rows}) == winner(to_loss)
-    assert len(jobs) >= 12
-    assert right >= 10
-
-
-def winner(to_loss: dict[str, float]) -> str:
-    best = min(to_loss, key=lambda name: to_loss[name])
-    return DDP if to_loss[best] * WORTH_IT >= to_loss[DDP] else best
-
-
-def planned(cell: dict[str, Any]) -> list[Row]:
-    return plan(*conditions(cell), PROCESSOR, SIGN_CODEC)
+@pytest.mark.parametrize(("trl", "gathers"), [("sft", 4 * 16), ("dpo", 15 * 16 - 1)])  # DPO has no labels to count.
+def test_only_plain_training_waits_for_the_metrics_of_each_micro_batch(trl: str, gathers: int) -> None:
+    job = replace(JOB, accumulation=16, trainer=True)
+    link = network(1, latency=0.05)
+    for method in methods(job):
+        without, with_trl = (step(one, link, GPU, method).seconds for one in (job, replace(job, trl=trl)))
+        if method.is_plain:
+            assert with_trl - without == pytest.approx(gathers * link.latency)
+        else:
+            assert with_trl <= without

@@ -2,13 +2,50 @@
 
 import inspect
 import json
+from collections import defaultdict
 from typing import Any
 
 import typer
+from typer.core import TyperCommand
 
 from decent_opt.cli.plan.options import Options
 from decent_opt.cli.quantities import Quantity
+from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
+
+# What to pass instead of one value per host. Every step waits for the slowest host.
+_FOR_UNEQUAL_HOSTS = {
+    "--gpu": "the slowest GPU and the smallest --memory, and compare with a plan for the fastest host alone",
+    "--gpus-per-host": "the number of the smallest host",
+    "--memory": "the smallest",
+    "--host-memory": "the smallest",
+    "--bandwidth": "the lowest",
+    "--latency": "the highest",
+    "--step": "the longest",
+}
+
+
+class Command(TyperCommand):
+    """A command that refuses a repeated flag, of which Typer would keep only the last value."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Exit with an error if a flag that takes a value is given more than once."""
+        with_values = [option for option in self.params if not getattr(option, "is_flag", False)]
+        flags = {name: option.opts[0] for option in with_values for name in option.opts}
+        values = defaultdict[str, list[str]](list)
+        words = iter(args)
+        for word in words:
+            name, equals, value = word.partition("=") if word.startswith("--") else (word[:2], word[2:], word[2:])
+            if name in flags:
+                values[flags[name]].append(value if equals else next(words, ""))
+        for flag, given in values.items():
+            if len(given) > 1:
+                problem = f"{flag} must be given once, got {' and '.join(map(short_repr, given))}."
+                if flag in _FOR_UNEQUAL_HOSTS:
+                    problem += f" If your hosts differ, give {_FOR_UNEQUAL_HOSTS[flag]}."
+                typer.echo(f"decent-opt: {problem}", err=True)
+                raise typer.Exit(2)
+        return super().parse_args(ctx, args)
 
 
 def plan(*args: Any, **kwargs: Any) -> None:
@@ -21,47 +58,29 @@ def plan(*args: Any, **kwargs: Any) -> None:
         --hosts 2 --memory 24gb --bandwidth 1gbit
     """  # noqa: D301 (\b keeps the examples' line breaks)
     # These import torch, which `--help` does not need.
-    from decent_opt.cli.plan.advice import missing_units, unit_warning
+    from decent_opt.cli.plan.advice import unit_warnings
     from decent_opt.cli.plan.job import read_scenario
-    from decent_opt.cli.plan.output import as_data, show, show_command, wrapped, write_row
+    from decent_opt.cli.plan.output import as_data, show, show_row, wrapped, write_row
     from decent_opt.theory.plan import plan as ranked
-    from decent_opt.theory.soonest import soonest
 
     options = Options(*args, **kwargs)
     try:
         scenario = read_scenario(options)
-        job = scenario.job
-        processor = scenario.processor
-        rows = ranked(job, scenario.link, processor)
-        choice = soonest(rows, job, scenario.link, processor)
-
-        count = len(rows)
-        places = Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True)
-        row = choice.best.row if options.row is None else rows[int(places.read(options.row)) - 1]
-        written = None if options.write is None else write_row(row, options.write, job.trainer or job.uses_zero)
+        rows = ranked(scenario.job, scenario.link, scenario.processor)
+        places = Quantity("row", f"an integer from 1 to {len(rows)}", {"": 1}, 1, len(rows), whole=True)
+        row = rows[0 if options.row is None else int(places.read(options.row)) - 1]
+        written = None if options.write is None else write_row(row, options.write)
     except ConfigError as error:
         typer.echo(wrapped(f"decent-opt: {error}"), err=True)
         raise typer.Exit(2) from None
-    warnings = [unit_warning(scenario.micro_tokens), *missing_units(job.parameters, scenario.link.latency)]
-    for warning in filter(None, warnings):
+    for warning in unit_warnings(scenario):
         typer.echo(wrapped(warning), err=True)
     if options.as_json:
-        typer.echo(json.dumps(as_data(rows, job, choice), indent=2))
+        typer.echo(json.dumps(as_data(rows, scenario), indent=2))
+    elif options.row is not None:
+        show_row(row, rows, scenario)
     else:
-        show(
-            rows,
-            job,
-            processor.memory,
-            options.show_all,
-            scenario.assumptions,
-            processor.host_memory,
-            options.explain,
-            choice,
-        )
-        if not options.show_all:
-            typer.echo(f"--all lists all {count} rows with their numbers, and --row N prints the command of one.")
-        if options.row is not None and options.write is None:
-            show_command(row, rows, job)
+        show(rows, scenario, options.show_all, options.explain)
     if written is not None:
         typer.echo(written, err=options.as_json)
 

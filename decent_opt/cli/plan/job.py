@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from decent_opt.cli import quantities as ask
@@ -22,16 +23,12 @@ from decent_opt.cli.plan.options import (
 from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.theory.plan import micro_batches
-from decent_opt.theory.plan import plan as ranked
-from decent_opt.theory.recommendation import default_row
 from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, Job, Link, Processor
 from decent_opt.theory.workload import UTILIZATION, Gpu, ModelShape
 
-ONE_MACHINE = 126e9  # bits per second each way between GPUs on 16 lanes of PCIe 3.0; NVLink has more
-
 # Bytes per second of an all-reduce inside a host. Eight A100 with NVLink 3: github.com/stas00/ml-engineering, network.
-INSIDE = {"nvlink": 235e9, "pcie": LINK_SHARE * ONE_MACHINE / 8}
+# 16 lanes of PCIe 3.0 carry 126 Gbit/s each way.
+INSIDE = {"nvlink": 235e9, "pcie": LINK_SHARE * 126e9 / 8}
 
 # Clusters of this speed most often have InfiniBand, RoCE or EFA. Half a millisecond is a network of a building.
 RDMA_FROM = 100e9
@@ -45,39 +42,27 @@ class Scenario:
     job: Job
     link: Link
     processor: Processor
-    micro_tokens: float
-    assumptions: list[str]
+    assumptions: tuple[str, ...] = ()
 
 
 def read_scenario(options: Options) -> Scenario:
     """Return the scenario that the options describe, or raise `ConfigError` for the first invalid one."""
     on_gpu = read_choice("device", options.device, Device) is Device.gpu
     card = _card(options.gpu, on_gpu)
-    ranks, per_host = _ranks(options.workers, options.hosts, options.gpus_per_host)
-    bits = _bandwidth(options.bandwidth, one_host=ranks == per_host, per_host=per_host)
-    job, micro_tokens = _job(options, card, ranks, per_host, on_gpu, single_host=bits is None)
-
-    inside = options.inside
-    if inside is None:  # `--bandwidth local` alone means PCIe
-        inside = card.interconnect if card else "pcie" if bits is None and per_host == 1 else "nvlink"
-    rdma = _has_rdma(options.network, bits) and on_gpu
-    link = _link(bits or ONE_MACHINE, options.latency, inside, rdma, on_gpu)
-    if bits is None and on_gpu:
-        link = link.bus(ranks)
+    ranks, per_host, bits = _cluster(options)
+    job = _job(options, card, ranks, per_host, on_gpu)
+    inside = options.inside or (card.interconnect if card else "nvlink")
+    link = _link(bits, options.latency, inside, _has_rdma(options.network, bits) and on_gpu, on_gpu)
     processor = _processor(card, options.memory, on_gpu)
     if options.host_memory is not None:
         processor = replace(processor, host_memory=ask.HOST_MEMORY.read(options.host_memory))
-    job = _with_engine(job, link, processor)
-    return Scenario(job, link, processor, micro_tokens, _assumptions(options, micro_tokens))
+    return Scenario(job, link, processor, tuple(_assumptions(options, job)))
 
 
-def _job(
-    options: Options, card: Gpu | None, ranks: int, per_host: int, on_gpu: bool, single_host: bool
-) -> tuple[Job, float]:
-    """Return the job, and its tokens per GPU and forward pass."""
+def _job(options: Options, card: Gpu | None, ranks: int, per_host: int, on_gpu: bool) -> Job:
     tokens_per_gpu = None if options.tokens is None else ask.TOKENS.read(options.tokens) / ranks
     micro_limit = ask.MICRO_BATCH.read(options.micro_batch)
-    accumulation, micro_tokens = micro_batches(tokens_per_gpu or micro_limit, micro_limit)
+    accumulation, micro_tokens = _micro_batches(tokens_per_gpu or micro_limit, micro_limit)
     sharding = None if options.engine is None else read_choice("engine", options.engine, Engine)
     has_bf16 = card is not None or sharding is Engine.megatron
     dtypes = _precision(options.precision, has_bf16, frozen=options.lora is not None)
@@ -87,7 +72,7 @@ def _job(
         workers=ranks,
         parameters=shape.parameters,
         step=_step(options.step, shape, card, tokens_per_gpu, dtypes, frozen=options.lora is not None),
-        gpus_per_host=1 if single_host else per_host,
+        gpus_per_host=per_host,
         steps=int(ask.STEPS.read(options.steps)),
         pretrained=options.pretrained or options.lora is not None,
         trainer=options.trainer or options.trl is not None,
@@ -95,10 +80,8 @@ def _job(
         precision=dtypes.value,
         adapters=float(lora_rank * shape.lora_per_rank),
         accumulation=accumulation,
-        single_host=single_host,
         engine=None if sharding is None else sharding.value,
         offload=options.offload,
-        shard_group_size=_shard_group_size(options.shard_group_size, ranks, ranks if single_host else per_host),
         learning_rate=None if options.learning_rate is None else ask.LEARNING_RATE.read(options.learning_rate),
         weight_rms=ask.WEIGHT_RMS.read(options.weight_rms),
         embeddings=shape.embeddings,
@@ -106,28 +89,33 @@ def _job(
         width=shape.width,
         gradient_checkpointing=not options.no_recompute,
         active_parameters=shape.active if shape.active < shape.parameters else 0.0,
-        micro_batch_tokens=0.0 if options.tokens is None else micro_tokens,
+        micro_batch_tokens=micro_tokens,
     )
     job = read_choice("optimizer", options.optimizer, Optimizer).applied_to(job)
     _check_combination(job, on_gpu)
     if options.activations is not None:
         job = replace(job, activations=ask.ACTIVATIONS.read(options.activations))
     elif options.model is not None or card is not None:
-        estimated = shape.activation_bytes(micro_tokens, job.gradient_checkpointing)
-        job = replace(job, activations=estimated, micro_batch_limit=0.0 if options.tokens is None else micro_limit)
-    return job, micro_tokens
+        job = replace(job, activations=shape.activation_bytes(micro_tokens, job.gradient_checkpointing))
+    return job
 
 
-def _assumptions(options: Options, micro_tokens: float) -> list[str]:
-    assumptions = (
-        [] if options.step is not None else [f"Compute time assumes {UTILIZATION:.0%} of the GPU's peak FLOP/s."]
-    )
+def _micro_batches(tokens_per_gpu: float, limit: float) -> tuple[int, float]:
+    """Return the number of micro-batches per step, and the tokens in each."""
+    ratio = tokens_per_gpu / limit
+    # People write 8K for 8192 and 1M for 2**20, and that difference of up to 5% must not add a micro-batch.
+    count = round(ratio) if math.isclose(ratio, round(ratio), rel_tol=0.05) else math.ceil(ratio)
+    return count, tokens_per_gpu / count
+
+
+def _assumptions(options: Options, job: Job) -> Iterator[str]:
+    if options.step is None:
+        yield f"Compute runs at {UTILIZATION:.0%} of the GPU's peak FLOP/s."
     if options.lora is not None and not (options.model is not None and has_peft()):
-        assumptions.append("The adapters' size is estimated; --model counts it if PEFT is installed.")
-    if options.activations is None and (options.model is not None or options.gpu is not None):
-        checkpointing = "no gradient checkpointing" if options.no_recompute else "gradient checkpointing"
-        assumptions.append(f"Activations assume {checkpointing} and {micro_tokens:.0f} tokens per pass.")
-    return assumptions
+        yield "The adapters' size is estimated; --model counts it if PEFT is installed."
+    if options.activations is None and job.activations:
+        checkpointing = "gradient checkpointing" if job.gradient_checkpointing else "no gradient checkpointing"
+        yield f"Activations assume {checkpointing} and {job.micro_batch_tokens:.0f} tokens per pass."
 
 
 def _check_combination(job: Job, on_gpu: bool) -> None:
@@ -138,7 +126,6 @@ def _check_combination(job: Job, on_gpu: bool) -> None:
             "--trl": job.trl is not None,
             "--trainer": job.trainer,
             "--offload": job.offload,
-            "--shard-group-size": job.shard_group_size is not None,
             "--optimizer adamw8bit": job.eight_bit,
         }
         for flag, is_given in unplanned.items():
@@ -150,37 +137,9 @@ def _check_combination(job: Job, on_gpu: bool) -> None:
         raise ConfigError("--optimizer must be adamw, sgd or muon with --offload, got adamw8bit.")
 
 
-def _with_engine(job: Job, link: Link, processor: Processor) -> Job:
-    """Return the job with ZeRO-3 if it names no engine, and the Trainer's unsharded FSDP2 gradients do not fit."""
-    if not job.trainer or job.engine is not None or job.optimizer == "muon":
-        return job
-
-    def missing_bytes(candidate: Job) -> float:
-        rows = ranked(candidate, link, processor)
-        row = rows[0] if job.single_host else default_row(rows) or rows[0]
-        return max(0.0, row.needs - processor.memory)
-
-    zero3 = replace(job, engine="zero3")
-    missing = missing_bytes(job)
-    return zero3 if missing and missing_bytes(zero3) < missing else job
-
-
-def _shard_group_size(text: str | None, ranks: int, per_host: int) -> int | None:
-    if text is None:
-        return None
-    if ranks == per_host:
-        raise ConfigError(f"--shard-group-size must be left out with one host, got {short_repr(text)}.")
-    size = per_host if text.strip().lower() == "host" else int(ask.SHARD_GROUP.read(text))
-    if size % per_host or ranks % size or size == ranks:
-        raise ConfigError(
-            f"--shard-group-size must be a multiple of {per_host} and a proper divisor of {ranks}, got {size}."
-        )
-    return size
-
-
-def _has_rdma(network: str | None, bits: float | None) -> bool:
+def _has_rdma(network: str | None, bits: float) -> bool:
     if network is None:
-        return (bits or math.inf) >= RDMA_FROM
+        return bits >= RDMA_FROM
     return read_choice("network", network, Network) is Network.rdma
 
 
@@ -201,31 +160,27 @@ def _card(name: str | None, on_gpu: bool) -> Gpu | None:
     return read_gpu(name)
 
 
-def _ranks(workers: str | None, hosts: str | None, gpus_per_host: str) -> tuple[int, int]:
-    """Return the total number of ranks, and the number per host."""
-    per_host = int(ask.GPUS.read(gpus_per_host))
-    if (workers is None) == (hosts is None):
-        raise ConfigError(f"one of --hosts and --workers must be given, got {'neither' if hosts is None else 'both'}")
-    ranks = int(ask.WORKERS.read(workers or "")) if hosts is None else int(ask.HOSTS.read(hosts)) * per_host
-    if ranks == 1:
-        raise ConfigError("--gpus-per-host must be at least 2 with one host, got 1")
+def _cluster(options: Options) -> tuple[int, int, float]:
+    """Return the number of all ranks and of a host's, and the bits per second between hosts."""
+    per_host = int(ask.GPUS.read(options.gpus_per_host))
+    if (options.workers is None) == (options.hosts is None):
+        given = "neither" if options.hosts is None else "both"
+        raise ConfigError(f"one of --hosts and --workers must be given, got {given}")
+    if options.hosts is None:
+        ranks = int(ask.WORKERS.read(options.workers or ""))
+    else:
+        ranks = int(ask.HOSTS.read(options.hosts)) * per_host
     if ranks % per_host:
         raise ConfigError(f"--gpus-per-host must divide the {ranks} workers, got {per_host}")
-    return ranks, per_host
 
-
-def _bandwidth(text: str | None, one_host: bool, per_host: int) -> float | None:
-    """Return the bits per second between hosts, or None if all GPUs are in one host."""
-    local = text is not None and text.strip().lower() == "local"
-    if one_host:
-        if text is not None and not local:
-            raise ConfigError(f"--bandwidth must be left out with one host, got {short_repr(text)}. Use --inside.")
-        return None
-    if text is None:
+    bandwidth = options.bandwidth
+    if bandwidth is None and ranks > per_host:
         raise ConfigError("--bandwidth must be given with several hosts, such as --bandwidth 10gbit")
-    if local:
-        return None if per_host == 1 else ONE_MACHINE
-    return ask.BANDWIDTH.read(text)
+    if bandwidth is None or bandwidth.strip().lower() == "local":
+        return ranks, ranks, math.inf
+    if ranks == per_host:
+        raise ConfigError(f"--bandwidth must be left out with one host, got {short_repr(bandwidth)}. Use --inside.")
+    return ranks, per_host, ask.BANDWIDTH.read(bandwidth)
 
 
 def _shape(model: str | None, parameters: str | None, active: str | None, with_lora: bool) -> ModelShape:

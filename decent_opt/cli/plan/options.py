@@ -130,32 +130,26 @@ class Options:
     )
     device: Annotated[str, _option(CLUSTER, "NAME", "The device that trains: gpu or cpu.")] = "gpu"
     show_all: Annotated[
-        bool, _option(OUTPUT, None, "Like --explain, with all methods and the evidence on their loss.", "--all")
+        bool, _option(OUTPUT, None, "List all rows, also those that do not fit or use fewer hosts.", "--all")
     ] = False
     write: Annotated[
         Path | None, _option(OUTPUT, "FILE", "Write a method's configuration to a new .yaml or .json file.")
     ] = None
-    row: Annotated[
-        str | None, _option(OUTPUT, "N", "Print this row's command, or --write it instead of the answer.")
-    ] = None
+    row: Annotated[str | None, _option(OUTPUT, "N", "Show or --write this row instead of the answer.")] = None
     as_json: Annotated[bool, _option(OUTPUT, None, "Print all rows as JSON.", "--json")] = False
     engine: Annotated[
         str | None,
         _option(
             MODEL,
             "NAME",
-            "fsdp2, zero3, zero2, or megatron (its distributed optimizer). Default: DDP, FSDP2 or ZeRO-3, as memory "
-            "allows.",
+            "fsdp2, zero3, zero2, or megatron (its distributed optimizer). Default: DDP if it fits, else FSDP2.",
         ),
     ] = None
     offload: Annotated[
         bool, _option(MODEL, None, "Offload the optimizer to the CPU, and with FSDP2 the weights.", "--offload")
     ] = False
-    shard_group_size: Annotated[
-        str | None, _option(MODEL, "N", "The GPUs that hold a replica in the rows with host shards. Default: host.")
-    ] = None
     learning_rate: Annotated[
-        str | None, _option(MODEL, "RATE", "The mean rate, on AdamW's scale. Default: 3e-4; 2e-5 for full fine-tuning.")
+        str | None, _option(MODEL, "RATE", "The peak rate, on AdamW's scale. Default: 3e-4; 2e-5 for full fine-tuning.")
     ] = None
     weight_rms: Annotated[str, _option(MODEL, "X", "The root mean square of the weights.")] = "0.02"
     host_memory: Annotated[
@@ -168,7 +162,7 @@ class Options:
         str | None, _option(MODEL, "N", "The parameters that a token passes through in a mixture of experts: 3B.")
     ] = None
     explain: Annotated[
-        bool, _option(OUTPUT, None, "Add the assumptions, and faster methods that change the training.", "--explain")
+        bool, _option(OUTPUT, None, "Add the assumptions, and the time of a start and a save.", "--explain")
     ] = False
     trl: Annotated[str | None, _option(MODEL, "NAME", "The script uses TRL: sft or dpo. Implies --trainer.")] = None
 
@@ -194,7 +188,7 @@ _SYNONYMS = {
 }
 _GPU_MEMORY = re.compile(r"(?<= )([0-9]{2,3}) ?(?:gi?b?)?\b")
 _GPU_FILLER = re.compile(r"\b(?:nvidia|geforce|tesla|gpu|hbm[23]e?)\b|sxm[456]?|rtx")
-_SOLD_AS_GB = {"l40s": 48, "b200": 192}  # The table has the memory that a program can use.
+_SOLD_AS_GB = {"a10": 24, "l4": 24, "l40s": 48, "b200": 192}  # The table has the memory that a program can use.
 
 
 def normalized(field: str, text: str) -> str:
