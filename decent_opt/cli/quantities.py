@@ -114,7 +114,7 @@ PARAMETERS = Quantity(
     1,
     1e15,
 )
-STEP = Quantity("step", "a time from 10us to 10**6 seconds, such as 0.25 or 250ms", _SECONDS, 1e-5, 1e6)
+STEP = Quantity("step", "a time from 10us to 10**6 seconds, such as 0.25 or 250ms", _SECONDS, 10 * _SECONDS["us"], 1e6)
 BANDWIDTH = Quantity(
     "bandwidth",
     "local or a rate from 1kbit to 10000gbit",

@@ -20,6 +20,7 @@ from decent_opt.theory.workload import GPU_MODELS
         (quantities.MEMORY, 80e9, "80G|80GB|80 gb|0.08T"),
         (quantities.HOST_MEMORY, 2**40, "1TiB|1024Gi"),
         (quantities.STEP, 90, "90|90s|90 sec|1.5min"),
+        (quantities.STEP, 1e-5, "10us|1e-5"),
         (quantities.LATENCY, 5e-5, "50us|50 \u00b5s|50\u03bcs|.05ms"),
         (quantities.TOKENS, 1048576, "1,048,576|1_048_576|1.048576E6"),
     ],

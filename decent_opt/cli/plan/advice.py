@@ -62,7 +62,8 @@ def answer(rows: Sequence[Row], job: Job) -> str:
         return f"Use {spoken(best, job)}: {reason}."
     plain = fastest(row for row in rows if row.method.is_plain)
     assert plain is not None  # It needs no more memory than the answer.
-    speedup = f"{plain.seconds_to_loss / best.seconds_to_loss:.1f} times as fast as {spoken(plain, job)}"
+    ratio = plain.seconds_to_loss / best.seconds_to_loss
+    speedup = f"{rounded(ratio) if ratio >= 10 else round(ratio, 1)} times as fast as {spoken(plain, job)}"
     text = f"Use {spoken(best, job)}: an estimated {speedup}, the best plain choice."
     is_per_micro_batch = plain.method.layout is Layout.FULLY_SHARDED and not job.uses_megatron
     if is_per_micro_batch and plain.job.hosts > 1:
@@ -110,8 +111,8 @@ def notes(row: Row, job: Job) -> Iterator[str]:
     if cache := cache_per_gpu(row.job, method):
         budget = cache_budget(cache) + SLAB * (method.algorithm == "sparse")  # The carry has slabs of its own.
         yield (
-            f"The weight cache takes {in_bytes(job.gpus_per_host * cache)} of each host's memory. Unless twice that "
-            f"is free, set the option cache_gb={math.ceil(budget / 1e9)} (the limit in GB per rank)."
+            f"The cache takes {in_bytes(job.gpus_per_host * cache)} of each host's memory. Unless twice that "
+            f"is free, set the option cache_gb={math.ceil(budget / 1e9)} (GB per rank)."
         )
     if method.changes_training:
         yield _extra_steps(row)
