@@ -101,7 +101,7 @@ class JobParser(TrlParser):
 
     def _is_text(self, key: str) -> bool:
         """Return whether an option takes only text, or a list of texts."""
-        takes_switch = key in ("decent_opt", "resume_from_checkpoint")
+        takes_switch = key in ("decent_opt", "fsdp", "resume_from_checkpoint")
         return self._options[key].type is str and self._types_of(key) <= {str, list, type(None)} and not takes_switch
 
     def _meant(self, key: str, value: Any) -> Any:

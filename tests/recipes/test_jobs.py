@@ -127,6 +127,12 @@ def test_target_modules_take_the_usual_spellings(text: str, targets: object) -> 
     assert job_model.adapter_config(parsed(f"lora: 4\ntarget_modules: {text}")[0]).target_modules == targets
 
 
+@pytest.mark.parametrize(("text", "value"), [("true", True), ("false", False), ("full_shard", "full_shard")])
+def test_fsdp_is_a_switch_although_its_type_is_text(text: str, value: object) -> None:
+    parser = JobParser("sft", sft.Arguments)
+    assert parser.parse_args(parser.flags_with_job(job_flags(f"fsdp: {text}"))).fsdp == value
+
+
 def test_a_misspelled_fsdp_option_is_named() -> None:
     settings, arguments = parsed("")
     vars(arguments).update(fsdp=True, fsdp_config={"xla": False, "activation_checkpoint": True})  # as on a GPU
