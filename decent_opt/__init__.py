@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from decent_opt._upgrades import resolve_pickled_names
 from decent_opt._version import __version__
+from decent_opt._warnings import name_package_in_warnings
 from decent_opt.errors import ConfigError, DecentError, Disagreement, NotFinite, PeerLost
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 
@@ -72,6 +73,7 @@ def __dir__() -> list[str]:
 
 
 resolve_pickled_names()
+name_package_in_warnings()
 refuse_unread_blocks()
 if "PYTHON_DECENT_OPT_MARKER" in os.environ:
     import_module("torch")  # Under `decent-opt run`, this import activates the launcher, which waits for torch.

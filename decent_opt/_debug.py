@@ -16,11 +16,12 @@ def debug(message: str, *arguments: object) -> None:
     # Patches are logged before the package's options can be imported, so this reads the switch by itself.
     if (os.environ.get(f"PYTHON_{VARIABLE}") or os.environ.get(VARIABLE, "")).strip().lower() in ON:
         time = datetime.now().time().isoformat("milliseconds")
-        sys.stderr.write(f"decent-opt debug {time} [rank {_rank()}, pid {os.getpid()}] {message % arguments}\n")
+        sys.stderr.write(f"decent-opt debug {time} [rank {own_rank()}, pid {os.getpid()}] {message % arguments}\n")
         sys.stderr.flush()
 
 
-def _rank() -> object:
+def own_rank() -> object:
+    """Return this process's rank, or "unknown", without importing torch."""
     distributed = sys.modules.get("torch.distributed")
     if distributed is not None and getattr(distributed, "is_initialized", bool)():  # It may be half imported.
         return distributed.get_rank()

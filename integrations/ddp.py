@@ -26,6 +26,7 @@ from torch.utils.hooks import RemovableHandle
 
 from decent_opt import islands
 from decent_opt._private_api import GOSSIP_HOOK
+from decent_opt._warnings import warn_for_job
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig, Source, resolve
@@ -341,7 +342,8 @@ class GossipState:
         """Count a backward pass, and warn if the optimizer is never stepped, as when the loop steps a copy of it."""
         self._backwards += 1
         if self._backwards == _SUSPICIOUS_BACKWARDS:
-            logger.warning(
+            warn_for_job(
+                logger,
                 "gossip_hook has seen %d backward passes but no step of the optimizer that was passed to GossipState. "
                 "Replicas are synchronized only if the training loop steps that same optimizer object.",
                 self._backwards,

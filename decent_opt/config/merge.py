@@ -18,6 +18,7 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any
 
+from decent_opt._warnings import warn_for_job
 from decent_opt.config.fields import DecentConfig, Source, checked
 from decent_opt.config.layers import Layer, Priority, as_layers, process_layers
 from decent_opt.config.method_rules import JOB_OPTIONS, foreign_options, undone_by
@@ -72,7 +73,9 @@ def merge_layers(layers: Iterable[Layer], default: str = "allreduce") -> DecentC
         except ConfigError as error:
             if layer.priority is not Priority.VARIABLE or not any("algorithm" in options for _, options in sources):
                 raise
-            _warn(f"Ignoring {layer.name}: {error}")  # A stale variable must not stop a configured run.
+            # A stale variable must not stop a configured run. The launcher has reported it if it named the method.
+            if not (layer.is_inherited and any(one.is_inherited and "algorithm" in own for one, own in sources)):
+                _warn(f"Ignoring {layer.name}: {error}")
     merged, owners = _combine(sources)
     try:
         return DecentConfig.of(merged, default).mark_merged()
@@ -177,6 +180,4 @@ def _conflict(lost: Options, loser: Layer, winner: str) -> str:
 
 @cache  # A run merges its options several times.
 def _warn(sentence: str) -> None:
-    # This layer has no access to process groups, so it relies on the launcher's variables.
-    if (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or os.environ.get("SLURM_PROCID") or "0") == "0":
-        logger.warning("%s", sentence)
+    warn_for_job(logger, "%s", sentence)

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from decent_opt._warnings import warn_for_job
 from decent_opt.buckets.bucket import check_mixable
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
@@ -292,7 +293,8 @@ class Replica(Mixer):
                     f"{' and '.join(names)}. If its steps do not continue from those, set "
                     f"decent_opt.optim.WEIGHT_LIKE_STATE[{type(self.stepping[0]).__name__!r}] = () instead."
                 )
-            logger.warning(
+            warn_for_job(
+                logger,
                 "%s keeps %s in its state, with values close to the parameters. If its steps continue from those "
                 "values, the replicas diverge unless they are averaged too. Before wrapping the optimizer, set "
                 "decent_opt.optim.WEIGHT_LIKE_STATE[%r] = %r",

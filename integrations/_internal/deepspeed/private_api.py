@@ -19,6 +19,7 @@ import torch
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import DEEPSPEED, DEEPSPEED_LOCAL_STEPS, DEEPSPEED_RESHARDING, TESTED
+from decent_opt._warnings import warn_for_job
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.deepspeed.master_weights import (
     Fused,
@@ -80,8 +81,8 @@ def check_engine(engine: Any) -> None:
     tested = TESTED["deepspeed"]
     if deepspeed.__version__ not in tested and deepspeed.__version__ not in _warned:
         _warned.add(deepspeed.__version__)
-        logger.warning(
-            "deepspeed %s is untested. The tested versions are %s.", deepspeed.__version__, ", ".join(tested)
+        warn_for_job(
+            logger, "deepspeed %s is untested. The tested versions are %s.", deepspeed.__version__, ", ".join(tested)
         )
 
 

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
+from decent_opt._warnings import warn_for_job
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import ShardedHosts, agreement, control
 from decent_opt.config import DecentConfig
@@ -124,7 +125,9 @@ def check_optimizer(optimizer: Any) -> None:
             "needs whole parameters while each rank holds only shards."
         )
     elif name not in _BY_ELEMENT:
-        logger.warning("%s will step this rank's shards, which is correct only if it is elementwise, like Adam.", name)
+        warn_for_job(
+            logger, "%s will step this rank's shards, which is correct only if it is elementwise, like Adam.", name
+        )
 
 
 def _checked_bases(optimizer: Any) -> list[torch.optim.Optimizer]:

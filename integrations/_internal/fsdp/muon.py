@@ -26,6 +26,7 @@ from torch.optim import Optimizer
 from decent_opt._compile import untraced
 from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_MUON
+from decent_opt._warnings import warn_for_job
 from decent_opt.collectives.attachment import Attachment
 from decent_opt.collectives.sharded.collectives import ShardedCollectives
 from decent_opt.errors import ConfigError
@@ -62,7 +63,7 @@ def adapt_muon(model: nn.Module, attachment: Attachment, compresses_shards: bool
     try:
         FSDP_MUON.check()
     except ConfigError as error:  # The script may not even use Muon.
-        logger.warning("%s Until then, torch's Muon runs unchanged.", error)
+        warn_for_job(logger, "%s Until then, torch's Muon runs unchanged.", error)
     else:
         patch_muon()
 

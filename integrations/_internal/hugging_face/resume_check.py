@@ -17,6 +17,7 @@ from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from decent_opt._warnings import warn_for_job
 from decent_opt.checkpoint.copying import path_inside
 from decent_opt.checkpoint.disks import fetch_files, fetch_matching, files_anywhere, local_files, lost_files
 from decent_opt.checkpoint.files import Part, parts_in
@@ -200,7 +201,8 @@ def _nothing_complete(run_dir: Path, asked: Any, transport: Transport) -> Any:
     interrupted = list(filter(None, transport.gather(own)))
     if not interrupted:
         return asked
-    logger.warning(
+    warn_for_job(
+        logger,
         "%s is incomplete, because saving it was interrupted, and there is no earlier checkpoint. Training starts from "
         "the beginning.",
         interrupted[0],
