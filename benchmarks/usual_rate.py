@@ -183,7 +183,7 @@ def train(rank: int, run: Run, start: nn.Module, batches: Tensor) -> Row:
             scheduler.step()
     if not is_local:
         return {"loss": score(run, model)}
-    total_factor, steps = optimizers[-1].monitor.report._step_factors
+    total_factor, steps = optimizers[-1].monitor.report._measurement.step_factors
     factor = {"factor": round(total_factor / steps, 2)} if steps else {}
     with optimizers[-1].averaged():
         return {"loss": score(run, model)} | factor if rank == 0 else {}

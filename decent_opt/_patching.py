@@ -52,6 +52,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
     ],
     "Under the launcher": [
         ("torch.distributed", "init_process_group", "Check that all ranks run under the launcher."),
+        ("torch.distributed", "destroy_process_group", "First read the hosts' compute times for the run report."),
         ("torch.distributed.distributed_c10d", "init_process_group", "Cover another import path."),
         ("torch.distributed.device_mesh", "init_process_group", "Cover another import path."),
         ("torch.multiprocessing", "spawn", "Apply the patches in spawned processes."),

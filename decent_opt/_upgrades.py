@@ -303,6 +303,8 @@ _QUANTIZED_STATE = "integrations.ddp_quantized:QuantizedState"
 
 # A name in pickles -> the object that loads in its place, if that name is gone. Both omit "decent_opt.".
 _PICKLED = {
+    "communication.survey:_share": "_upgrades:retired_hook",
+    "communication.survey:_shared": "_upgrades:retired_hook",
     "integrations._internal.autopatch.ddp_scripts:_State": _QUANTIZED_STATE,
     "integrations._internal.ddp.quantized_option:_SharedState": _QUANTIZED_STATE,
     "integrations._internal.launcher.comparison:_before_forward": "_upgrades:retired_hook",
@@ -312,6 +314,12 @@ _PICKLED = {
     "integrations.inside.ddp.silence:_no_join": _NO_JOIN,
     "integrations.inside.hugging_face.clipping:_Clip": "integrations._internal.hugging_face.clipping:_Clip",
     "integrations.inside.hugging_face.shown:_Reads": _RETIRED,
+    "monitoring.bandwidth:BandwidthEstimate": _RETIRED,
+    "monitoring.bandwidth:Network": "monitoring.description:Network",
+    "monitoring.estimate:Assumptions": _RETIRED,
+    "monitoring.estimate:Costs": "monitoring.costs:Costs",
+    "monitoring.estimate:Method": "monitoring.description:Method",
+    "monitoring.estimate:Usage": "monitoring.usage:Usage",
     "monitoring.log:LogSummary": "monitoring.sinks:LogSummary",
     "optim.default_method:DefaultAllReduce": _RETIRED,
     "optim.iasgd:IASGD": "sparsification.iasgd:IASGD",

@@ -27,7 +27,7 @@ from decent_opt.config.method_rules import is_active
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.engine_info import DDP
-from decent_opt.monitoring.estimate import Usage
+from decent_opt.monitoring.usage import Usage
 
 __all__ = ["QuantizedState", "quantized_hook"]
 

@@ -12,8 +12,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import TITLES, ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.bandwidth import Network
-from decent_opt.monitoring.estimate import Method
+from decent_opt.monitoring.description import Method, Network
 from decent_opt.monitoring.optimizer_steps import observe_optimizers
 from decent_opt.monitoring.steps import StepCounter
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from collections.abc import Iterable
@@ -18,7 +19,8 @@ from decent_opt.communication.hosts import host_name
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.network_interface import counted_interfaces
 from decent_opt.communication.transport import Transport, send_and_receive
-from decent_opt.monitoring.bandwidth import Network
+from decent_opt.monitoring.description import Network
+from decent_opt.monitoring.pace import HostTime
 
 _MIN_LATENCY = 1e-3  # seconds; waking threads takes about this long on any network
 _ATTEMPTS = 3  # to measure the latency; in the first, some rank may be late
@@ -40,10 +42,11 @@ def survey(transport: Transport, intra_node: Transport | None) -> Network:
     network = replace(one_worker_per_host(transport, intra_node), hosts=len(set(identities)), latency=latency)
     if network.hosts > 1:
         network = _with_own_host(network, local_workers=identities.count(_network_identity()))
-    if not isinstance(transport, DistributedTransport):
+    if not isinstance(transport, DistributedTransport) or 0 not in transport.in_world:  # Only rank 0 reads the times.
         return network
-    key = f"decent_opt seconds per byte {transport.session}"
-    return replace(network, share=partial(_share, key), shared=partial(_shared, key))
+    keys = [f"decent_opt/compute/{transport.session}/{rank}" for rank in range(transport.size)]
+    ranks = _represented_ranks(transport, intra_node, network.hosts)
+    return replace(network, publish=partial(_publish, keys[transport.rank], ranks), published=partial(_published, keys))
 
 
 def measure_round_trip(transport: Transport, peers: Iterable[int]) -> float:
@@ -88,6 +91,18 @@ def _with_own_host(network: Network, local_workers: int) -> Network:
     )
 
 
+def _represented_ranks(transport: DistributedTransport, intra_node: Transport | None, hosts: int) -> list[int]:
+    """Return the global ranks whose compute time this one reports. It waits for them inside its host."""
+    own = transport.in_world[transport.rank]
+    if isinstance(intra_node, DistributedTransport):
+        return sorted(intra_node.in_world)
+    # With HSDP or tensor parallelism, only the launcher knows the host's other ranks.
+    if hosts > 1 and {"TORCHELASTIC_RUN_ID", "LOCAL_RANK", "LOCAL_WORLD_SIZE"} <= os.environ.keys():
+        first = own - int(os.environ["LOCAL_RANK"])
+        return list(range(first, first + int(os.environ["LOCAL_WORLD_SIZE"])))
+    return [own]
+
+
 def _network_identity() -> tuple[str, str]:
     """Return the host name and the network namespace. Containers can share a name without sharing a loopback."""
     try:
@@ -107,14 +122,14 @@ def _network_stack() -> tuple[str, str]:
 # The store is looked up at each use, because holding it would keep its port open. Training continues if it is gone.
 
 
-def _share(key: str, value: float) -> None:
-    with suppress(RuntimeError, ValueError):
-        dist.distributed_c10d._get_default_store().append(key, f"{value} ")  # type: ignore[attr-defined]
+def _publish(key: str, ranks: list[int], seconds: float) -> None:
+    with suppress(RuntimeError, ValueError):  # A TCPStore does not answer `set`, so this takes no round trip.
+        dist.distributed_c10d._get_default_store().set(key, json.dumps(HostTime(host_name(), ranks, seconds)))
 
 
-def _shared(key: str) -> list[float]:
+def _published(keys: list[str]) -> list[HostTime]:
     with suppress(RuntimeError, ValueError):
         store = dist.distributed_c10d._get_default_store()
-        if store.check([key]):
-            return [float(word) for word in store.get(key).split()]
+        if store.check(keys):  # Reading would wait for a missing key.
+            return [HostTime(*json.loads(value)) for value in store.multi_get(keys)]
     return []

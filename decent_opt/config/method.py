@@ -24,7 +24,7 @@ TITLES = {
     "allreduce": "quantized all-reduce",
     "cpd": "CPD-SGDM",
     "sparse": "sparse exchange",
-    "onebit": "1-bit sync",
+    "onebit": "CPD-SGDM at every step",
     "pd": "PD-SGDM",
     "cpd-paper": "CPD-SGDM with the paper's settings",
     "blocks": "m/n blocks",

@@ -9,8 +9,8 @@ import os
 import sys
 
 from decent_opt.monitoring.activity import ENABLED, is_ray_worker
-from decent_opt.monitoring.estimate import Usage
 from decent_opt.monitoring.process import Announcement, process
+from decent_opt.monitoring.usage import Usage
 
 VARIABLE = "DECENT_OPT_REPORT"
 

@@ -1,25 +1,26 @@
-"""Measure and summarize the bytes and seconds of one rank's steps. Nothing here prints or communicates."""
+"""Measure and summarize the bytes and seconds of one rank's steps. Nothing here prints or is collective."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from statistics import median
 
-from decent_opt.monitoring.bandwidth import BandwidthEstimate, Network
-from decent_opt.monitoring.estimate import REPLICATED, Assumptions, Costs, speedup
+from decent_opt.monitoring.costs import Costs
+from decent_opt.monitoring.description import Network
 from decent_opt.monitoring.host_traffic import HostBytes, HostTraffic, Progress
+from decent_opt.monitoring.pace import HostTime
 from decent_opt.monitoring.process import process
 
 UNTIMED_STEPS = 5  # the first steps allocate, compile and connect
-_SHARING_STEP = 12  # at which ranks publish their bandwidth, early enough for rank 0's first summary
+_PUBLISHING_STEPS = 10  # between a rank's messages with its compute time
 _OUTLIER_RATIO = 10  # a step that computes this many times longer than usual contains other work, such as an evaluation
 _MIN_OUTLIER_SECONDS = 1.0
 
 
 class Measurement:
-    """Sums the costs of a run's steps, and follows the bandwidth and the host's traffic.
+    """Sums the costs of a run's steps, and follows the host's traffic.
 
     Attributes:
         steps: The number of completed steps.
@@ -29,7 +30,8 @@ class Measurement:
         steady: The costs of the timed steps, without those that block only at the start of a run.
         is_steady: Whether later steps will wait as long as the last one did.
         host: The host's traffic, or None if this rank does not follow it.
-        assumptions: Those of the estimated speed.
+        timed_exchanges: The number of exchanges after the first steps.
+        step_factors: The sum and the number of the factors by which `scale_steps` has multiplied the learning rate.
         pending_plain_bytes: What the plain engine would have sent in the local steps since the last round. The next
             round adds them to `total`.
     """
@@ -37,7 +39,6 @@ class Measurement:
     def __init__(self, clock: Callable[[], float], network: Network) -> None:
         self.clock = clock
         self.network = network
-        self.bandwidth = BandwidthEstimate(network)
         self.host: HostTraffic | None = None
         self.steps = 0
         self.step = Costs()
@@ -45,7 +46,8 @@ class Measurement:
         self.timed = Costs()
         self.steady = Costs()
         self.is_steady = True
-        self.assumptions: Assumptions = REPLICATED
+        self.timed_exchanges = 0
+        self.step_factors = (0.0, 0)
         self.pending_plain_bytes = 0
         self.averages = 0
         self.average_bytes = 0
@@ -59,10 +61,9 @@ class Measurement:
         self._paused_seconds = 0.0
 
     def connect(self, network: Network) -> None:
-        """Measure the bandwidth and the host's traffic from now on, for these workers."""
+        """Measure the host's traffic from now on, for these workers."""
         self.skip_timing()
         self.network = network
-        self.bandwidth = BandwidthEstimate(network)
         self.host = None
         if network.prints and network.interfaces:
             self.host = HostTraffic(network.interfaces, self._progress())
@@ -71,14 +72,14 @@ class Measurement:
 
     # -- counting ------------------------------------------------------------------------------------------------
 
-    def count_exchange(self, costs: Costs, transfer_seconds: float | None, is_round: bool) -> Costs:
-        """Count an exchange for the bandwidth and the host, and return what it adds to a step. See `RunReport.add`."""
-        if transfer_seconds is not None and self.steps >= UNTIMED_STEPS:
-            self.bandwidth.add(costs.sent_bytes, transfer_seconds)
+    def count_exchange(self, costs: Costs, is_round: bool) -> Costs:
+        """Count an exchange for the host, and return what it adds to a step. See `RunReport.add`."""
+        self.timed_exchanges += self.steps >= UNTIMED_STEPS
         costs = costs.since(self._unrecorded)
         self._unrecorded = Costs()
         self._count_for_host(costs)
         costs.sent_bytes *= self.network.turns
+        costs.transfer_bytes *= self.network.turns
         if is_round:
             self._plain_bytes_per_step = costs.plain_bytes
             costs.plain_bytes *= self.steps + 1 - self._covered_steps
@@ -119,8 +120,8 @@ class Measurement:
                 if is_steady:
                     self.steady.include(step)
         self._step_ended = now
-        if self.steps >= _SHARING_STEP:
-            self.bandwidth.share()
+        if self.steps % _PUBLISHING_STEPS == 0 and self.has_times and self.network.publish is not None:
+            self.network.publish((self.timed.seconds - self.timed.wait_seconds) / self.timed.steps)
         if self.host is not None:
             self.host.end_step(self._progress())
 
@@ -177,13 +178,6 @@ class Measurement:
         """Read the host's counters, and return what it has sent, or None if that is unknown."""
         return None if self.host is None else self.host.sent(self._progress())
 
-    def speedup(self) -> float | None:
-        """Return the estimated speed relative to the plain engine, or None if the measurement supports no estimate."""
-        seconds_per_byte = self.bandwidth.seconds_per_byte()
-        if seconds_per_byte is None or self.seems_mostly_foreign:
-            return None
-        return speedup(self.timed, seconds_per_byte, self.assumptions)
-
     def _now(self) -> float:
         """Return the time on a clock that stands still during pauses."""
         return (self.clock() if self._paused_at is None else self._paused_at) - self._paused_seconds
@@ -208,9 +202,9 @@ class Summary:
     Attributes:
         sent_bytes, plain_bytes: What decent-opt has sent, and what ring collectives would have.
         step_seconds: The mean duration of the `timed_steps`.
-        bits_per_second: The rate of this rank's messages while they were in transit.
+        bits_per_second: The rate of this rank's messages, whose time includes latency and waits for slower hosts.
         host_bits_per_second: That rate for all ranks of this host, if several send to other hosts at once.
-        is_bandwidth_resolved: If not, latency or a slower peer may be part of both rates, which are then lower bounds.
+        hosts: The compute times from `by_host`.
         start_seconds: From the start of the process to the end of its first step.
         saves, save_seconds: The checkpoints that the process has saved, and their total time.
         averages, average_bytes, average_seconds: The averages of the replicas between steps. `sent_bytes` has them too.
@@ -221,55 +215,40 @@ class Summary:
     plain_bytes: int
     timed_steps: int
     step_seconds: float | None
-    bits_per_second: float | None = None
-    host_bits_per_second: float | None = None
-    is_bandwidth_resolved: bool = False
-    wait_share: float | None = None
-    host_share: float | None = None
-    estimated_speedup: float | None = None
-    start_seconds: float | None = None
-    saves: int = 0
-    save_seconds: float = 0.0
-    averages: int = 0
-    average_bytes: int = 0
-    average_seconds: float = 0.0
+    bits_per_second: float | None
+    host_bits_per_second: float | None
+    wait_share: float | None
+    host_share: float | None
+    hosts: Sequence[HostTime]
+    start_seconds: float | None
+    saves: int
+    save_seconds: float
+    averages: int
+    average_bytes: int
+    average_seconds: float
 
 
-def summarize(measurement: Measurement, has_times: bool, knows_peers: bool) -> Summary:
-    """Return the figures of a measurement.
-
-    Args:
-        has_times: Whether its waits are those for all of the model's messages.
-        knows_peers: Whether the other ranks had time to publish their estimates. Until then, a slow peer would look
-            like a slow network.
-    """
-    total = measurement.total
+def summarize(measurement: Measurement, has_times: bool, hosts: Sequence[HostTime]) -> Summary:
+    """Return the figures of a measurement. `has_times` says whether its waits are those for all of the messages."""
     timed = measurement.timed
-    step_seconds = timed.seconds / timed.steps if timed.steps else None
-    plain_bytes = total.plain_bytes + measurement.pending_plain_bytes
-    summary = Summary(measurement.steps, total.sent_bytes, plain_bytes, timed.steps, step_seconds)
-    summary = replace(
-        summary,
+    network = measurement.network
+    rate = 8 * timed.transfer_bytes / timed.transfer_seconds if has_times and timed.transfer_seconds else None
+    senders = network.ranks_on_host * network.remote_share if network.turns == 1 else 1
+    return Summary(
+        steps=measurement.steps,
+        sent_bytes=measurement.total.sent_bytes,
+        plain_bytes=measurement.total.plain_bytes + measurement.pending_plain_bytes,
+        timed_steps=timed.steps,
+        step_seconds=timed.seconds / timed.steps if timed.steps else None,
+        bits_per_second=rate,
+        host_bits_per_second=rate * senders if rate and senders > 1 else None,
+        wait_share=timed.wait_share if has_times else None,
+        host_share=timed.host_share if has_times else None,
+        hosts=hosts,
         start_seconds=process.start_seconds,
         saves=process.saves,
         save_seconds=process.save_seconds,
         averages=measurement.averages,
         average_bytes=measurement.average_bytes,
         average_seconds=measurement.average_seconds,
-    )
-    if not has_times:
-        return summary
-    resolved = measurement.bandwidth.seconds_per_byte() if knows_peers else None
-    seconds_per_byte = resolved or measurement.bandwidth.upper_bound()
-    rate = 8 / seconds_per_byte if seconds_per_byte else None
-    network = measurement.network
-    senders = network.ranks_on_host * network.remote_share if network.turns == 1 else 1
-    return replace(
-        summary,
-        bits_per_second=rate,
-        host_bits_per_second=rate * senders if rate and senders > 1 else None,
-        is_bandwidth_resolved=bool(resolved),
-        wait_share=timed.wait_share,
-        host_share=timed.host_share,
-        estimated_speedup=measurement.speedup() if knows_peers else None,
     )

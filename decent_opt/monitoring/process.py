@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from torch import nn
 from torch.optim import Optimizer
 
-from decent_opt.monitoring.estimate import Costs
+from decent_opt.monitoring.costs import Costs
 
 
 @dataclass(frozen=True)

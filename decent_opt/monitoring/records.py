@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from decent_opt.monitoring.activity import record_active
-from decent_opt.monitoring.estimate import Costs
+from decent_opt.monitoring.costs import Costs
 from decent_opt.monitoring.job_sinks import export_record
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.round_record import RoundRecord
@@ -61,8 +61,10 @@ class Monitor:
             plain_bytes=record.allreduce_bytes,
             host_seconds=record.host_seconds,
         )
-        is_round = record.kind != "gradient" or record.compressor is None
-        self.report.add(costs, waited + record.overlapped_seconds if record.wait_seconds else None, is_round)
+        if record.wait_seconds:
+            costs.transfer_bytes = costs.sent_bytes
+            costs.transfer_seconds = waited + record.overlapped_seconds
+        self.report.add(costs, is_round=record.kind != "gradient" or record.compressor is None)
         export_record(record, self.report)
         for sink in self.sinks:
             sink(record)

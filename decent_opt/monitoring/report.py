@@ -1,4 +1,4 @@
-"""The lines that a run prints about itself: its method at the start, and later what it has cost and gained.
+"""The lines that a run prints about itself: its method at the start, and later what it has cost.
 
 Every `Monitor` has a `RunReport`. The two classes that communicate for all integrations, `QuantizedAllReduce` and
 `Worker`, connect it and pass it their exchanges. It decides what is printed when, and leaves the numbers to
@@ -26,22 +26,26 @@ from decent_opt.config.shares import FIXED_SHARES
 from decent_opt.monitoring import announcements, job_sinks, job_times
 from decent_opt.monitoring.advice import VERY_SLOW, advice_for_run, foreign_traffic_notice, remedies_for_waiting
 from decent_opt.monitoring.announcements import with_details
-from decent_opt.monitoring.bandwidth import Network
-from decent_opt.monitoring.engine_info import HOROVOD, UNKNOWN, EngineInfo
-from decent_opt.monitoring.estimate import Costs, Method, Usage, assumptions_for, baseline
+from decent_opt.monitoring.costs import Costs
+from decent_opt.monitoring.description import Method, Network
+from decent_opt.monitoring.engine_info import UNKNOWN, EngineInfo
 from decent_opt.monitoring.measurement import Measurement, Summary, summarize
+from decent_opt.monitoring.pace import HostTime, by_host
 from decent_opt.monitoring.process import process
 from decent_opt.monitoring.steps import count_compiled_step
+from decent_opt.monitoring.usage import Usage
 from decent_opt.monitoring.wording import (
     describe_bytes,
     describe_host_bytes,
-    describe_job_times,
+    describe_job,
     describe_run,
     describe_times,
     format_count,
 )
 
 EARLY_STEPS = 50  # after which the first summary is printed
+_EARLY_EXCHANGES = 5  # that it also needs, which matters with a long period
+_STEADY_STEPS = 40  # timed ones, before any advice
 _EXPORT_STEPS = 50  # between summaries in the metrics file, because a job that is killed writes no final one
 _TRAFFIC_STEPS = 20  # before the host's traffic is judged, unless the run ends earlier
 _CALL_SECONDS = 60.0  # between the summaries that follow an actor's calls
@@ -91,7 +95,6 @@ class RunReport:
         self.sharding_options: Sequence[str] = ()
         self._measurement = Measurement(clock, Network(workers=1, hosts=1))
         self._method: Method | None = None
-        self._keeps_layout = True
         self._has_host_size = False
         self.asks_for_recovery = False
         self._sparse_options: dict[str, object] = {}
@@ -101,11 +104,12 @@ class RunReport:
         self._leader_steps = 0
         self._summarized_at = 0
         self._finished_at = 0
+        self._hosts: list[HostTime] = []
+        self._hosts_read_at = 0
         self._is_early_done = False
         self._is_advised = False
         self._has_noted_traffic = False
         self._has_paused = False
-        self._step_factors = (0.0, 0)  # their sum and number
         self._exchanges = 0  # of gradients, since the last step
         self._is_new = True
         self._is_running = False
@@ -119,7 +123,6 @@ class RunReport:
         # A replica keeps its carry where the cache would be. With slices, `weight_share` usually comes from the preset.
         names = names - {"cache_device", "cache_gb"} if config.slices > 1 else names | {"weight_share"}
         self.sharding_options = [name for name in sorted(names) if is_active(name, getattr(config, name))]
-        self._keeps_layout = config.shard_group_size is None
         self._has_host_size = isinstance(config.host_size, int)
         self.asks_for_recovery = config.recovery
         self.configure_slices(config)
@@ -143,11 +146,6 @@ class RunReport:
         self._earlier = leader if leader is not None and leader._steps > 1 else None
         if network.prints:
             announcements.note_attached()
-
-    @property
-    def engine(self) -> str | None:
-        """The name in `info`, or None if no engine would send the same tensors."""
-        return self.info.name
 
     def spell(self, **options: object) -> str:
         """Return how this user adds options. Those of `sparse` are repeated, or pasting it would reset them."""
@@ -183,15 +181,14 @@ class RunReport:
 
     # -- counting ------------------------------------------------------------------------------------------------
 
-    def add(self, costs: Costs, transfer_seconds: float | None, is_round: bool = True) -> None:
+    def add(self, costs: Costs, is_round: bool = True) -> None:
         """Count an exchange.
 
         Args:
-            transfer_seconds: How long its messages took, overlapped or not; None if that was not measured.
             is_round: Whether it replaces one all-reduce of `plain_bytes` for each step since the last exchange.
         """
         count_compiled_step()
-        self._include(self._measurement.count_exchange(costs, transfer_seconds, is_round))
+        self._include(self._measurement.count_exchange(costs, is_round))
 
     def add_average(self, nbytes: int, seconds: float) -> None:
         """Count an average of the replicas between two steps."""
@@ -204,8 +201,8 @@ class RunReport:
     def add_step_factor(self, factor: float | None) -> None:
         """Count the factor by which `scale_steps` has multiplied a step's learning rate, if it applies."""
         if factor is not None:
-            total, steps = self._step_factors
-            self._step_factors = total + factor, steps + 1
+            total, steps = self._measurement.step_factors
+            self._measurement.step_factors = total + factor, steps + 1
 
     def add_wait(self, seconds: float) -> None:
         """Count a wait for messages that are too small to say anything about the bandwidth."""
@@ -269,19 +266,23 @@ class RunReport:
             exchanges = format_count(self._exchanges, "gradient exchange")
             self.note(f"{exchanges} in total: {self._describe_bytes(measurement.step)}")
             self._take_step()
-        elif self._steps > self._summarized_at and self._total.sent_bytes:
-            if self._exchanges:
-                self._total.include(self._take_step())
-            self._summarize("in total")
+        elif self._exchanges and self._has_news:
+            self._measurement.total.include(self._take_step())
         if self._steps > self._finished_at:
             self._finished_at = self._steps
-            self._export_summary(is_final=True)
+            self._summarize("in total", is_final=True)
 
     def summarize_so_far(self) -> None:
         """Print the summary without ending the run, unless there was no step since the last one."""
-        if self._steps > self._summarized_at and self._total.sent_bytes:
+        if self._has_news:
             self._summarize("so far")
-            self._export_summary(is_final=False)
+
+    def read_hosts(self) -> None:
+        """Fetch the hosts' compute times for this step's summary. They are lost with the default process group."""
+        is_wanted = self._prints or (self._network.prints and job_sinks.is_wanted())
+        if is_wanted and self._has_times and self._hosts_read_at != self._steps:
+            self._hosts_read_at = self._steps
+            self._hosts = by_host(self._network.published())
 
     def advise_if_mostly_waiting(self) -> None:
         """Name the remedies if the steps so far have mostly waited, on a network that the caller knows to be slow."""
@@ -299,22 +300,22 @@ class RunReport:
         found = {"decent/wait_share": timed.wait_share}
         if timed.host_seconds:
             found["decent/host_share"] = timed.host_share
-        if (ratio := self._measurement.speedup()) is not None:
-            found["decent/estimated_speedup"] = ratio
         return found
 
     def _count_step(self, is_steady: bool) -> None:
         job_times.note_step()
         process.training_thread = threading.current_thread()
-        self._measurement.count_step(self._take_step(), is_steady)
+        measurement = self._measurement
+        measurement.count_step(self._take_step(), is_steady)
         if self._steps >= _TRAFFIC_STEPS:
             self._note_foreign_traffic()
-        if not self._is_early_done:
-            self._report_early()
-        elif not self._is_advised and self._measurement.steady.steps >= EARLY_STEPS:
+        if not self._is_early_done and self._steps >= EARLY_STEPS and measurement.timed_exchanges >= _EARLY_EXCHANGES:
+            self._is_early_done = True
+            self._summarize("so far")
+        elif self._steps % _EXPORT_STEPS == 0:
+            self._export_summary(summarize(measurement, self._has_times, hosts=()), is_final=False)
+        if self._is_early_done and not self._is_advised and measurement.steady.steps >= _STEADY_STEPS:
             self._advise()
-        if self._steps % _EXPORT_STEPS == 0:
-            self._export_summary(is_final=False)
 
     @property
     def _network(self) -> Network:
@@ -325,8 +326,8 @@ class RunReport:
         return self._measurement.steps
 
     @property
-    def _total(self) -> Costs:
-        return self._measurement.total
+    def _has_news(self) -> bool:
+        return self._steps > self._summarized_at and self._measurement.total.sent_bytes > 0
 
     # -- several models in one process ---------------------------------------------------------------------------
 
@@ -390,9 +391,9 @@ class RunReport:
 
     def _start(self, method: Method) -> Method:
         reason = self.reason or method.reason
-        self._measurement.assumptions = assumptions_for(self.is_sharded)
-        if self._network.prints:
+        if self._network.prints or self._network.has_processes:  # On no rank may another model's waits pass as compute.
             self._lead_or_follow()
+        if self._network.prints:
             announcements.note_started()
             if process.launcher_reason is not None:
                 self.usage = announcements.launcher_usage()
@@ -400,14 +401,13 @@ class RunReport:
                     reason = self.reason or process.launcher_reason
                 process.launcher_reason = None
         is_tunable = self.is_tunable and self.info.supports_local_steps and not self.is_sharded
-        can_pause = self._keeps_layout and self.info != HOROVOD
-        self._method = replace(method, reason=reason, is_tunable=method.is_tunable and is_tunable, can_pause=can_pause)
+        self._method = replace(method, reason=reason, is_tunable=method.is_tunable and is_tunable)
         if method.has_gradients:
             self._announce(self._method)
         elif self._network.prints:
             announcements.warn_nothing_compressed(
                 "gradients are not compressed: the first step quantized none. Most likely they are sparse, or a hook "
-                f"or a setting makes {self.engine or 'the engine'} reduce them in a way of its own."
+                f"or a setting makes {self.info.name or 'the engine'} reduce them in a way of its own."
             )
         if self.sharding_options and not self.is_sharded:
             self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")
@@ -432,41 +432,30 @@ class RunReport:
         values = {"algorithm": method.algorithm, "bits": None if method.is_lossless else method.bits}
         self._export("method", {**values, "reason": method.reason, "workers": network.workers, "hosts": network.hosts})
 
-    def _report_early(self) -> None:
+    def _summarize(self, when: str, is_final: bool = False) -> None:
+        """Export the summary, and print it if it is new."""
         measurement = self._measurement
-        # With a long period, wait for enough rounds.
-        if self._steps < EARLY_STEPS or not measurement.bandwidth.is_settled:
+        self.read_hosts()
+        summary = summarize(measurement, self._has_times, self._hosts)
+        self._export_summary(summary, is_final)
+        if not self._has_news:
             return
-        self._is_early_done = True
-        self._summarize("so far")
-        if measurement.steady.steps == measurement.timed.steps or self._advice() is not None:
-            self._advise()
-
-    def _summarize(self, when: str) -> None:
-        summary = self._summary()
         self._summarized_at = self._steps
         if self._has_paused:
             when += ", without the plain ones"
         total = Costs(sent_bytes=summary.sent_bytes, plain_bytes=summary.plain_bytes)
         traffic = f"{format_count(self._steps, 'step')} {when}: {self._describe_bytes(total)}"
-        times = describe_times(self._measurement, summary, baseline(self.engine), is_lower_bound=self.plain_sends_more)
+        times = describe_times(measurement, summary)
         if self._emulates_hosts:
-            times = [*times[:1], "the hosts are emulated on one machine, so no speedup is expected or estimated"]
-        total_factor, steps = self._step_factors
-        factor = [f"local steps used {total_factor / steps:.2f} times your learning rate on average"] if steps else []
-        self.note(with_details(traffic, *times, *describe_job_times(summary), *factor))
+            times.append("the hosts are emulated on one machine, so no speedup is expected")
+        self.note(with_details(traffic, *times, *describe_job(measurement, summary)))
         self._note_foreign_traffic()
 
-    def _summary(self) -> Summary:
-        bandwidth = self._measurement.bandwidth
-        bandwidth.read_peers()
-        return summarize(self._measurement, self._has_times, self._is_early_done or bandwidth.knows_peers)
-
-    def _export_summary(self, is_final: bool) -> None:
-        if self._leader is None and job_sinks.is_wanted():
-            self._export(
-                "summary", {"is_final": is_final, "baseline": baseline(self.engine), **asdict(self._summary())}
-            )
+    def _export_summary(self, summary: Summary, is_final: bool) -> None:
+        if self._leader is None:
+            values = {"is_final": is_final, "baseline": self.info.baseline, **asdict(summary)}
+            values["hosts"] = [host._asdict() for host in summary.hosts]
+            self._export("summary", values | {"estimated_speedup": None, "is_bandwidth_resolved": False})
 
     def _export(self, kind: str, values: dict[str, object]) -> None:
         # After the process group is destroyed, only the network still knows whether this is rank 0.
@@ -477,7 +466,7 @@ class RunReport:
         own = describe_bytes(
             costs,
             self._network,
-            baseline(self.engine),
+            self.info.baseline,
             is_lower_bound=self.plain_sends_more,
             only_weights=self._has_only_weights,
         )
@@ -492,14 +481,12 @@ class RunReport:
         replicas_may_help = self.is_sharded and self.info.replicas_may_help
         self.note(foreign_traffic_notice(self.replicas_option if replicas_may_help else None))
 
-    def _advice(self) -> str | None:
-        if self._method is None or not self._has_times or self._emulates_hosts:
-            return None
-        return advice_for_run(self._measurement, self._method, self.usage, self.info, self.plain_sends_more)
-
     def _advise(self) -> None:
         self._is_advised = True
-        if (sentence := self._advice()) is not None:
+        measurement = self._measurement
+        if self._method is None or not self._has_times or self._emulates_hosts or measurement.seems_mostly_foreign:
+            return
+        if sentence := advice_for_run(measurement.steady, self._hosts, self._network, self._method, self.usage):
             self.note(f"advice: {sentence}")
 
     @property

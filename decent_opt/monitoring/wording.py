@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from decent_opt.monitoring.bandwidth import Network
-from decent_opt.monitoring.estimate import SLOW, Costs, Method
+from collections.abc import Sequence
+
+from decent_opt.monitoring.costs import Costs
+from decent_opt.monitoring.description import Method, Network
 from decent_opt.monitoring.host_traffic import HostBytes
 from decent_opt.monitoring.measurement import Measurement, Summary
+from decent_opt.monitoring.pace import HostTime, pacesetters
 
+_NAMED_HOSTS = 4  # in one list
 _NOTABLE_HOST_SHARE = 0.1  # of the time, from which the summary mentions the collectives inside the host
 # These methods send the whole message to several workers, so their traffic is a multiple of its size.
 _RECIPIENTS = {
@@ -68,38 +72,42 @@ def describe_host_bytes(sent: HostBytes | None) -> str:
     )
 
 
-def describe_times(measurement: Measurement, summary: Summary, baseline: str, *, is_lower_bound: bool) -> list[str]:
-    """Return the lines on the step time and the waits, the bandwidth and the speedup, as far as they are known."""
-    lines = []
-    if summary.step_seconds is not None:
-        lines.append(f"{format_seconds(summary.step_seconds)} per step")
+def describe_times(measurement: Measurement, summary: Summary) -> list[str]:
+    """Return the lines on the step time, the waits and their cause, as far as they are known."""
+    if summary.step_seconds is None:
+        return []
+    lines = [f"{format_seconds(summary.step_seconds)} per step"]
     if summary.wait_share is None:
         return lines
-    awaited = "decent-opt's messages" if measurement.seems_mostly_foreign else "the network"
+    slow = pacesetters(summary.hosts, summary.step_seconds)
+    is_network = summary.hosts and not slow and not measurement.seems_mostly_foreign
+    awaited = "the network" if is_network else "decent-opt's messages"
     lines[-1] += f"; waited for {awaited} {summary.wait_share:.0%} of the time"
-    if summary.wait_share >= SLOW and measurement.bandwidth.waits_for_slower_rank:
-        lines[-1] += " (mostly for a slower rank)"
+    if slow:
+        lines.append(f"{format_hosts(slow)} {'sets' if len(slow) == 1 else 'set'} the pace")
+        lines.append(describe_compute(summary.hosts))
+    elif is_network and summary.bits_per_second and measurement.network.hosts > 1:
+        rate = f"{format_rate(summary.bits_per_second)} per {_sender(measurement.network)}"
+        if summary.host_bits_per_second is not None:
+            rate += f" ({format_rate(summary.host_bits_per_second)} per host)"
+        lines.append(f"messages moved at {rate}, including their latency")
     if summary.host_share is not None and summary.host_share >= _NOTABLE_HOST_SHARE:
         lines.append(f"collectives inside the host ran {summary.host_share:.0%} of the time")
-    if summary.bits_per_second is not None:
-        bound = "" if summary.is_bandwidth_resolved else "at least "
-        lines.append(f"bandwidth {bound}{format_rate(summary.bits_per_second)} per {_sender(measurement.network)}")
-    if summary.host_bits_per_second is not None:
-        lines[-1] += f" ({format_rate(summary.host_bits_per_second)} per host)"
-    if summary.is_bandwidth_resolved and measurement.bandwidth.has_small_exchanges:
-        lines[-1] += " for small messages; the link may sustain less"
-    if summary.estimated_speedup is not None:
-        bound = "at least " if is_lower_bound else ""
-        lines.append(f"estimated speed {bound}{summary.estimated_speedup:.1f}x that of {baseline} on this network")
-        if not measurement.assumptions.has_rings:
-            lines.append("the estimate assumes ring collectives; gloo sends more, so the real gain may be larger")
     if not measurement.is_steady:
         lines.append("these first steps block; later ones overlap communication with compute")
     return lines
 
 
-def describe_job_times(summary: Summary) -> list[str]:
-    """Return the lines on the start, the averages and the saves, as far as they are known."""
+def describe_compute(hosts: Sequence[HostTime]) -> str:
+    """Return the compute times of the slowest hosts and of the fastest one."""
+    times = [f"{format_seconds(host.seconds)} on {format_hosts([host])}" for host in hosts]
+    if len(times) > _NAMED_HOSTS + 1:
+        times[_NAMED_HOSTS - 1 : -1] = [f"{len(times) - _NAMED_HOSTS} more in between"]
+    return f"compute per step: {'; '.join(times)}"
+
+
+def describe_job(measurement: Measurement, summary: Summary) -> list[str]:
+    """Return the lines on the start, the averages, the saves and the learning rate, as far as they are known."""
     lines = []
     if summary.start_seconds is not None:
         lines.append(f"the first step ended {format_duration(summary.start_seconds)} after the process started")
@@ -108,12 +116,21 @@ def describe_job_times(summary: Summary) -> list[str]:
         lines.append(f"{format_count(summary.averages, 'average')} of the replicas took {cost}")
     if summary.saves:
         lines.append(describe_saves(summary.saves, summary.save_seconds))
+    total, steps = measurement.step_factors
+    if steps:
+        lines.append(f"local steps used {total / steps:.2f} times your learning rate on average")
     return lines
 
 
 def describe_saves(count: int, seconds: float) -> str:
     """Return the number of checkpoints and their total time."""
     return f"saving {format_count(count, 'checkpoint')} took {format_duration(seconds)}"
+
+
+def format_hosts(hosts: Sequence[HostTime]) -> str:
+    """Return the first few hosts' names with their ranks."""
+    names = ", ".join(f"{host.name} [{_format_ranks(host.ranks)}]" for host in hosts[:_NAMED_HOSTS])
+    return f"{names} and {len(hosts) - _NAMED_HOSTS} more" if len(hosts) > _NAMED_HOSTS else names
 
 
 def format_count(count: int, noun: str) -> str:
@@ -151,6 +168,13 @@ def format_seconds(seconds: float) -> str:
 def format_duration(seconds: float) -> str:
     """Return a duration that may be long, in minutes from two minutes on."""
     return format_seconds(seconds) if seconds < 120 else f"{seconds / 60:.1f} min"
+
+
+def _format_ranks(ranks: Sequence[int]) -> str:
+    if len(ranks) == 1:
+        return f"rank {ranks[0]}"
+    is_range = ranks[-1] - ranks[0] == len(ranks) - 1
+    return f"ranks {ranks[0]}-{ranks[-1]}" if is_range else f"ranks {', '.join(map(str, ranks))}"
 
 
 def _sender(network: Network) -> str:

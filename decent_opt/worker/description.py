@@ -9,8 +9,7 @@ from torch import Tensor
 
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.compression.base import Layout
-from decent_opt.monitoring.bandwidth import Network
-from decent_opt.monitoring.estimate import Method
+from decent_opt.monitoring.description import Method, Network
 from decent_opt.state.param_groups import period_now
 
 
@@ -30,7 +29,7 @@ def adapted(network: Network, algorithm: Algorithm) -> Network:
     turns = network.ranks_per_worker if algorithm.transports.each_holds_all else 1
     # A rank whose neighbors are all on its own host says nothing about the links between hosts.
     if network.hosts not in (1, network.workers):
-        network = replace(network, share=None, interfaces=())
+        network = replace(network, interfaces=())
     return replace(network, turns=turns, is_timed=not on_device)
 
 

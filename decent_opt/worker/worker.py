@@ -40,7 +40,7 @@ from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod, resolve_method
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.estimate import Method
+from decent_opt.monitoring.description import Method
 from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.initial_sync import digests

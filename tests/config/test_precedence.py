@@ -22,7 +22,7 @@ from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.config.sources import VARIABLE
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.launcher import environment, running_process
-from decent_opt.monitoring.estimate import Usage
+from decent_opt.monitoring.usage import Usage
 
 # The order of docs/configuration.md, and how a warning names each source if it sets bits=2.
 NAMES = {

@@ -33,7 +33,7 @@ def check_command(line: str, folder: Path, run: Callable[[list[str]], str]) -> N
         assert "shards on 2 hosts, emulated on one machine" in printed
         sizes = r"40 steps in total: sent (\S+) MB where plain FSDP2 sends (\S+) MB"
         assert _numbers(sizes, printed) == pytest.approx(_numbers(sizes, OUTPUT), rel=0.03)
-        assert not re.search("advice|estimated speed|not compressed", printed)  # Loopback says nothing about a network.
+        assert not re.search("advice|not compressed", printed)  # Loopback says nothing about a network.
     if line == COMPARED:
         assert "steps in total, without the plain ones" in printed
         for engine in ("decent-opt", "plain FSDP2"):

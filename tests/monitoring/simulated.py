@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.monitoring.bandwidth import Network
+from decent_opt.monitoring.description import Method, Network
 from decent_opt.monitoring.engine_info import DDP
-from decent_opt.monitoring.estimate import Method
+from decent_opt.monitoring.pace import HostTime
 from decent_opt.monitoring.report import RunReport
 from tests.helpers.reports import messages
 
@@ -28,7 +28,12 @@ class Simulated:
         self.monitor = Monitor()
         self.report = self.monitor.report = RunReport(lambda: self.now)
         self.report.info = DDP
+        if network.published is list:
+            network = replace(network, published=self._equal_hosts)
         self.report.connect(network)
+
+    def _equal_hosts(self) -> list[HostTime]:
+        return [HostTime(f"gpu-{host}", [host], self.report.compute_seconds) for host in range(2)]
 
     def train(self, steps: int, compute: float, wait: float, overlapped: float = 0.0, is_steady: bool = True) -> None:
         record = RoundRecord("gradient", 0, -1, {1: 10**6}, {}, 8 * 10**6, 0.0, {1: wait})

@@ -16,7 +16,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from decent_opt import RoundRecord, decentralize
 from decent_opt.communication import DistributedTransport
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.measurement import Summary
+from decent_opt.monitoring.measurement import UNTIMED_STEPS, Summary, summarize
 from decent_opt.testing import RankPool
 
 WIDTH = 8
@@ -29,7 +29,7 @@ def train(model: nn.Module, steps: int) -> Summary:
     for _ in range(steps):
         optimizer.step()
     optimizer.close()
-    return optimizer.monitor.report._summary()
+    return summarize(optimizer.monitor.report._measurement, has_times=steps > UNTIMED_STEPS, hosts=())
 
 
 def test_sinks_totals_and_report_share_the_baseline() -> None:

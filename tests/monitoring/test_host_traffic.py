@@ -16,10 +16,11 @@ import pytest
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.communication import survey
 from decent_opt.monitoring import host_traffic
-from decent_opt.monitoring.bandwidth import Network
+from decent_opt.monitoring.costs import Costs
+from decent_opt.monitoring.description import Method, Network
 from decent_opt.monitoring.engine_info import EngineInfo
-from decent_opt.monitoring.estimate import Costs, Method, Usage
 from decent_opt.monitoring.report import RunReport
+from decent_opt.monitoring.usage import Usage
 from tests.helpers.reports import forget_reports
 
 MB = 10**6
@@ -56,7 +57,7 @@ class Host:
         for _ in range(steps):
             self.now += seconds
             self.send(**megabytes)
-            self.report.add(Costs(wait_seconds=wait, sent_bytes=round(per_rank * MB), plain_bytes=8 * MB), wait)
+            self.report.add(Costs(wait_seconds=wait, sent_bytes=round(per_rank * MB), plain_bytes=8 * MB))
             self.report.end_step(lambda: Method("allreduce", 4))
 
     def finish(self, capsys: pytest.CaptureFixture[str]) -> str:
@@ -65,7 +66,7 @@ class Host:
 
 
 @pytest.mark.parametrize(("setting", "option"), [(None, '{"shard_group_size": "host"}'), ("HYBRID", "HYBRID")])
-def test_foreign_traffic_replaces_the_estimate_and_the_advice(setting, option, capsys) -> None:
+def test_foreign_traffic_replaces_the_advice(setting, option, capsys) -> None:
     host = Host()
     host.report.is_sharded = True
     host.report.usage = Usage.LAUNCHER
@@ -74,8 +75,7 @@ def test_foreign_traffic_replaces_the_estimate_and_the_advice(setting, option, c
     printed = host.finish(capsys)
     assert "per rank\n  this host sent 500 MB on eth1, about 200 MB of it through decent-opt" in printed
     assert printed.count(NOTICE) == printed.count(option) == 1
-    assert "estimated speed" not in printed and "advice" not in printed
-    assert "decent/estimated_speedup" not in host.report.metrics()
+    assert "advice" not in printed
 
 
 def test_zero_is_not_told_to_use_replicas_that_it_would_refuse(capsys) -> None:
@@ -88,23 +88,20 @@ def test_zero_is_not_told_to_use_replicas_that_it_would_refuse(capsys) -> None:
 
 
 @pytest.mark.parametrize("megabytes", [2, 20])
-def test_fast_steps_get_no_estimate_from_a_small_share(megabytes, capsys) -> None:
+def test_fast_steps_get_no_advice_from_a_small_share(megabytes, capsys) -> None:
     host = Host()
     host.train(50, seconds=0.03, wait=0.01, eth0=megabytes)
     printed = host.finish(capsys)
-    assert ("estimated speed" in printed) == (megabytes == 2)
+    assert ("advice" in printed) == (megabytes == 2)
     assert NOTICE not in printed  # It may have been a burst.
 
 
-@pytest.mark.parametrize("wait", [0.001, 0.003], ids=["unknown bandwidth", "known bandwidth"])
 @pytest.mark.parametrize("has_muon", [False, True])
-def test_the_plain_engine_is_not_advised_if_it_sends_more_than_is_counted(has_muon, wait, capsys) -> None:
-    host = Host(replace(NETWORK, latency=0.001))
+def test_the_plain_bytes_are_a_lower_bound_if_the_engine_sends_more_than_is_counted(has_muon, capsys) -> None:
+    host = Host()
     host.report.plain_sends_more = has_muon
-    host.train(50, wait=wait, eth0=2)
-    printed = host.finish(capsys)
-    assert ("fast enough" in printed) != has_muon
-    assert ("sends at least 400 MB" in printed) == has_muon
+    host.train(50, eth0=2)
+    assert ("sends at least 400 MB" in host.finish(capsys)) == has_muon
 
 
 def test_bursts_count_only_in_the_total(capsys) -> None:
@@ -115,7 +112,7 @@ def test_bursts_count_only_in_the_total(capsys) -> None:
     host.send(eth1=9000)  # to a storage network
     printed = host.finish(capsys)
     assert "this host sent 4.21 GB on eth0" in printed
-    assert NOTICE not in printed and printed.count("estimated speed") == 2
+    assert NOTICE not in printed and printed.count("advice: ") == 1
 
 
 def test_traffic_during_a_pause_is_not_counted(capsys) -> None:
@@ -128,7 +125,7 @@ def test_traffic_during_a_pause_is_not_counted(capsys) -> None:
         host.send(eth0=16)
     printed = host.finish(capsys)
     assert "this host sent 120 MB on eth0, about 120 MB" in printed
-    assert NOTICE not in printed and printed.count("estimated speed") == 2
+    assert NOTICE not in printed and printed.count("advice: ") == 1
 
 
 def test_foreign_traffic_between_pauses_is_noticed(capsys) -> None:
@@ -224,4 +221,3 @@ def test_the_total_agrees_with_the_kernel(elements: int, capfd: pytest.CaptureFi
     assert float(total) * MB == pytest.approx(counted, rel=0.15)
     assert float(own) * MB == pytest.approx(counted - 24 * 4 * elements, rel=0.15)
     assert printed.count(NOTICE) == bool(elements)
-    assert not (elements and "estimated speed" in printed)

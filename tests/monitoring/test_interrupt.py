@@ -50,5 +50,5 @@ def test_the_summary_follows_ctrl_c(tmp_path: Path) -> None:
     summary = json.loads(metrics.read_text().splitlines()[-1])
     assert summary["is_final"] and summary["steps"] > 20
     assert summary["bits_per_second"] > 0
-    report = rf"decent-opt: {summary['steps']} steps .*\n.*\n.* per step; .*\n  the hosts are emulated on one machine"
+    report = rf"decent-opt: {summary['steps']} steps .*\n.*\n.* per step; .*\n(  .*\n)*  the hosts are emulated"
     assert re.search(report, printed), printed

@@ -8,7 +8,7 @@ import os
 import pickle
 import sys
 from collections.abc import Iterator
-from contextlib import closing, redirect_stderr
+from contextlib import redirect_stderr
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,16 +21,17 @@ from torch import nn
 
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt import DecentConfig, Decentralized
-from decent_opt.communication import connect
-from decent_opt.communication.survey import survey
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.monitoring import RoundRecord, announcements, optimizer_steps, report
-from decent_opt.monitoring.advice import advice, one_host_advice
-from decent_opt.monitoring.engine_info import DDP, HOROVOD, HSDP, UNKNOWN, EngineInfo
-from decent_opt.monitoring.estimate import Costs, Method, Usage
+from decent_opt.monitoring import announcements, optimizer_steps, report
+from decent_opt.monitoring.advice import advice_for_run
+from decent_opt.monitoring.costs import Costs
+from decent_opt.monitoring.description import Method, Network
+from decent_opt.monitoring.engine_info import DDP
+from decent_opt.monitoring.pace import HostTime
 from decent_opt.monitoring.report import RunReport
+from decent_opt.monitoring.usage import Usage
 from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.reports import fresh_reports, messages
 from tests.monitoring.simulated import ALLREDUCE, NETWORK, ONEBIT, Simulated, lines
@@ -65,18 +66,16 @@ def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest
     run.train(95, compute=0.3, wait=0.1)
     run.report.finish()
     run.report.finish()
-    # DDP would take 0.3 s, and 0.8 s for its messages, of which 0.2 s overlap: 0.9 s against 0.4 s.
-    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25})
     start, early, report_text, end = lines(capsys)
     assert start == ("quantized all-reduce\n  2 workers on 2 hosts; about 4 bits per parameter and step")
     assert early.startswith(
         "50 steps so far: sent 50 MB where plain DDP sends 400 MB, per rank\n"
         "  only decent-opt's own messages are counted\n"
         "  400 ms per step; waited for the network 25% of the time\n"
-        "  bandwidth 80 Mbit/s per rank\n"
-        "  estimated speed 2."
+        "  messages moved at 80 Mbit/s per rank, including their latency\n"
     )
-    assert report_text == "advice: bandwidth limits this run; try bits=2, which sends less at a slightly higher loss"
+    assert report_text.startswith("advice: every host waits at least 25% of the time; use more gradient accumulation")
     assert end.startswith("100 steps in total: sent 100 MB where plain DDP sends 800 MB, per rank\n")
 
 
@@ -94,45 +93,21 @@ def test_advice_follows_the_blocking_steps_if_overlap_is_not_enough(capsys: pyte
     assert len(lines(capsys)) == 2
     run.train(200, compute=0.1, wait=0.4, overlapped=0.1)
     (report_text,) = lines(capsys)
-    assert 'try algorithm="cpd" instead' in report_text
+    assert 'try algorithm="cpd", which' in report_text
 
 
-def test_messages_that_overlap_fully_do_not_look_like_a_fast_network(capsys: pytest.CaptureFixture[str]) -> None:
+def test_messages_that_overlap_fully_have_a_rate_but_need_no_advice(capsys: pytest.CaptureFixture[str]) -> None:
     run = Simulated(ONEBIT)
     run.train(60, compute=0.3, wait=0.0, overlapped=0.1)
-    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0, "decent/estimated_speedup": 3})
-    assert len(lines(capsys)) == 2
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0})
+    _, summary = lines(capsys)
+    assert "messages moved at 80 Mbit/s" in summary
 
 
-def test_slow_peer_is_not_mistaken_for_slow_network(capsys: pytest.CaptureFixture[str]) -> None:
-    run = Simulated(network=replace(NETWORK, share=lambda _: None, shared=lambda: [1e-7, 1e-10]))
-    run.train(50, compute=0.1, wait=0.1)
-    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.5, "decent/estimated_speedup": 1}, abs=1e-3)
-    _, early, report_text = lines(capsys)
-    assert "50% of the time (mostly for a slower rank)" in early
-    assert report_text.startswith("advice: the network is fast enough for plain DDP")
-
-
-def test_waits_for_a_busy_core_are_not_mistaken_for_bandwidth(capsys) -> None:
-    run = Simulated(network=replace(NETWORK, hosts=1, latency=0.001))
-    run.train(50, compute=0.03, wait=0.02)
-    _, summary, report_text = lines(capsys)
-    assert "estimated speed" not in summary
-    assert report_text.startswith("advice: the network is fast enough for plain DDP")
-
-
-@pytest.mark.parametrize(
-    ("hosts", "compute", "wait", "advises_ddp"),
-    [(2, 0.1, 0.1, False), (2, 0.02, 0.001, False), (2, 1.0, 0.001, True), (1, 0.02, 0.001, True)],
-    ids=["high latency", "short steps", "long steps", "one host"],
-)
-def test_exchanges_within_the_latency_do_not_reveal_the_bandwidth(hosts, compute, wait, advises_ddp, capsys) -> None:
-    run = Simulated(network=replace(NETWORK, hosts=hosts, latency=wait))
-    run.train(50, compute, wait)
-    assert list(run.report.metrics()) == ["decent/wait_share"]
-    printed = lines(capsys)
-    assert "estimated speed" not in printed[1]
-    assert ["fast enough for plain DDP" in line for line in printed[2:]] == [True] * advises_ddp
+def test_one_machine_gets_no_figure_and_no_advice_about_a_network(capsys) -> None:
+    Simulated(network=replace(NETWORK, hosts=1)).train(50, compute=0.03, wait=0.04)
+    _, summary = lines(capsys)
+    assert "70 ms per step" in summary and "bit/s" not in summary
 
 
 def test_a_pause_for_evaluation_changes_no_figure() -> None:
@@ -140,7 +115,7 @@ def test_a_pause_for_evaluation_changes_no_figure() -> None:
     run.train(20, compute=0.3, wait=0.1)
     run.now += 60
     run.train(40, compute=0.3, wait=0.1)
-    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25})
 
 
 def test_a_paused_run_counts_neither_the_time_nor_the_steps(capsys: pytest.CaptureFixture[str]) -> None:
@@ -153,7 +128,7 @@ def test_a_paused_run_counts_neither_the_time_nor_the_steps(capsys: pytest.Captu
             run.now += 0.2
             run.report.end_exchange(replace(ALLREDUCE, has_gradients=False))
             run.report.end_optimizer_step()
-    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25})
     summary = lines(capsys)[1]
     assert summary.startswith("50 steps so far, without the plain ones: sent 50 MB where plain DDP sends 400 MB")
 
@@ -162,7 +137,7 @@ def test_a_step_that_ends_during_a_pause_is_counted_but_not_timed(capsys: pytest
     run = Simulated()
     run.train(50, compute=0.3, wait=0.1)
     run.now += 0.1
-    run.report.add(Costs(wait_seconds=0.1, sent_bytes=10**6, plain_bytes=8 * 10**6), 0.1)
+    run.report.add(Costs(wait_seconds=0.1, sent_bytes=10**6, plain_bytes=8 * 10**6))
     run.report.end_exchange(ALLREDUCE)
     run.report.pause()
     run.report.end_optimizer_step()
@@ -236,22 +211,15 @@ def test_pickles_keep_records_and_options_but_no_report() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "share", "is_notable"), [(0.02, 0.05, False), (0.12, 0.3, True), (0.6, 1, True)])
-def test_the_time_inside_the_host_is_reported_and_leaves_the_estimate_alone(
+def test_the_time_inside_the_host_is_reported(
     capsys: pytest.CaptureFixture[str], seconds: float, share: float, is_notable: bool
 ) -> None:
     run = Simulated()
     run.host_seconds = seconds  # Several streams together can take longer than the step.
     run.train(50, compute=0.3, wait=0.1)
-    expected = {"decent/wait_share": 0.25, "decent/host_share": share, "decent/estimated_speedup": 2.25}
+    expected = {"decent/wait_share": 0.25, "decent/host_share": share}
     assert run.report.metrics() == pytest.approx(expected)
     assert (f"  collectives inside the host ran {share:.0%} of the time\n" in lines(capsys)[1]) == is_notable
-
-
-def test_a_short_run_ends_with_an_estimate(capsys: pytest.CaptureFixture[str]) -> None:
-    run = Simulated(network=replace(NETWORK, share=lambda _: None, shared=lambda: [1e-7, 1e-7]))
-    run.train(20, compute=0.3, wait=0.1)
-    run.report.finish()
-    assert "estimated speed 2." in lines(capsys)[-1]
 
 
 def test_models_that_train_one_after_the_other_each_report(capsys: pytest.CaptureFixture[str]) -> None:
@@ -262,124 +230,24 @@ def test_models_that_train_one_after_the_other_each_report(capsys: pytest.Captur
     second.report.finish()
     _, first_end, second_start, second_end = lines(capsys)
     assert first_end.startswith("4 steps in total: sent 4 MB")
-    assert second_start.startswith("1-bit sync")
+    assert second_start.startswith("CPD-SGDM at every step")
     assert second_end.startswith("12 steps in total: sent 12 MB")
-
-
-@pytest.mark.parametrize(
-    ("method", "usage", "wait", "expected"),
-    [
-        (ALLREDUCE, Usage.KEYWORDS, 0.15, None),
-        (ALLREDUCE, Usage.KEYWORDS, 0.1, "within the estimate's error; time a few steps without decent-opt"),
-        (ALLREDUCE, Usage.LAUNCHER, 0.1, "within the estimate's error; `decent-opt run --compare` measures"),
-        (ALLREDUCE, Usage.ENABLE, 0.05, "by no more than decent-opt does; DECENT_OPT_COMPARE=1 measures"),
-        (ONEBIT, Usage.LAUNCHER, 0.05, "by no more than decent-opt does; time a few steps"),
-        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'try algorithm="cpd" instead'),
-        (ALLREDUCE, Usage.LAUNCHER, 0.7, "try decent-opt run --config cpd instead"),
-        (ALLREDUCE, Usage.LAUNCHER, 0.3, """try decent-opt run --config '{"bits": 2}',"""),
-        (ALLREDUCE, Usage.LAUNCHER, 0.001, "run the command without `decent-opt run`"),
-        (ALLREDUCE, Usage.TRAINER, 0.3, 'try decent_opt={"bits": 2},'),
-        (ALLREDUCE, Usage.DEEPSPEED, 0.3, """try "decent_opt": {"bits": 2} in DeepSpeed's config,"""),
-        (ALLREDUCE, Usage.HOOK, 0.3, "try QuantizedState(bits=2),"),
-        (Method("allreduce", 2), Usage.HOOK, 0.7, 'try QuantizedState(algorithm="sparse"),'),
-        (ALLREDUCE, Usage.HOROVOD, 0.7, "try compression=SparseCompression(),"),
-        (ALLREDUCE, Usage.LAUNCHER, 0.8, "more gradient accumulation, or try decent-opt run --config cpd instead"),
-        (replace(ALLREDUCE, has_weights=True), Usage.LAUNCHER, 0.7, "or try decent-opt run --config sparse,"),
-        (Method("cpd", 0.13), Usage.KEYWORDS, 0.7, 'try algorithm="cpd", period="auto",'),
-        (Method("sparse", 1, slices=2), Usage.LAUNCHER, 0.1, "`decent-opt run --compare` measures"),
-        (Method("allreduce", 2), Usage.CONFIG, 0.3, 'try config={"algorithm": "cpd"} instead'),
-        (Method("allreduce", 4, is_tunable=False), Usage.KEYWORDS, 0.7, 'try algorithm="sparse",'),
-        (Method("pd", 4), Usage.KEYWORDS, 0.3, 'try algorithm="cpd" instead'),
-        (ONEBIT, Usage.KEYWORDS, 0.7, 'try algorithm="cpd" instead'),
-        (Method("cpd", None), Usage.KEYWORDS, 0.7, None),
-    ],
-)
-def test_advice_matches_entry_point(method: Method, usage: Usage, wait: float, expected: str | None) -> None:
-    costs = Costs(steps=1, seconds=1.0, wait_seconds=wait, sent_bytes=1, plain_bytes=8)
-    sentence = advice(method, usage, costs, seconds_per_byte=wait, is_steady=True)
-    assert sentence is None if expected is None else expected in str(sentence)
-
-
-@pytest.mark.parametrize(
-    ("info", "ending"),
-    [
-        (EngineInfo("ZeRO-3"), "plain ZeRO-3 with this model; run the command without `decent-opt run`"),
-        (HSDP, "plain HSDP with this model"),
-        (UNKNOWN, "a plain all-reduce with this model"),
-    ],
-)
-def test_advice_names_the_engine(info: EngineInfo, ending: str, capsys: pytest.CaptureFixture[str]) -> None:
-    run = Simulated()
-    run.report.info = info
-    run.report.usage = Usage.LAUNCHER
-    run.train(50, compute=1.0, wait=0.001)
-    assert lines(capsys)[-1] == f"advice: the network is fast enough for {ending}"
-
-
-def test_an_engine_that_overlaps_its_transfers_is_advised(capsys: pytest.CaptureFixture[str]) -> None:
-    run = Simulated()
-    run.report.is_sharded = True
-    run.report.usage = Usage.LAUNCHER
-    run.train(50, compute=1.0, wait=0.02, overlapped=0.03)  # Plain transfers would take 40% of the compute.
-    # They overlap fully, and the assumed extra work is gone.
-    assert run.report.metrics()["decent/estimated_speedup"] == pytest.approx(0.9 / 1.02)
-    report_text = lines(capsys)[-1]
-    assert report_text.startswith("advice: plain DDP is probably at least as fast") and "--compare" in report_text
-
-
-@pytest.mark.parametrize(("info", "options"), [(HOROVOD, {}), (HSDP, {"shard_group_size": "host"})])
-def test_compare_is_advised_only_where_it_works(info: EngineInfo, options: dict[str, Any], capsys) -> None:
-    run = Simulated()
-    run.report.info = info
-    run.report.usage = Usage.LAUNCHER
-    run.report.configure(DecentConfig(algorithm="allreduce", **options))
-    run.train(50, compute=1.0, wait=0.05)
-    assert lines(capsys)[-1].endswith("time a few steps without decent-opt to be sure")
-
-
-def test_a_run_that_compares_gets_no_guess_about_the_plain_engine(capsys, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DECENT_OPT_COMPARE", "1")
-    run = Simulated()
-    run.report.usage = Usage.LAUNCHER
-    run.train(50, compute=1.0, wait=0.001)
-    assert lines(capsys)[-1].startswith("50 steps so far")
-
-
-def test_sharding_with_gloo_overlaps_nothing_and_sends_more_than_the_estimate(capsys) -> None:
-    run = Simulated()
-    run.report.is_sharded = True
-    with mock.patch.multiple(torch.distributed, is_initialized=lambda: True, get_backend=lambda: "gloo"):
-        run.train(1, compute=0.3, wait=0.1)
-    run.train(49, compute=0.3, wait=0.1)
-    assert run.report.metrics()["decent/estimated_speedup"] == pytest.approx((0.27 + 0.8) / 0.4)
-    assert "2.7x that of plain DDP on this network\n  the estimate assumes ring collectives" in lines(capsys)[1]
 
 
 @pytest.mark.parametrize(
     ("changes", "times"),
     [
-        ({"ranks_on_host": 8}, "bandwidth 80 Mbit/s per rank (640 Mbit/s per host)"),
-        ({"latency": 0.02}, "bandwidth 100 Mbit/s per rank"),
-        ({"latency": 0.09}, "bandwidth at least 80 Mbit/s per rank"),
+        ({"ranks_on_host": 8}, "messages moved at 80 Mbit/s per rank (640 Mbit/s per host), including their latency"),
         ({"is_timed": False}, "1.3 s per step"),
     ],
     ids=str,
 )
-def test_the_summary_has_the_step_time_and_the_bandwidth(changes: dict[str, Any], times: str, capsys) -> None:
+def test_the_summary_has_the_step_time_and_the_rate(changes: dict[str, Any], times: str, capsys) -> None:
     run = Simulated(network=replace(NETWORK, **changes))
     run.train(50, compute=1.2, wait=0.1)
     summary = lines(capsys)[1]
     assert "1.3 s per step" in summary
     assert f"  {times}" in summary.splitlines()
-
-
-def test_the_bandwidth_of_small_messages_is_qualified(capsys: pytest.CaptureFixture[str]) -> None:
-    run = Simulated()
-    for _ in range(50):
-        run.now += 0.1
-        run.monitor.emit(RoundRecord("gradient", 0, -1, {1: 10**5}, {}, 8 * 10**5, 0.0, {1: 0.01}))
-        run.report.end_step(lambda: ALLREDUCE)
-    assert "80 Mbit/s per rank for small messages; the link may sustain less" in lines(capsys)[1]
 
 
 def test_only_a_method_that_has_run_is_announced(capsys: pytest.CaptureFixture[str]) -> None:
@@ -458,7 +326,7 @@ def test_two_models_share_one_report_and_a_later_run_has_its_own(capsys: pytest.
     Simulated(ONEBIT).train(1, compute=0.1, wait=0.1)
     end, start = lines(capsys)
     assert end.startswith("4 steps in total: sent 7 MB where plain DDP sends 56 MB,")
-    assert start.startswith("1-bit sync")
+    assert start.startswith("CPD-SGDM at every step")
 
 
 def test_a_run_that_is_not_closed_reports_at_exit(capsys: pytest.CaptureFixture[str]) -> None:
@@ -521,11 +389,11 @@ def report_text(
 @pytest.mark.parametrize(
     ("kind", "options", "start", "bits"),
     [
-        ("AdamW", {"algorithm": "onebit"}, "1-bit sync", "1 bit"),
+        ("AdamW", {"algorithm": "onebit"}, "CPD-SGDM at every step", "1 bit"),
         (
             "resumed",
             {"algorithm": "onebit"},
-            "1-bit sync, chosen because the resumed run was saved with it",
+            "CPD-SGDM at every step, chosen because the resumed run was saved with it",
             "1 bit",
         ),
         ("Adagrad", {}, "quantized all-reduce, chosen because it is the default", "4 bits"),
@@ -549,7 +417,7 @@ def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], sta
         ({"algorithm": "cpd", "period": 2}, {}, "CPD-SGDM, chosen because the resumed run was saved with it"),
         ({"algorithm": "onebit"}, {"algorithm": "pd", "period": 4}, "PD-SGDM"),
         ({"algorithm": "onebit"}, {"algorithm": "cpd", "period": 8, "compressor": "int8"}, "CPD-SGDM"),
-        ({"algorithm": "pd"}, {"algorithm": "onebit"}, "1-bit sync"),
+        ({"algorithm": "pd"}, {"algorithm": "onebit"}, "CPD-SGDM at every step"),
     ],
     ids=str,
 )
@@ -609,19 +477,6 @@ def test_threads_and_single_workers_print_nothing(algorithm: str, capsys: pytest
     assert "decent-opt:" not in capsys.readouterr().err
 
 
-def shared_estimates(rank: int) -> list[float]:
-    with closing(connect()) as transport:
-        network = survey(transport, None)
-        assert network.share is not None
-        network.share(1e-7 / (rank + 1))
-        transport.gather(None)
-        return sorted(network.shared())
-
-
-def test_ranks_share_their_bandwidths_through_the_store(ranks: RankPool) -> None:
-    assert ranks.run(shared_estimates, 2) == [[5e-8, 1e-7]] * 2
-
-
 def test_trackers_get_the_numbers_of_the_report() -> None:
     run = Simulated()
     metrics = RoundMetrics()
@@ -630,14 +485,6 @@ def test_trackers_get_the_numbers_of_the_report() -> None:
     assert "decent/wait_share" not in metrics.values()
     run.train(1, compute=0.3, wait=0.1)
     assert metrics.values()["decent/wait_share"] == pytest.approx(0.25)
-    assert metrics.values()["decent/estimated_speedup"] == pytest.approx(2.25)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("algorithm", ["allreduce", "onebit"])
-def test_a_small_model_on_loopback_is_advised_to_use_plain_ddp(ranks: RankPool, algorithm: str) -> None:
-    printed, _ = ranks.run(report_text, 2, ("AdamW", {"algorithm": algorithm}, "", 60))
-    assert printed[2].startswith("decent-opt: advice: the network is fast enough for plain DDP"), printed
 
 
 @pytest.mark.long
@@ -657,19 +504,48 @@ def test_the_waiting_share_agrees_with_the_clock_at_100_mbit(algorithm: str, tmp
 
 
 @pytest.mark.parametrize(
-    ("hosts", "wait", "is_advised"),
-    [(1, 0.9, False), (2, 0.09, False), (2, 0.12, True), (4, 0.25, False), (4, 0.4, True)],
+    ("method", "usage", "wait", "expected"),
+    [
+        (ALLREDUCE, Usage.KEYWORDS, 0.15, None),
+        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'accumulation, or try algorithm="cpd",'),
+        (ALLREDUCE, Usage.LAUNCHER, 0.7, "try decent-opt run --config cpd,"),
+        (ALLREDUCE, Usage.LAUNCHER, 0.3, "try decent-opt run --config sparse,"),
+        (ALLREDUCE, Usage.TRAINER, 0.3, 'try decent_opt={"algorithm": "sparse"},'),
+        (ALLREDUCE, Usage.DEEPSPEED, 0.3, """try "decent_opt": {"algorithm": "sparse"} in DeepSpeed's config,"""),
+        (Method("allreduce", 2), Usage.HOOK, 0.7, 'try QuantizedState(algorithm="sparse"),'),
+        (ALLREDUCE, Usage.HOROVOD, 0.7, "try compression=SparseCompression(),"),
+        (Method("cpd", 0.13), Usage.KEYWORDS, 0.7, 'try algorithm="cpd", period="auto",'),
+        (Method("sparse", 1, slices=2), Usage.CONFIG, 0.7, 'try config={"algorithm": "cpd"},'),
+        (Method("allreduce", 4, is_tunable=False), Usage.KEYWORDS, 0.7, 'try algorithm="sparse",'),
+        (Method("blocks", 8), Usage.KEYWORDS, 0.3, 'try algorithm="allreduce" instead'),
+        (Method("pd", 4), Usage.KEYWORDS, 0.3, 'try algorithm="cpd",'),
+        (ONEBIT, Usage.KEYWORDS, 0.7, 'try algorithm="cpd",'),
+        (Method("cpd", None), Usage.KEYWORDS, 0.7, "use more gradient accumulation. This host alone"),
+    ],
+)
+def test_advice_matches_entry_point(method: Method, usage: Usage, wait: float, expected: str | None) -> None:
+    sentence = advice_on_equal_hosts(wait, method=method, usage=usage)
+    assert sentence is None if expected is None else expected in str(sentence)
+
+
+def advice_on_equal_hosts(
+    wait: float, network: Network = NETWORK, method: Method = ALLREDUCE, usage: Usage = Usage.KEYWORDS
+) -> str | None:
+    hosts = [HostTime(f"gpu-{host}", [host], 1 - wait) for host in range(network.hosts)]
+    return advice_for_run(Costs(steps=1, seconds=1.0, wait_seconds=wait), hosts, network, method, usage)
+
+
+def test_sending_less_is_not_advised_against_latency() -> None:
+    sentence = advice_on_equal_hosts(0.3, replace(NETWORK, latency=0.2))
+    assert sentence == "every host waits at least 30% of the time; use more gradient accumulation"
+
+
+@pytest.mark.parametrize(
+    ("hosts", "wait", "is_advised"), [(2, 0.48, False), (2, 0.55, True), (4, 0.7, False), (4, 0.8, True)]
 )
 def test_one_host_is_advised_if_it_would_compute_all_batches_sooner(hosts: int, wait: float, is_advised: bool) -> None:
-    costs = Costs(steps=1, seconds=0.1 + wait, wait_seconds=wait, sent_bytes=1000, plain_bytes=8000)
-    sentence = one_host_advice(Method("allreduce", 4), Usage.LAUNCHER, costs, hosts, None)
-    assert (sentence is not None) == is_advised
-    if is_advised:
-        assert sentence.startswith(f"one host with {hosts} times the gradient accumulation would probably be faster")
-        sharded = one_host_advice(Method("allreduce", 4, has_weights=True), Usage.LAUNCHER, costs, hosts, wait / 1000)
-        assert sharded.startswith("if the model fits one host") and "With all hosts, bandwidth limits" in sharded
-
-
-def test_a_run_that_mostly_waits_is_told_of_one_host(capsys: pytest.CaptureFixture[str]) -> None:
-    Simulated().train(50, compute=0.1, wait=0.3)
-    assert "advice: one host with 2 times the gradient accumulation would probably be faster" in lines(capsys)[-1]
+    network = replace(NETWORK, hosts=hosts)
+    sentence = advice_on_equal_hosts(wait, network)
+    assert (f"This host alone, with {hosts} times the gradient accumulation" in sentence) == is_advised
+    sharded = advice_on_equal_hosts(wait, network, replace(ALLREDUCE, has_weights=True))
+    assert ("If the model fits, this host alone" in sharded) == is_advised

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from decent_opt import DecentConfig
-from decent_opt.monitoring.estimate import Method
+from decent_opt.monitoring.description import Method
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
 from tests.helpers.reports import fresh_reports
 from tests.monitoring.simulated import Simulated, lines
@@ -66,7 +66,12 @@ def test_the_announcement_describes_what_runs(options, is_sharded: bool, ending:
 )
 def test_stronger_options_are_advised_within_limits(options, is_sharded: bool, stronger: str, capsys) -> None:
     waiting_run(options, is_sharded, steps=50)
-    assert lines(capsys)[-1].partition(", which")[0].endswith(f"use more gradient accumulation{stronger}")
+    assert (
+        lines(capsys)[-1]
+        .partition(", which")[0]
+        .partition(". ")[0]
+        .endswith(f"use more gradient accumulation{stronger}")
+    )
 
 
 @pytest.mark.parametrize(("steps", "wait", "is_advised"), [(10, 0.3, True), (10, 0.05, False), (1, 0.3, False)])

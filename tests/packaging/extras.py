@@ -79,7 +79,7 @@ def recipes(shell):
     assert "Not installed" not in shell(command("README.md", "recipes copy"))
     printed = shell(command("README.md", "sft.py"))
     assert "2 workers on 2 hosts, emulated on one machine" in printed
-    assert "estimated speed" not in printed and "gradient_checkpointing" not in printed
+    assert "gradient_checkpointing" not in printed
     assert (shell.folder / "runs/sft_135m_laptop/model.safetensors").exists()
 
 

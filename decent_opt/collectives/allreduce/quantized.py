@@ -56,7 +56,6 @@ from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.estimate import baseline
 
 if TYPE_CHECKING:
     from decent_opt.collectives.allreduce.blocks import BlockAllReduce, BufferBlocks
@@ -442,7 +441,7 @@ class QuantizedAllReduce:
                 "quantized: %d bytes of gradients take %d bytes. Use %s.",
                 costs.gradient_bytes,
                 costs.message_bytes,
-                baseline(self.monitor.report.engine),
+                self.monitor.report.info.baseline,
             )
 
     def use_device(self, device: torch.device) -> None:

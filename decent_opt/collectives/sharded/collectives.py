@@ -26,7 +26,7 @@ from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import Traffic, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.monitoring import sharding_advice
-from decent_opt.monitoring.estimate import Costs
+from decent_opt.monitoring.costs import Costs
 from decent_opt.monitoring.progress import Progress
 from decent_opt.monitoring.report import EARLY_STEPS
 

@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER
+from decent_opt._warnings import warn_for_job
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.attachment import (
     Attachment,
@@ -38,8 +39,7 @@ from decent_opt.integrations._internal.ddp.no_sync import has_reducer, is_grad_s
 from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, quantized_hook
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
-from decent_opt.monitoring.engine_info import DDP
-from decent_opt.monitoring.estimate import share_in_16_bits
+from decent_opt.monitoring.engine_info import DDP, share_in_16_bits
 from decent_opt.monitoring.optimizer_steps import watch_ddp
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 
@@ -345,7 +345,8 @@ def attach_to_ddp(
     before = None if earlier is None else earlier.state.method
     attachment = attach(DDPAdapter(ddp, inside_hosts=inside_hosts), config, monitor, connect=connect)
     if before not in (None, attachment.state.method):
-        logger.warning(
+        warn_for_job(
+            logger,
             "A DDP model has only one hook, so all its gradients now use %s instead of %s.",
             attachment.state.method.removeprefix("hadamard:"),
             str(before).removeprefix("hadamard:"),

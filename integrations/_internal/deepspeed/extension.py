@@ -15,7 +15,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.engine_info import EngineInfo
-from decent_opt.monitoring.estimate import Usage
+from decent_opt.monitoring.usage import Usage
 
 if TYPE_CHECKING:
     from decent_opt.collectives.sparse.method import Sparse

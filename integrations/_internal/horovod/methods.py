@@ -28,7 +28,7 @@ from decent_opt.integrations._internal.horovod.quantized import check_optimizer,
 from decent_opt.integrations._internal.horovod.reducer import TIMEOUT
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, hvd
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
-from decent_opt.monitoring.estimate import Usage
+from decent_opt.monitoring.usage import Usage
 from decent_opt.optim import Decentralized
 from decent_opt.state.param_groups import without_ours
 

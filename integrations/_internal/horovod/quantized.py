@@ -27,7 +27,7 @@ from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.horovod.reducer import TIMEOUT, Reducer
 from decent_opt.integrations._internal.horovod.transport import hvd
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
-from decent_opt.monitoring.estimate import Usage
+from decent_opt.monitoring.usage import Usage
 
 optimizers: WeakSet[Any] = WeakSet()  # Those whose exchange is replaced, or will be with their first gradient.
 

@@ -10,8 +10,8 @@ from accelerate import Accelerator
 
 from decent_opt._compile import untraced
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.monitoring.estimate import Usage
 from decent_opt.monitoring.report import RunReport
+from decent_opt.monitoring.usage import Usage
 from decent_opt.optim import Decentralized
 from decent_opt.worker.worker import Worker
 
@@ -24,7 +24,6 @@ class RoundMetrics:
         decent/consensus_distance    with local steps, the estimated distance to the mean before the last round
         decent/wait_share            the share of time spent waiting for the network, as in the run's report
         decent/host_share            the share of time in which collectives ran inside the host
-        decent/estimated_speedup     the estimated speed relative to a plain all-reduce, as in the run's report
 
     With the all-reduce, each rank is a worker. The counters are saved in checkpoints for a resumed run.
 

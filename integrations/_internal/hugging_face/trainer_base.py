@@ -32,7 +32,7 @@ from decent_opt.integrations._internal.hugging_face.saving import written_where_
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.estimate import Usage
+from decent_opt.monitoring.usage import Usage
 from decent_opt.worker.worker import Worker
 
 if TYPE_CHECKING:

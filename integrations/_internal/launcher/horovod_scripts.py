@@ -25,7 +25,7 @@ from decent_opt.integrations._internal.launcher.process_group import leave_child
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.activity import MARKER, record_active, report_as_first_rank
 from decent_opt.monitoring.announcements import launcher_usage
-from decent_opt.monitoring.estimate import share_in_16_bits
+from decent_opt.monitoring.engine_info import share_in_16_bits
 from decent_opt.monitoring.process import is_decentralized
 
 

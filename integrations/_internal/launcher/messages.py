@@ -21,7 +21,7 @@ _ACTIONS = {
     "allreduce": "average their gradients with the {bits}-bit all-reduce",
     "sparse": "use the sparse exchange at {bits} bits",
     "blocks": "average their gradients with m/n blocks",
-    "onebit": "exchange parameter updates with the 1-bit sync",
+    "onebit": "exchange compressed parameter updates at every step (CPD-SGDM)",
     "cpd": "exchange compressed parameter updates (CPD-SGDM)",
     "cpd-paper": "exchange compressed parameter updates (CPD-SGDM with the paper's settings)",
     "pd": "exchange uncompressed parameters (PD-SGDM)",

@@ -19,7 +19,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
-from decent_opt._patching import patch
+from decent_opt._patching import patch, patch_everywhere
 from decent_opt._private_api import PROCESS_GROUPS, TESTED
 from decent_opt._version import __version__
 from decent_opt.communication.distributed import time_limit
@@ -32,6 +32,7 @@ from decent_opt.integrations._internal.launcher.decision import current_job
 from decent_opt.integrations._internal.launcher.slurm import complete_variables
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import MARKER, record_missing_ranks, report_as_first_rank
+from decent_opt.monitoring.process import process
 
 BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
 PATIENCE = 30.0  # Seconds until missing ranks are reported.
@@ -43,8 +44,9 @@ _ADVICE = (
 
 
 def patch_process_group() -> None:
-    """Patch `init_process_group` wherever torch has bound it."""
+    """Patch `init_process_group` wherever torch has bound it, and `destroy_process_group`."""
     original = dist.init_process_group
+    destroy = dist.destroy_process_group
 
     @functools.wraps(original)
     def init_process_group(*args: Any, **kwargs: Any) -> Any:
@@ -55,6 +57,13 @@ def patch_process_group() -> None:
             join_ranks(is_new_group=True)
         return result
 
+    @functools.wraps(destroy)
+    def destroy_process_group(group: dist.ProcessGroup | None = None) -> Any:
+        if process.leader is not None and group in (None, dist.group.WORLD):
+            process.leader.read_hosts()  # for the summary at exit
+        return destroy(group)
+
+    patch_everywhere("torch.distributed", "destroy_process_group", destroy_process_group)
     for module in (dist, distributed_c10d, device_mesh):
         patch(module.__name__, init_process_group=init_process_group)
 

@@ -48,7 +48,7 @@ def reported(rank, settings):
         train(engine, rank, range(2))
         engine.decent.close()
     monitor = engine.decent.monitor
-    assert monitor.report._total.sent_bytes == monitor.bytes_sent
+    assert monitor.report._measurement.total.sent_bytes == monitor.bytes_sent
     return output.getvalue()
 
 

@@ -310,7 +310,7 @@ def counted(rank, has_reference, options):
             if micro % 2:
                 optimizer.step()
     sends = (send for call in post.call_args_list for send in call.args[1].items())
-    total = allreduce.monitor.report._total
+    total = allreduce.monitor.report._measurement.total
     assert total.steps == 2
     return total.sent_bytes, total.plain_bytes, sum(len(message) for peer, message in sends if peer // 2 != rank // 2)
 

@@ -189,7 +189,7 @@ def reported_bytes(rank, layout, host_size):
             train(model, [optimizer], range(1))
             optimizer.close()
         assert optimizer.monitor.report.plain_sends_more == (make is muon_of)
-        totals.append(optimizer.monitor.report._total.sent_bytes)
+        totals.append(optimizer.monitor.report._measurement.total.sent_bytes)
     return totals[0] - totals[1]
 
 

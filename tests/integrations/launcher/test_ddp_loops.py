@@ -44,7 +44,7 @@ def differs(tensor):
 def sent_bits():
     rounds = registered()[-1]
     rounds.finish_round()
-    return 8 * rounds.algorithm.monitor.report._summary().sent_bytes / NUMEL
+    return 8 * rounds.algorithm.monitor.report._measurement.total.sent_bytes / NUMEL
 
 
 def expected_weights(steps, make=lambda parameters: AdamW(parameters, 1e-3)):

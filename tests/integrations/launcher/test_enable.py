@@ -146,7 +146,7 @@ def repeated(rank: int, file: Path) -> None:
     model = DDP(net())
     with redirect_stderr(StringIO()) as messages:
         train(model, sgd(model), rank, range(3))
-    assert ("1-bit sync" in messages.getvalue()) == (rank == 0)
+    assert ("at every step (CPD-SGDM)" in messages.getvalue()) == (rank == 0)
 
 
 def test_later_calls_keep_or_replace_the_options(new_ranks: RankPool, tmp_path: Path) -> None:

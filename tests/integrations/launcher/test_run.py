@@ -37,7 +37,7 @@ TRAINER = [
     "--disable_tqdm", "true", "--dataloader_pin_memory", "false",
 ]  # fmt: skip
 ALLREDUCE = "ranks average their gradients with the 4-bit all-reduce"
-ONEBIT = "ranks exchange parameter updates with the 1-bit sync"
+ONEBIT = "ranks exchange compressed parameter updates at every step (CPD-SGDM)"
 pytestmark = pytest.mark.timeout(300)
 
 
@@ -459,10 +459,10 @@ def test_a_script_that_trains_nothing_is_reported_once(ranks: RankPool, tmp_path
         ({}, "average their gradients with the 4-bit all-reduce"),
         ({"bits": 2, "timeout": 9.0}, "average their gradients with the 2-bit all-reduce\n  options: timeout=9.0"),
         ({"host_size": "auto"}, "average their gradients with the 4-bit all-reduce\n  options: host_size=auto"),
-        ({"algorithm": "onebit"}, "exchange parameter updates with the 1-bit sync"),
+        ({"algorithm": "onebit"}, "exchange compressed parameter updates at every step (CPD-SGDM)"),
         (
             {"algorithm": "onebit", "period": "auto"},
-            "exchange parameter updates with the 1-bit sync\n  options: period=auto",
+            "exchange compressed parameter updates at every step (CPD-SGDM)\n  options: period=auto",
         ),
         ({"algorithm": "pd", "period": 8}, "exchange uncompressed parameters (PD-SGDM)\n  options: period=8"),
         ({"algorithm": "cpd"}, "exchange compressed parameter updates (CPD-SGDM)"),
@@ -474,7 +474,7 @@ def test_the_method_is_described(config: dict[str, Any], said: str, monkeypatch:
     assert describe_method(options.algorithm, options) == said
 
 
-# -- scripts that rely on identical replicas, with the 1-bit sync ------------------------------------------------
+# -- scripts that rely on identical replicas, with onebit --------------------------------------------------------
 
 FRAMEWORKS = pytest.mark.parametrize("framework", ["DDP", "Accelerate"])
 
