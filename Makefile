@@ -54,10 +54,11 @@ demo: $(DEMO)  ## train small models on one and on two local hosts, with and wit
 	$(BIN)/python -m decent_opt.recipes.demo
 
 # Stored results are printed, not measured again. `make bench RESULTS=runs/bench` measures everything on this machine,
-# which needs root, an idle machine and an estimated ten hours.
+# which needs root, an idle machine and an estimated ten hours. torchft cannot be imported with OpenTelemetry 1.46.
 RESULTS ?= benchmarks/results
 
 bench: $(STAMP)  ## print the main benchmarks and draw the README's chart; with RESULTS=FOLDER, measure them (needs root)
+	$(PIP) install -c $(CONSTRAINTS) torchft==0.2.0 'opentelemetry-sdk==1.43.*'
 	$(BIN)/python -m benchmarks.second_host all --output $(RESULTS)/second_host.jsonl
 	$(BIN)/python -m benchmarks.second_host report --output $(RESULTS)/second_host.jsonl
 	$(BIN)/python -m benchmarks.time_to_quality train --output $(RESULTS)/time_to_quality.jsonl

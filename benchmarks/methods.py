@@ -1,4 +1,4 @@
-"""The methods that the benchmarks compare: DDP, torch's communication hooks and model averager, and decent-opt.
+"""The methods that the benchmarks compare: DDP, torch's communication hooks and model averager, DiLoCo, and decent-opt.
 
 A method is given as a name with optional settings, such as `averager:period=4`:
 
@@ -94,12 +94,21 @@ def averager(model: nn.Module, optimizer: torch.optim.Optimizer, period: int) ->
     return Trained(model, optimizer, period)
 
 
+def diloco(model: nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> Trained:
+    """Set up torchft's DiLoCo, with the options of `benchmarks.diloco.attach`."""
+    from benchmarks.diloco import attach
+
+    attach(model, optimizer, **options)
+    return Trained(model, optimizer, options["period"])
+
+
 Make = Callable[..., Trained]
 METHODS: dict[str, tuple[Make, dict[str, Any]]] = {
     "ddp": (ddp, {}),
     "ddp-bf16": (ddp_bf16, {}),
     "powersgd": (power_sgd, {"rank": 4}),
     "averager": (averager, {"period": 8}),
+    "diloco": (diloco, {"period": 32, "fragments": 1, "outer_lr": 0.7, "outer_momentum": 0.9}),
     "allreduce": (quantized, {"bits": 4}),
     "pd": (local_steps, {"algorithm": "pd", "period": 8, "topology": "ring"}),
     "cpd": (local_steps, {"algorithm": "cpd-paper", "gamma": 0.8, "period": 1, "topology": "auto"}),

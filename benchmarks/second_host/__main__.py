@@ -1,13 +1,13 @@
-"""Measure how much sooner two hosts reach a loss than one. PROTOCOL.md has the rules.
+"""Measure how much sooner several hosts reach a loss than one. PROTOCOL.md has the rules.
 
     python -m benchmarks.second_host missing    list the runs that the stored ones have determined, and that are missing
     python -m benchmarks.second_host train      tune, and do the runs without a bandwidth limit
     python -m benchmarks.second_host time       do the timed runs; needs tuning and an idle machine
-    python -m benchmarks.second_host all        `train`, then `time`
+    python -m benchmarks.second_host all        `train` and `time`
     python -m benchmarks.second_host report     write the tables and draw the chart from the stored runs
 
-Each run appends a row to the output, and stored runs are not repeated. Runs need root, iproute2 and a model from
-Hugging Face.
+Each run appends a row to the output, and stored runs are not repeated. Runs need root, iproute2, torchft and a model
+from Hugging Face.
 """
 
 from __future__ import annotations
@@ -16,26 +16,31 @@ import argparse
 import tempfile
 from pathlib import Path
 
+from benchmarks import jsonl
 from benchmarks.cluster import raise_on_termination, why_not
 from benchmarks.second_host import plan, report
-from benchmarks.second_host.protocol import RESULTS, Run, valid_rows
+from benchmarks.second_host.protocol import COMPARISONS, HOSTS, RESULTS, Run
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("command", choices=["missing", "train", "time", "all", "report"])
+    parser.add_argument("--hosts", type=int, choices=HOSTS, help="run only the comparisons of this many hosts")
     parser.add_argument("--output", type=Path, default=RESULTS, help="the report goes beside it, as .md and .svg")
     options = parser.parse_args()
+    comparisons = [comparison for comparison in COMPARISONS if options.hosts in (None, comparison.hosts)]
 
     def is_wanted(run: Run) -> bool:
-        return options.command != ("train" if run.is_timed else "time")
+        return options.command != ("train" if run.kind == "time" else "time")
 
     def missing() -> str:
-        return "\n".join(map(str, filter(is_wanted, plan.missing(valid_rows(options.output)))))
+        rows = jsonl.read(options.output)
+        runs = (run for comparison in comparisons for run in plan.missing(rows, comparison))
+        return "\n".join(dict.fromkeys(map(str, filter(is_wanted, runs))))
 
     if options.command == "report":
-        rows = valid_rows(options.output)
-        if not report.ranking(rows, plan.SLOW):
+        rows = jsonl.read(options.output)
+        if not report.measured(rows):
             raise SystemExit("No timed results exist yet. The command `all` measures them.")
         report.draw(rows, options.output.with_suffix(".svg"))
         options.output.with_suffix(".md").write_text(report.tables(rows), "utf-8")
@@ -51,7 +56,8 @@ def main() -> None:
     raise_on_termination()
     with tempfile.TemporaryDirectory() as folder:
         runs.write_inputs(Path(folder))
-        runs.measure_missing(options.output, is_wanted, Path(folder))
+        for comparison in comparisons:
+            runs.measure_missing(options.output, comparison, is_wanted, Path(folder))
     if left := missing():
         raise SystemExit(f"These runs failed or were disturbed:\n\n{left}")
 

@@ -1,8 +1,7 @@
-"""Decide from the stored runs what tuning has chosen, and which runs come next."""
+"""Decide from the stored runs what tuning has chosen, which runs come next, and what each row's speed-up is."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from statistics import median
@@ -10,145 +9,114 @@ from statistics import median
 from benchmarks.jsonl import Row, select
 from benchmarks.second_host.protocol import (
     ALONE,
-    BATCHES,
     JOB,
     LENGTHS,
     METHODS,
-    MORE_LENGTHS,
-    ON_FOUR_HOSTS,
     PLAIN,
-    ROUND_TRIPS,
-    SHORT_STEPS,
+    TUNED_LR,
     USUAL_LR,
+    Comparison,
     Run,
-    link_seconds,
+    Settings,
+    method_of,
     seconds_alone,
+    tuning_score,
     whole_seconds,
 )
 from benchmarks.time_to_quality.protocol import SEEDS, TUNING_SEED
 
-SLOW = min(ROUND_TRIPS)
-FAST = max(ROUND_TRIPS)
-JOB_BATCH = JOB.hosts * JOB.sequences
+
+def missing(rows: Sequence[Row], comparison: Comparison) -> list[Run]:
+    """Return a comparison's runs that are not stored, as far as the stored ones determine them."""
+    return _lacking(rows, _tuning(rows, comparison.hosts)) or _lacking(rows, _runs(rows, comparison))
 
 
-def missing(rows: Sequence[Row]) -> list[Run]:
-    """Return the runs that are not stored, as far as the stored ones determine them."""
-    return _lacking(rows, _tuning(rows)) or _lacking(rows, [*_timed(rows), *_untimed(rows)])
+def settings_of(rows: Sequence[Row], method: str, comparison: Comparison) -> Settings:
+    """Return the settings with which a method or one host runs in a comparison."""
+    if comparison.lr == TUNED_LR:
+        return _best(rows, method, comparison.hosts)
+    if method == ALONE:
+        return {"sequences": comparison.hosts * JOB.sequences}
+    return _best(rows, METHODS[method].tuned_as or method, comparison.hosts) | METHODS[method].defaults
 
 
-def best_lr(rows: Sequence[Row], batch: int) -> float:
-    """Return the best learning rate so far for a batch of all hosts together."""
-    return min(_trials(rows, batch), key=_loss, default={"lr": JOB.first_lr})["lr"]
-
-
-def batch_alone(rows: Sequence[Row]) -> int:
-    """Return the batch with which one host reaches a loss soonest."""
-    return _soonest(rows, [row for batch in BATCHES for row in _trials(rows, batch)], SLOW)["sequences"]
-
-
-def run_of(rows: Sequence[Row], method: str, mbit: int, hosts: int = JOB.hosts) -> Run:
-    """Return a method's timed run with seed 0, and with the settings that tuning has chosen for a bandwidth."""
-    accumulate = METHODS[method].accumulate
-    sequences = JOB.sequences * accumulate
-    trials = select(rows, kind="tune", method=method)
-    setting = _soonest(rows, trials, mbit)["setting"] if trials else 0
-    lr = best_lr(rows, hosts * sequences)
-    return Run("time", method, hosts, sequences, JOB.steps // accumulate, lr, SEEDS[0], setting, mbit)
-
-
-def schedules(rows: Sequence[Row], seed: int) -> list[Row]:
+def schedules(rows: Sequence[Row], comparison: Comparison, seed: int) -> list[Row]:
     """Return one host's complete schedules with a seed."""
-    return select(rows, kind="time", method=ALONE, seed=seed)
+    return select(rows, kind="time", method=ALONE, seed=seed, **asdict(comparison))
 
 
-def host_step_seconds(rows: Sequence[Row]) -> float:
-    """Return the time in which one of two hosts would compute its step, if it were as fast per token as one alone."""
-    return median(row["step_seconds"] * JOB.sequences / row["sequences"] for row in select(rows, kind="time", hosts=1))
+def plain_loss(rows: Sequence[Row], comparison: Comparison, seed: int) -> float | None:
+    """Return DDP's loss with a seed, if it is known. One host with the same batches computes the same."""
+    batch = {"sequences": comparison.hosts * JOB.sequences}
+    found = select(schedules(rows, comparison, seed), steps=JOB.steps, settings=batch)
+    found += select(rows, kind="loss", method=PLAIN, seed=seed, **asdict(comparison))
+    return found[0]["loss"] if found else None
 
 
-def timed_rows(rows: Sequence[Row], method: str, mbit: int) -> list[Row]:
-    """Return a method's timed runs that can be compared with one host, each with its whole time and its speed-up."""
-    found = select(rows, kind="time", method=method, mbit=mbit)
-    for short in select(rows, kind="short", method=method, mbit=mbit):
-        found += [short | {"loss": whole["loss"]} for whole in select(rows, kind="time", method=method, mbit=FAST)]
-    return [
-        row | {"seconds": whole_seconds(row), "speedup": seconds_alone(row["loss"], alone) / whole_seconds(row)}
-        for row in found
-        if len(alone := schedules(rows, row["seed"])) >= len(LENGTHS)
-    ]
+def host_step_seconds(rows: Sequence[Row], hosts: int) -> float:
+    """Return the time in which one of the hosts would compute its step, if it were as fast per token as one alone."""
+    alone = select(rows, kind="time", method=ALONE, hosts=hosts)
+    return median(row["step_seconds"] * JOB.sequences / row["settings"]["sequences"] for row in alone)
 
 
-def _tuning(rows: Sequence[Row]) -> list[Run]:
-    runs = [_alone("tune", batch, 1, best_lr(rows, batch) * factor) for factor in (1, 2, 0.5) for batch in BATCHES]
-    if _lacking(rows, runs):
-        return runs
-    rivals = [
-        replace(run_of([], name, 0), kind="tune", lr=best_lr(rows, JOB_BATCH), seed=TUNING_SEED, setting=setting)
-        for name, method in METHODS.items()
-        for setting in method.settings
-    ]
-    return [_half_length(rows), *rivals]
+def results(rows: Sequence[Row], method: str, comparison: Comparison) -> Iterator[Row]:
+    """Yield a method's timed runs, each with its whole time, its speed-up and its loss relative to DDP's."""
+    for row in select(rows, kind="time", method=method, **asdict(comparison)):
+        scored = [row] if row["steps"] == JOB.steps else select(rows, kind="loss", method=method, **asdict(comparison))
+        if not scored or len(alone := schedules(rows, comparison, scored[0]["seed"])) < len(LENGTHS):
+            continue
+        loss = scored[0]["loss"]
+        plain = plain_loss(rows, comparison, scored[0]["seed"])
+        credited = max(loss, plain) if comparison.lr == USUAL_LR else loss
+        yield row | {
+            "loss": loss,
+            "loss_gap": None if plain is None else loss / plain - 1,
+            "bits": scored[0]["bits"],
+            "seconds": whole_seconds(row),
+            "seconds_alone": seconds_alone(credited, alone),
+            "speedup": seconds_alone(credited, alone) / whole_seconds(row),
+            "steps_factor": max(run["steps"] for run in alone) / max(seconds_alone(credited, alone, of="steps"), 1),
+        }
 
 
-def _timed(rows: Sequence[Row]) -> Iterator[Run]:
-    """Yield the timed runs. One host's come next to those that they are compared with, in case the machine drifts."""
-    batch = batch_alone(rows)
-    lr = best_lr(rows, batch)
-    yield from (run_of(rows, method, FAST) for method in METHODS)
-    yield from (_alone("time", batch, length, lr, SEEDS[0]) for length in (*LENGTHS, *MORE_LENGTHS))
-    for method in METHODS:
-        run = run_of(rows, method, SLOW)
-        yield replace(run, kind="short", steps=SHORT_STEPS) if method == PLAIN else run
+def _tuning(rows: Sequence[Row], hosts: int) -> Iterator[Run]:
+    """Yield the best trial so far of one host and of each rival, and its neighbors in each setting."""
+    for name in (ALONE, *Comparison(hosts, TUNED_LR).methods):
+        best = _best(rows, name, hosts)
+        for key, values in method_of(name).choices.items():
+            index = values.index(best[key])
+            for value in (best[key], *values[max(0, index - 1) : index + 2]):
+                run = Run("tune", name, hosts, TUNED_LR, TUNING_SEED, settings=best | {key: value})
+                yield _alone(run, 1.0) if name == ALONE else run
 
-    first_seed = {method: select(timed_rows(rows, method, SLOW), seed=SEEDS[0]) for method in METHODS}
-    if all(first_seed.values()):
-        ranking = sorted(METHODS, key=lambda method: -first_seed[method][0]["speedup"])
-        ours = [method for method in ranking if METHODS[method].config]
-        rivals = [method for method in ranking if method not in ours]
-        yield from (_alone("time", batch, length, lr, seed) for length in LENGTHS for seed in SEEDS)
-        yield from (
-            replace(run_of(rows, method, SLOW), seed=seed) for seed in SEEDS for method in ours[:2] + rivals[:1]
+
+def _best(rows: Sequence[Row], method: str, hosts: int) -> Settings:
+    trials = select(rows, kind="tune", method=method, hosts=hosts)
+    return min(trials, key=lambda row: tuning_score(row, trials))["settings"] if trials else method_of(method).start
+
+
+def _runs(rows: Sequence[Row], comparison: Comparison) -> Iterator[Run]:
+    """Yield a comparison's runs. Its rows take turns, so that a drift of the machine affects them alike."""
+
+    def run(method: str, seed: int) -> Run:
+        return Run(
+            "time", method, comparison.hosts, comparison.lr, seed, settings=settings_of(rows, method, comparison)
         )
 
-
-def _untimed(rows: Sequence[Row]) -> Iterator[Run]:
-    yield _alone("loss", JOB.sequences, 1 / JOB.hosts, USUAL_LR, SEEDS[0])
-    for name in METHODS:
-        if not name.endswith("-accumulate"):  # At one rate, accumulation costs the same with any compression.
-            yield replace(run_of(rows, name, SLOW), kind="loss", lr=USUAL_LR, mbit=0)
-    for name in ON_FOUR_HOSTS:
-        yield replace(run_of(rows, name, SLOW, hosts=4), kind="loss", mbit=0)
+    short_steps = {name: steps for name in comparison.methods if (steps := METHODS[name].short_steps)}
+    yield from (replace(run(name, SEEDS[0]), kind="loss") for name in short_steps)
+    for seed in SEEDS:
+        yield from (_alone(run(ALONE, seed), length) for length in LENGTHS)
+        yield from (replace(run(name, seed), steps=short_steps.get(name, JOB.steps)) for name in comparison.methods)
 
 
-def _alone(kind: str, batch: int, length: float, lr: float, seed: int = TUNING_SEED) -> Run:
-    return Run(kind, ALONE, 1, batch, round(length * JOB.steps * JOB_BATCH / batch), lr, seed)
+def _alone(run: Run, length: float) -> Run:
+    return replace(run, steps=round(length * JOB.steps * run.hosts * JOB.sequences / run.sequences))
 
 
-def _half_length(rows: Sequence[Row]) -> Run:
-    return _alone("tune", JOB_BATCH, 0.5, best_lr(rows, JOB_BATCH))
-
-
-def _trials(rows: Sequence[Row], batch: int) -> list[Row]:
-    return select(rows, kind="tune", method=ALONE, sequences=batch, steps=JOB.steps * JOB_BATCH // batch)
-
-
-def _soonest(rows: Sequence[Row], trials: Sequence[Row], mbit: int) -> Row:
-    """Return the tuning run that would have the lowest loss after equal times."""
-    (half,) = select(rows, **asdict(_half_length(rows)))
-    per_doubling = half["loss"] - min(map(_loss, _trials(rows, JOB_BATCH)))
-
-    def seconds(row: Row) -> float:
-        # Averaging's median step is the same work at every period, so its differences are the machine's drift.
-        drift = row["step_seconds"] - min(trial["step_seconds"] for trial in trials)
-        return row["cpu_seconds"] - (row["method"] == "averaging") * drift * row["steps"] + link_seconds(row, mbit)
-
-    return min(trials, key=lambda row: _loss(row) + per_doubling * math.log2(seconds(row)))
-
-
-def _loss(row: Row) -> float:
-    return row["loss"] if math.isfinite(row["loss"]) else math.inf
-
-
-def _lacking(rows: Sequence[Row], runs: Sequence[Run]) -> list[Run]:
-    return [run for run in dict.fromkeys(runs) if not select(rows, **asdict(run))]
+def _lacking(rows: Sequence[Row], runs: Iterator[Run]) -> list[Run]:
+    found: list[Run] = []
+    for run in runs:
+        if run not in found and not select(rows, **asdict(run)):
+            found.append(run)
+    return found

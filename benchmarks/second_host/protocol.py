@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import pairwise
-from pathlib import Path
 from typing import Any, Literal
 
 from benchmarks import jsonl
 from benchmarks.jsonl import Row
-from benchmarks.time_to_quality.protocol import SEEDS, Job
+from benchmarks.time_to_quality.protocol import Job
 
 RESULTS = jsonl.RESULTS / "second_host.jsonl"
 JOB = Job(
@@ -26,54 +25,112 @@ JOB = Job(
     first_lr=3e-4,
 )
 TEST_SEQUENCES = 256
-ROUND_TRIPS = {100: 0.02, 1000: 0.0}  # seconds, by Mbit/s
-BATCHES = (8, 16, 32)  # sequences
-LENGTHS = (0.5, 0.7, 1.0)  # one host's tokens, relative to the job's
-MORE_LENGTHS = (0.35, 1.4, 2.0)
+TUNED_LR = JOB.first_lr
 USUAL_LR = 2e-5
-SHORT_STEPS = 16
-MAX_SLOWDOWN = 1.2  # of a timed run's forward pass, relative to the fastest with the same batch
-MAX_ATTEMPTS = 3
-UNTIMED = ("tune", "loss")  # kinds of runs
+CORES = 2
+HOSTS = (4, 2)
+MBIT = 100  # for a host with a whole core
+ROUND_TRIP = 0.02  # seconds
+LENGTHS = (1.0, 0.7, 0.5, 0.35)  # one host's tokens, relative to those of all hosts
+LOSS_PER_DOUBLING = 0.075  # of one host's time, at the tuned rate
 ALONE = "alone"
-PLAIN = "ddp-bf16"
+PLAIN = "ddp"
+
+Settings = dict[str, float]
 
 
 @dataclass(frozen=True)
 class Method:
-    """One row of the table.
+    """One row of a comparison.
 
     Attributes:
-        config: The options for `decent-opt run`, or None to run without decent-opt.
-        hook: The name in `benchmarks/methods.py` of what the script builds. `{}` stands for the tuned setting.
-        settings: The values that tuning chooses from.
-        accumulate: The number of the job's steps whose batches form one optimizer step.
+        config: The method for `decent-opt run`, or None to run without decent-opt.
+        hook: The name in `benchmarks/methods.py` of what the script builds.
+        choices: The ordered values among which tuning chooses each setting.
+        start: The settings from which tuning starts.
+        defaults: The library's settings, which replace the tuned ones at the usual rate.
+        tuned_as: The method whose tuned settings this one takes.
+        short_steps: The number of steps that are timed, if the others are extrapolated.
+        has_fixed_work: Whether all settings compute the same.
+        overlaps: Whether the traffic overlaps with compute.
+        scales_lr: Whether the script's learning rate is multiplied by the square root of the number of hosts.
+        on_two_hosts: Whether the comparisons of two hosts include this row.
     """
 
     label: str
-    config: dict[str, Any] | None = None
+    config: str | None = None
     hook: str = "ddp:gradient_as_bucket_view=true"
-    settings: tuple[int, ...] = ()
-    accumulate: int = 1
+    choices: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    start: Settings = field(default_factory=dict)
+    defaults: Settings = field(default_factory=dict)
+    tuned_as: str | None = None
+    short_steps: int | None = None
+    has_fixed_work: bool = True
+    overlaps: bool = False
+    scales_lr: bool = False
+    on_two_hosts: bool = True
 
 
+_PERIODS = (16, 32, 64, 128)
+_DILOCO = {"period": _PERIODS, "outer_lr": (0.4, 0.7, 1.0, 1.4), "outer_momentum": (0.0, 0.5, 0.9)}
+_OUTER_STEP = {"outer_lr": 0.7, "outer_momentum": 0.9}  # of the paper, and of torchft's example
 _RIVALS_DDP = "gradient_as_bucket_view=true,init_sync=false"
+ONE_HOST = Method("One host", choices={"sequences": (8, 16)}, start={"sequences": 8}, has_fixed_work=False)
 METHODS = {
-    PLAIN: Method("DDP, bf16 traffic", hook=f"ddp-bf16:{_RIVALS_DDP}"),
-    "accumulate": Method("DDP, bf16, accumulating 4", hook=f"ddp-bf16:{_RIVALS_DDP}", accumulate=4),
-    "powersgd": Method("PowerSGD, rank {}", hook=f"powersgd:rank={{}},{_RIVALS_DDP}", settings=(2, 8, 32)),
-    "averaging": Method("Model averaging, period {}", hook="averager:period={}", settings=(8, 32, 64)),
-    "allreduce": Method("`allreduce` (default)", {"algorithm": "allreduce"}),
-    "allreduce-accumulate": Method("`allreduce`, accumulating 4", {"algorithm": "allreduce"}, accumulate=4),
-    "bits2": Method("`allreduce`, 2 bits", {"algorithm": "allreduce", "bits": 2}),
-    "bits2-accumulate": Method(
-        "`allreduce`, 2 bits, accumulating 4", {"algorithm": "allreduce", "bits": 2}, accumulate=4
+    "cpd": Method("`cpd`", "cpd"),
+    "streaming": Method(
+        "Streaming DiLoCo",
+        hook="diloco:fragments=4",
+        choices=_DILOCO,
+        start={"period": 32, "outer_lr": 1.0, "outer_momentum": 0.5},
+        defaults=_OUTER_STEP,
+        overlaps=True,
     ),
-    "sparse": Method("`sparse`, tau 1/2", {"algorithm": "sparse", "tau": 0.5}),
-    "pd": Method("`pd`", {"algorithm": "pd"}),
-    "cpd": Method("`cpd`, period 8, unscaled", {"algorithm": "cpd", "period": 8, "scale_steps": False}),
+    "diloco": Method(
+        "DiLoCo",
+        hook="diloco:fragments=1",
+        choices=_DILOCO,
+        start={"period": 64, "outer_lr": 1.0, "outer_momentum": 0.5},
+        defaults=_OUTER_STEP,
+        on_two_hosts=False,
+    ),
+    "averaging": Method("Model averaging", hook="averager:", choices={"period": _PERIODS}, start={"period": 64}),
+    "averaging-scaled": Method("Model averaging, rate x √n", hook="averager:", tuned_as="averaging", scales_lr=True),
+    "powersgd": Method(
+        "PowerSGD",
+        hook=f"powersgd:{_RIVALS_DDP}",
+        choices={"rank": (1, 2, 8, 32)},
+        start={"rank": 2},
+        defaults={"rank": 1},
+        has_fixed_work=False,
+        on_two_hosts=False,
+    ),
+    "allreduce": Method("`allreduce` (default)", "allreduce", short_steps=16),
+    PLAIN: Method("DDP, bf16 traffic", hook=f"ddp-bf16:{_RIVALS_DDP}", short_steps=4),
 }
-ON_FOUR_HOSTS = ("powersgd", "averaging", "allreduce", "cpd")
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The rows that are timed in turns, and compared with the same runs of one host."""
+
+    hosts: int
+    lr: float
+
+    @property
+    def mbit(self) -> int:
+        return MBIT * CORES // self.hosts
+
+    @property
+    def methods(self) -> list[str]:
+        return [
+            name
+            for name, method in METHODS.items()
+            if (method.on_two_hosts or self.hosts > 2) and not (method.scales_lr and self.lr == TUNED_LR)
+        ]
+
+
+COMPARISONS = [Comparison(hosts, lr) for hosts in HOSTS for lr in (USUAL_LR, TUNED_LR)]
 
 
 @dataclass(frozen=True)
@@ -81,50 +138,32 @@ class Run:
     """One launch.
 
     Attributes:
-        kind: "time" is timed, "short" is timed and extrapolated, and "loss" and "tune" are not timed.
-        sequences: The sequences per host and optimizer step.
-        setting: The rank or the period of a rival that has one, and otherwise 0.
-        mbit: The link's bandwidth, or 0 for no limit.
+        kind: Only "time" runs on the slow link. "tune" is scored on the validation split.
+        hosts: The comparison's hosts, also for a run of one host.
+        lr: The comparison's learning rate.
     """
 
-    kind: Literal["tune", "loss", "time", "short"]
+    kind: Literal["tune", "loss", "time"]
     method: str
     hosts: int
-    sequences: int
-    steps: int
     lr: float
     seed: int
-    setting: int = 0
-    mbit: int = 0
+    steps: int = JOB.steps
+    settings: dict[str, Any] = field(default_factory=dict)
 
     @property
-    def is_timed(self) -> bool:
-        return self.kind not in UNTIMED
+    def workers(self) -> int:
+        return 1 if self.method == ALONE else self.hosts
+
+    @property
+    def sequences(self) -> int:
+        """The sequences per host and step."""
+        return self.settings.get("sequences", JOB.sequences)
 
 
-def valid_rows(path: Path) -> list[Row]:
-    """Return one row for each run that needs no further attempt, by rule 7 of the protocol.
-
-    A virtual machine's speed can vary although nothing else appears in its load. Rows with the key "is_slow" were timed
-    while it was slow, and rows with "has_borrowed_time" have the times of the first seed.
-    """
-    rows = jsonl.read(path)
-    timed = [row for row in rows if row["kind"] not in UNTIMED]
-
-    def steadiest(run: Run) -> Row | None:
-        attempts = jsonl.select(timed, **asdict(run))
-        if not attempts:
-            return None
-        best = min(attempts, key=lambda row: row["forward_seconds"])
-        fastest = min(row["forward_seconds"] for row in jsonl.select(timed, sequences=run.sequences))
-        if best["forward_seconds"] <= MAX_SLOWDOWN * fastest:
-            return best
-        if run.seed != SEEDS[0] and (first := steadiest(replace(run, seed=SEEDS[0]))):
-            return first | {"seed": run.seed, "loss": best["loss"], "has_borrowed_time": True}
-        return best | {"is_slow": True} if len(attempts) >= MAX_ATTEMPTS else None
-
-    runs = dict.fromkeys(Run(*(row[field.name] for field in fields(Run))) for row in timed)
-    return [*(row for row in rows if row["kind"] in UNTIMED), *filter(None, map(steadiest, runs))]
+def method_of(name: str) -> Method:
+    """Return a method, or the row of one host."""
+    return ONE_HOST if name == ALONE else METHODS[name]
 
 
 def seconds_alone(loss: float, schedules: Sequence[Row], of: str = "seconds") -> float:
@@ -142,11 +181,15 @@ def seconds_alone(loss: float, schedules: Sequence[Row], of: str = "seconds") ->
 
 
 def whole_seconds(row: Row) -> float:
-    """Return the time of a timed run, extrapolated if it has taken only some of the job's steps."""
-    missing_steps = JOB.steps - row["steps"] if row["kind"] == "short" else 0
-    return row["seconds"] + missing_steps * row["step_seconds"]
+    """Return the time of a timed run on several hosts, extrapolated if it has taken only some of the job's steps."""
+    return row["seconds"] + (JOB.steps - row["steps"]) * row["step_seconds"]
 
 
-def link_seconds(row: Row, mbit: int) -> float:
-    """Return the time that a host's bytes take on a link."""
-    return row["bits"] * row["parameters"] / (mbit * 1e6)
+def tuning_score(row: Row, trials: Sequence[Row]) -> float:
+    """Return the loss that one of a method's tuning runs would have after equal times, up to a constant."""
+    method = method_of(row["method"])
+    cpu_seconds = min(trial["cpu_seconds"] for trial in trials) if method.has_fixed_work else row["cpu_seconds"]
+    compute = cpu_seconds * row["hosts"] / CORES
+    link = row["bits"] * row["parameters"] / (Comparison(row["hosts"], row["lr"]).mbit * 1e6)
+    seconds = max(compute, link) if method.overlaps else compute + link
+    return row["loss"] + LOSS_PER_DOUBLING * math.log2(seconds) if math.isfinite(row["loss"]) else math.inf

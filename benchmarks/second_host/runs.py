@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
+from itertools import chain, repeat
 from pathlib import Path
 
 import torch
@@ -19,9 +20,9 @@ from benchmarks import jsonl, torchrun
 from benchmarks.cluster import Cluster, wait_for
 from benchmarks.machine import MAX_OTHER_LOAD, other_cpu_seconds, provenance, require_comparable_times
 from benchmarks.second_host import plan
-from benchmarks.second_host.protocol import JOB, METHODS, ROUND_TRIPS, UNTIMED, Run, valid_rows
+from benchmarks.second_host.protocol import ALONE, CORES, JOB, ROUND_TRIP, Comparison, Run, method_of
 from benchmarks.time_to_quality import data
-from benchmarks.time_to_quality.launch import LIMIT, VARIABLES, run_module
+from benchmarks.time_to_quality.launch import LIMIT, VARIABLES
 
 SCRIPT = "benchmarks.second_host.script"
 
@@ -39,33 +40,33 @@ def write_inputs(folder: Path) -> None:
 
 
 def measure(runs: Sequence[Run], inputs: Path) -> list[jsonl.Row]:
-    """Do one run on several hosts, or up to two on one host each, and return their rows."""
+    """Do one run on several hosts, or several runs on one host each, and return their rows."""
     first = runs[0]
-    delay = 1e6 * ROUND_TRIPS.get(first.mbit, 0.0) / 2
+    link = (Comparison(first.hosts, first.lr).mbit * 10**6, 1e6 * ROUND_TRIP / 2) if first.kind == "time" else ()
     source = provenance()
-    with Cluster(max(2, first.hosts), first.mbit * 10**6, delay, name=f"do{os.getpid()}s") as cluster:
+    with Cluster(first.hosts, *link, name=f"do{os.getpid()}s") as cluster, tempfile.TemporaryDirectory() as folder:
         others = other_cpu_seconds()
         began = time.monotonic()
-        if first.hosts == 1:
-            results = _side_by_side(cluster, [first, runs[-1]], inputs)
-        else:
-            config = METHODS[first.method].config
-            prefix = [] if config is None else [*torchrun.LAUNCHER, "--config", json.dumps(config), "--"]
-            results = [run_module(cluster, prefix, *_arguments(first, inputs))]
+        results = (_side_by_side if first.method == ALONE else _together)(cluster, runs, inputs, Path(folder))
         load = round((other_cpu_seconds() - others) / (time.monotonic() - began), 3)
-    return [asdict(run) | result | source | {"other_load": load} for run, result in zip(runs, results, strict=False)]
+    return [asdict(run) | result | source | {"other_load": load} for run, result in zip(runs, results, strict=True)]
 
 
-def measure_missing(output: Path, is_wanted: Callable[[Run], bool], inputs: Path) -> None:
-    """Append the wanted runs that `output` lacks. A run that fails or is disturbed stays missing."""
-    attempted: set[Run] = set()
-    while ready := [run for run in plan.missing(valid_rows(output)) if is_wanted(run) and run not in attempted]:
+def measure_missing(output: Path, comparison: Comparison, is_wanted: Callable[[Run], bool], inputs: Path) -> None:
+    """Append a comparison's wanted runs that `output` lacks. A run that fails or is disturbed stays missing."""
+    attempted: list[Run] = []
+    while True:
+        stored = jsonl.read(output)
+        ready = [run for run in plan.missing(stored, comparison) if is_wanted(run) and run not in attempted]
+        if not ready:
+            return
         first = ready[0]
-        partners = [run for run in ready[1:] if run.hosts == first.hosts == 1 and run.kind == first.kind]
-        runs = [first, *sorted(partners, key=lambda run: abs(_tokens(run) - _tokens(first)))[:1]]
-        attempted.update(runs)
-        if first.is_timed:
-            require_comparable_times(row["cpu"] for row in jsonl.read(output) if row["kind"] not in UNTIMED)
+        runs = (
+            [run for run in ready if run.method == ALONE and run.seed == first.seed] if first.workers == 1 else [first]
+        )
+        attempted += runs
+        if first.kind == "time":
+            require_comparable_times(row["cpu"] for row in jsonl.select(stored, kind="time", **asdict(comparison)))
         print(*runs, sep="\n", flush=True)
         try:
             rows = measure(runs, inputs)
@@ -73,43 +74,44 @@ def measure_missing(output: Path, is_wanted: Callable[[Run], bool], inputs: Path
             print(f"Not stored: {error}", file=sys.stderr)
             continue
         for row in rows:
-            if first.is_timed and row["other_load"] > MAX_OTHER_LOAD:
+            if first.kind == "time" and row["other_load"] > MAX_OTHER_LOAD:
                 print(f"Not stored: other processes used {row['other_load']} cores during this run", file=sys.stderr)
             else:
                 jsonl.append(output, row)
-        for run in set(runs) & set(plan.missing(valid_rows(output))):
-            print(f"The machine was slow or busy, so this run is still missing: {run}", file=sys.stderr)
 
 
-def _arguments(run: Run, inputs: Path) -> list[str]:
-    return [SCRIPT, json.dumps(asdict(run)), str(time.monotonic()), str(inputs)]
+def _start(cluster: Cluster, host: int, run: Run, inputs: Path, output: Path) -> subprocess.Popen[bytes]:
+    config = method_of(run.method).config
+    core = sorted(os.sched_getaffinity(0))[host % CORES]
+    command = ["taskset", "--cpu-list", str(core), *([*torchrun.LAUNCHER, "--config", config, "--"] if config else [])]
+    command += [sys.executable, "-m", SCRIPT, json.dumps(asdict(run)), str(time.monotonic()), str(inputs), str(output)]
+    place = {"WORLD_SIZE": "1", "RANK": "0"} if run.method == ALONE else {"GROUP_RANK": str(host)}
+    return cluster.start(host, command, **place, **VARIABLES)
 
 
-def _tokens(run: Run) -> int:
-    return run.steps * run.sequences * JOB.context
+def _together(cluster: Cluster, runs: Sequence[Run], inputs: Path, folder: Path) -> list[jsonl.Row]:
+    output = folder / "result.json"
+    if any(wait_for([_start(cluster, host, runs[0], inputs, output) for host in range(cluster.hosts)], LIMIT)):
+        raise SystemExit(f"{runs[0]} failed, or took longer than {LIMIT:g} s")
+    return [json.loads(output.read_text("utf-8"))]
 
 
-def _side_by_side(cluster: Cluster, runs: Sequence[Run], inputs: Path) -> list[jsonl.Row]:
-    """Do two runs of one host at once. The one that ends first starts again, so that its core stays busy."""
-    with tempfile.TemporaryDirectory() as folder:
-        results: dict[int, jsonl.Row] = {}
-        outputs = [Path(tempfile.mkdtemp(dir=folder), "result.json") for _ in runs]
-
-        def start(host: int) -> subprocess.Popen[bytes]:
-            command = [sys.executable, "-m", *_arguments(runs[host], inputs), str(outputs[host])]
-            return cluster.start(host, command, WORLD_SIZE="1", RANK="0", **VARIABLES)
-
-        hosts = [start(host) for host in range(len(runs))]
-        deadline = time.monotonic() + LIMIT
-        try:
-            while len(results) < len(runs):
-                time.sleep(0.2)
-                if any(process.poll() for process in hosts) or time.monotonic() > deadline:
-                    raise SystemExit(f"one of {runs} failed, or took longer than {LIMIT:g} s")
-                for host, process in enumerate(hosts):
-                    if process.returncode == 0:
-                        results.setdefault(host, json.loads(outputs[host].read_text("utf-8")))
-                        hosts[host] = start(host)
-        finally:
-            wait_for(hosts, 0)
-        return [results[host] for host in range(len(runs))]
+def _side_by_side(cluster: Cluster, runs: Sequence[Run], inputs: Path, folder: Path) -> list[jsonl.Row]:
+    """Give each free host the next run of one host. In timed runs, the others stay busy until the last has ended."""
+    fillers = repeat((None, runs[0])) if runs[0].kind == "time" else ()
+    waiting = chain(enumerate(runs), fillers)
+    running: dict[int, subprocess.Popen[bytes]] = {}
+    deadline = time.monotonic() + LIMIT
+    outputs = [Path(tempfile.mkdtemp(dir=folder), "result.json") for _ in runs]
+    try:
+        while not all(output.exists() for output in outputs):
+            free = [host for host in range(cluster.hosts) if host not in running or running[host].poll() == 0]
+            for host, (index, run) in zip(free, waiting, strict=False):
+                output = Path(tempfile.mkdtemp(dir=folder), "unused.json") if index is None else outputs[index]
+                running[host] = _start(cluster, host, run, inputs, output)
+            if any(process.poll() for process in running.values()) or time.monotonic() > deadline:
+                raise SystemExit(f"one of {runs} failed, or took longer than {LIMIT:g} s")
+            time.sleep(0.2)
+    finally:
+        wait_for(list(running.values()), 0)
+    return [json.loads(output.read_text("utf-8")) for output in outputs]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import statistics
 import sys
 import time
@@ -17,7 +18,7 @@ from torch import Tensor, nn
 from benchmarks.cluster import sent_by_this_host
 from benchmarks.methods import find
 from benchmarks.schedule import rate
-from benchmarks.second_host.protocol import METHODS, TEST_SEQUENCES, Run
+from benchmarks.second_host.protocol import TEST_SEQUENCES, Run, method_of
 
 
 def loss_of(model: nn.Module, examples: Tensor) -> Tensor:
@@ -28,17 +29,20 @@ def loss_of(model: nn.Module, examples: Tensor) -> Tensor:
 
 def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folder: Path) -> dict[str, float]:
     """Train, save a checkpoint halfway and the model at the end, and return the median times of a step."""
-    rank = dist.get_rank() if run.hosts > 1 else 0
+    rank = dist.get_rank() if run.workers > 1 else 0
     order = torch.randperm(len(examples), generator=torch.Generator().manual_seed(run.seed))
-    batches = examples[order[: run.steps * run.hosts * run.sequences]].unflatten(0, (run.steps, run.hosts, -1))
-    optimizer = torch.optim.AdamW(model.parameters(), run.lr, fused=True)
+    batches = examples[order[: run.steps * run.workers * run.sequences]].unflatten(0, (run.steps, run.workers, -1))
+    method = method_of(run.method)
+    lr = run.lr * math.sqrt(run.workers) if method.scales_lr else run.lr
+    optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, run.steps))
     wrapped = model
-    if run.hosts > 1:
-        wrapped = find(METHODS[run.method].hook.format(run.setting)).make(model, optimizer).model
+    if run.workers > 1:
+        options = "".join(f",{name}={value}" for name, value in run.settings.items())
+        wrapped = find(method.hook + options).make(model, optimizer).model
 
     def wait_for_all_hosts() -> None:
-        if run.hosts > 1:
+        if run.workers > 1:
             dist.barrier()
 
     seconds = []
@@ -72,9 +76,9 @@ def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folde
 @torch.no_grad()
 def score(run: Run, model: nn.Module, examples: Tensor) -> float:
     """Return the mean loss. Each host evaluates an equal share of the examples."""
-    own = examples.chunk(run.hosts)[dist.get_rank() if run.hosts > 1 else 0]
-    loss = torch.stack([loss_of(model, batch) for batch in own.split(8)]).mean() / run.hosts
-    if run.hosts > 1:
+    own = examples.chunk(run.workers)[dist.get_rank() if run.workers > 1 else 0]
+    loss = torch.stack([loss_of(model, batch) for batch in own.split(8)]).mean() / run.workers
+    if run.workers > 1:
         dist.all_reduce(loss)
     return round(loss.item(), 5)
 
@@ -91,7 +95,7 @@ def main(settings: str, launched: str, inputs: str, output: str) -> None:
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     torch.set_flush_denormal(True)  # Adam's moments of rare tokens decay to denormal numbers, which are slow.
-    if run.hosts > 1:
+    if run.workers > 1:
         dist.init_process_group("gloo")
     splits = torch.load(Path(inputs, "splits.pt"))
     model = transformers.AutoModelForCausalLM.from_pretrained(inputs).train()
@@ -107,9 +111,10 @@ def main(settings: str, launched: str, inputs: str, output: str) -> None:
     final = transformers.AutoModelForCausalLM.from_pretrained(inputs)
     load_model(final, folder / "model.safetensors")
     row["loss"] = score(run, final, splits["validation"] if run.kind == "tune" else splits["test"][:TEST_SEQUENCES])
-    if run.hosts == 1 or dist.get_rank() == 0:
-        Path(output).write_text(json.dumps(row), "utf-8")
-    if run.hosts > 1:
+    if run.workers == 1 or dist.get_rank() == 0:
+        Path(folder, "partial.json").write_text(json.dumps(row), "utf-8")
+        Path(folder, "partial.json").rename(output)
+    if run.workers > 1:
         dist.barrier()
         dist.destroy_process_group()
 
