@@ -118,7 +118,10 @@ PROCESS_GROUPS = PrivateApi(
             "BackendConfig.get_device_backend_map",
             "ProcessGroup.set_timeout or _set_pg_timeout",
         ),
-        "torch._C._distributed_c10d": ("Backend.Options._timeout",),
+        "torch._C._distributed_c10d": (
+            "Backend.Options._timeout",
+            *_members("ProcessGroupGloo._Options", "_devices _threads"),
+        ),
     },
 )
 

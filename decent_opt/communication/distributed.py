@@ -10,6 +10,7 @@ import re
 import time
 import uuid
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
@@ -25,10 +26,10 @@ from decent_opt.communication.gather import gather_by_host
 from decent_opt.communication.groups import (
     NCCL_CHANNELS,
     broken,
+    details_of,
     end_dropped_groups,
     end_group,
     global_ranks,
-    hosts_of,
     new_group,
     note_drop,
     patience,
@@ -46,6 +47,7 @@ _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_t
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 _CONTROL = "control messages, as at start-up or in a checkpoint"
 _GATHER_TAG = 1  # keeps a gather apart from posted messages that are still in flight
+_LEAST_PIECE = 2**16  # bytes
 _ALLOCATION_FAILURE = re.compile(r"^.*(out of memory|Failed to CUDA .*alloc|/dev/shm).*$", re.MULTILINE)
 
 
@@ -127,10 +129,10 @@ class DistributedTransport:
             create = partial(new_group, process_group, timeout, self.in_world, cpu_only=cpu_only, channels=channels)
             self._group = self._guarded(create, None, -1)
         self.size = dist.get_world_size(self.group)
-        self._hosts = hosts_of[self.group]
+        self._hosts, self._lanes, self.session = details_of[self.group]
+        self._posted: Counter[tuple[str, int]] = Counter()  # the pieces so far, by direction and peer
         store = dist.PrefixStore(f"decent_opt {self.group.group_name}", dist.distributed_c10d._get_default_store())
         self._board = StatusBoard(store, self.rank)
-        self.session = session_in(store)
         end_dropped_groups(self, self.group)
         self.wait_up_to(timeout)  # not earlier, because garbage collection may delay a rank
         self._drop = note_drop(self, self.group)
@@ -183,10 +185,10 @@ class DistributedTransport:
                 works = [(peer, w) for w in self._guarded(partial(dist.batch_isend_irecv, batch), peer, round)]
         else:
             for peer, buffer in receives.items():
-                works.append((peer, self._guarded(partial(self._irecv, buffer, peer), peer, round)))
+                works += self._guarded(partial(self._start, "recv", buffer, peer, round), peer, round)
             for peer, buffer in sends.items():
                 # A send to a dead peer fails here rather than in `wait`.
-                works.append((peer, self._guarded(partial(self._isend, buffer, peer), peer, round)))
+                works += self._guarded(partial(self._start, "send", buffer, peer, round), peer, round)
         return DistributedPending(self, works, dict(sends), dict(receives), round, away is None, away, began)
 
     def _post_through_host(
@@ -268,11 +270,18 @@ class DistributedTransport:
             for pair in pairs:
                 collective(*pair, group=self.group)
 
-    def _irecv(self, buffer: Tensor, peer: int) -> dist.Work:
-        return self.group.recv([buffer], peer, 0)  # the checks of `dist.irecv` would take longer than this
-
-    def _isend(self, buffer: Tensor, peer: int) -> dist.Work:
-        return self.group.send([buffer], peer, 0)
+    def _start(self, direction: str, buffer: Tensor, peer: int, round: int) -> list[tuple[int, dist.Work]]:
+        """Start a "send" or "recv", without the slow checks of `dist.isend`. Its pieces take the lanes in turn."""
+        lanes = [self.group, *self._lanes]
+        pieces: Sequence[Tensor] = [buffer]
+        if self._lanes and round < 0:  # A round has many messages, and they may be shorter than their buffers.
+            pieces = buffer.view(-1).split(max(_LEAST_PIECE, -(-buffer.numel() // len(lanes))))
+        works = []
+        for piece in pieces:
+            lane = lanes[self._posted[direction, peer] % len(lanes)]
+            self._posted[direction, peer] += 1
+            works.append((peer, getattr(lane, direction)([piece], peer, 0)))
+        return works
 
     def _exchange_bytes(self, sends: Mapping[int, bytearray], receives: Mapping[int, bytearray]) -> None:
         view = partial(torch.frombuffer, dtype=torch.uint8)

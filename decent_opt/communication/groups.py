@@ -20,12 +20,14 @@ import gc
 import hashlib
 import json
 import logging
+import os
 import time
+import uuid
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as torch_groups
@@ -33,6 +35,7 @@ from torch.distributed import distributed_c10d as torch_groups
 from decent_opt._version import __version__
 from decent_opt.communication.hosts import host_name, ranks_by_name
 from decent_opt.communication.keepalive import keep_connections_alive
+from decent_opt.communication.lanes import connecting_lanes
 from decent_opt.communication.network_interface import (
     default_variable,
     loopback_identity,
@@ -42,6 +45,7 @@ from decent_opt.communication.network_interface import (
     told_to_gloo,
 )
 from decent_opt.communication.stalls import note_hosts
+from decent_opt.communication.transfer_sizes import connections
 from decent_opt.communication.transport import Transport
 from decent_opt.errors import Disagreement, PeerLost
 
@@ -58,12 +62,19 @@ HOST_CHANNELS = 16
 _NCCL_BACKENDS = ("nccl", "nccl2", "nccl-lazy", "nccl-legacy")
 # Groups in which a call has failed.
 broken: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
-# The ranks of each host in a group.
-hosts_of: weakref.WeakKeyDictionary[dist.ProcessGroup, list[list[int]]] = weakref.WeakKeyDictionary()
+details_of: weakref.WeakKeyDictionary[dist.ProcessGroup, Details] = weakref.WeakKeyDictionary()
 # Groups whose owner was dropped. Weak references, so that the groups of a world that was destroyed are not kept.
 _dropped: list[weakref.ref[dist.ProcessGroup]] = []
 _MAX_POLL_SECONDS = 0.1
 _MANY = 4  # collect garbage when more than this many groups were added since the last collection
+
+
+class Details(NamedTuple):
+    """The ranks of each host in a group, its further gloo connections, and a random id that all members share."""
+
+    hosts: list[list[int]]
+    lanes: list[dist.ProcessGroup]
+    session: str
 
 
 def new_group(
@@ -96,8 +107,8 @@ def new_group(
     store = torch_groups._get_default_store()
     address = rendezvous_address()
     own = {"address": address, "cpu_only": cpu_only, "host": host_name(), "version": __version__}
-    own["loopback"] = loopback_identity()
-    keep_connections_alive(store)
+    own |= {"loopback": loopback_identity(), "round_trip": keep_connections_alive(store)}
+    own |= {"local_ranks": os.environ.get("LOCAL_WORLD_SIZE", ""), "session": uuid.uuid4().hex[:12]}
     name, notes = _meet(store, members, place, patience(timeout), own)
     _check_versions(members, notes)
     note_hosts({rank: note["host"] for rank, note in zip(members, notes, strict=True)})
@@ -109,14 +120,23 @@ def new_group(
     if torch_groups.BackendConfig(backends).get_device_backend_map().get("cuda") in _NCCL_BACKENDS:
         arguments |= _nccl_arguments(process_group, limit, channels)
     is_local = share_loopback(note.get("loopback", "") for note in notes)
+    hosts = list(ranks_by_name([note["host"] for note in notes]).values())
+    sizes = [*map(len, hosts), *(int(note["local_ranks"]) for note in notes if note["local_ranks"].isdecimal())]
+    round_trip = 0.0 if is_local else max(note["round_trip"] for note in notes)
+    more = connections(round_trip, max(sizes), len(members)) - 1
     make: Any = torch_groups._new_process_group_helper
     # gloo would read its peers' addresses one by one, in three round trips each. With this variable it waits with the
     # store's timeout, which is enough because all members have arrived.
-    with _unbound(), told_to_gloo(is_local), default_variable("GLOO_ENABLE_STORE_V2_API", "1"):
+    with (
+        _unbound(),
+        told_to_gloo(is_local),
+        default_variable("GLOO_ENABLE_STORE_V2_API", "1"),
+        connecting_lanes(more, dist.PrefixStore(name, store), place, len(members), limit) as lanes,
+    ):
         group, _ = make(len(members), place, members, backends, store, name, **arguments)
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
     keep_connections_alive(store)  # again, now that all members have announced their hosts
-    hosts_of[group] = list(ranks_by_name([note["host"] for note in notes]).values())
+    details_of[group] = Details(hosts, lanes, notes[0]["session"])
     return group
 
 
@@ -144,6 +164,7 @@ def set_time_limit(group: dist.ProcessGroup, seconds: float) -> None:
 
 def end_group(group: dist.ProcessGroup, at_once: bool) -> None:
     """Destroy a group if its world still exists. Pass `at_once` after a peer loss, or NCCL would wait forever."""
+    details_of[group].lanes.clear()
     if group in torch_groups._world.pg_map:
         (torch_groups._abort_process_group if at_once else dist.destroy_process_group)(group)
 
@@ -167,11 +188,11 @@ def _meet(store: dist.Store, members: Sequence[int], place: int, seconds: float,
     name = f"decent_opt {digest} {visit // len(members)}"
     here = dist.PrefixStore(name, store)
     here.set(f"rank {place}", json.dumps(note))
-    if visit % len(members) == len(members) - 1:
+    if is_last := visit % len(members) == len(members) - 1:
         here.set("all", "")
     # `wait` would lock the store's connection, which the warning about this wait needs.
     began = time.monotonic()
-    while not here.check(["all"]):
+    while not (is_last or here.check(["all"])):
         waited = time.monotonic() - began
         if waited > seconds and (missing := [p for p in range(len(members)) if not here.check([f"rank {p}"])]):
             raise PeerLost(

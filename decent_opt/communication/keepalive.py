@@ -29,20 +29,22 @@ from decent_opt.communication.watchdog import set_alarm
 INTERVAL = 15  # seconds between searches, and between the probes of an idle connection
 PROBES = 127  # Linux's maximum. An idle connection outlasts an outage of half an hour, twice as long as a busy one.
 _KEY = "decent_opt/hosts"
-# From Linux's tcp_info: the state, unanswered retransmissions and probes, and milliseconds since the last ACK.
-_TCP_INFO = struct.Struct("=BxBB52xI")
+# From Linux's tcp_info: the state, unanswered retransmissions and probes, milliseconds since the last ACK, and the
+# shortest round trip in microseconds.
+_TCP_INFO = struct.Struct("=BxBB52xI88xi")
 _ESTABLISHED = 1
 
 
-def keep_connections_alive(store: dist.Store) -> None:
+def keep_connections_alive(store: dist.Store) -> float:
     """Protect the present and future connections to the store, and to the hosts that have called this so far.
 
     Nobody waits. Call it again once the other ranks have arrived, so that this rank notices if it loses their hosts.
+    Returns the seconds of a round trip to the farthest host that is connected, or 0. The load does not change them.
     """
     try:
         own = _own_ports()
     except OSError:
-        return
+        return 0.0
     line = json.dumps([host_name(), own], sort_keys=True)
     lines = store.compare_set(_KEY, "", line).decode().splitlines()
     if line not in lines:
@@ -53,7 +55,7 @@ def keep_connections_alive(store: dist.Store) -> None:
     names = {address: name for name, ports in hosts for address in ports}
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
-    _Job(own, peers, names, getattr(store, "port", None)).search()
+    return _Job(own, peers, names, getattr(store, "port", None)).search()
 
 
 @dataclass(frozen=True)
@@ -65,21 +67,25 @@ class _Job:
     names: dict[str, str]  # of the hosts, by address
     store_port: int | None
 
-    def search(self) -> None:
-        """Enable keepalive on the new connections, report silent hosts, and schedule the next search."""
+    def search(self) -> float:
+        """Protect new connections, report silent hosts, schedule the next search, and return the longest round trip."""
         if self.peers and dist.is_initialized():
             set_alarm(_KEY, INTERVAL, self.search)
         silences: dict[str, float] = {}
+        longest = 0.0
         with suppress(OSError):
             for descriptor in map(int, os.listdir("/proc/self/fd")):
                 with suppress(OSError):  # It is not a connected socket, or was just closed.
                     connection = _BorrowedSocket(descriptor)
                     if (address := self._peer_of(connection)) is not None:
                         self._protect(descriptor)
-                        if (seconds := _silence(connection)) is not None:
+                        seconds, round_trip = _times(connection)
+                        longest = max(longest, round_trip)
+                        if seconds is not None:
                             host = self.names.get(address, f"the rendezvous host {address}")
                             silences[host] = min(seconds, silences.get(host, seconds))
         report_silence(silences)
+        return longest
 
     def _protect(self, descriptor: int) -> None:
         if not self._needs_keepalive(_BorrowedSocket(descriptor)):
@@ -112,14 +118,14 @@ class _Job:
         return None
 
 
-def _silence(connection: socket.socket) -> float | None:
-    """Return the seconds since the peer's kernel last answered, or None if the connection cannot tell."""
+def _times(connection: socket.socket) -> tuple[float | None, float]:
+    """Return the seconds since the peer's kernel last answered (None if unknown), and those of a round trip."""
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size).ljust(_TCP_INFO.size, b"\0")
-    state, retransmissions, probes, milliseconds = _TCP_INFO.unpack(info)
+    state, retransmissions, probes, milliseconds, microseconds = _TCP_INFO.unpack(info)
     seconds: float = milliseconds / 1000
     # A connection may have been idle without keepalive until now. Its first probe is then still on its way.
     is_conclusive = retransmissions > 0 or probes > 1 or seconds <= 2 * INTERVAL
-    return seconds if state == _ESTABLISHED and is_conclusive else None
+    return seconds if state == _ESTABLISHED and is_conclusive else None, microseconds / 1e6
 
 
 class _BorrowedSocket(socket.socket):

@@ -14,7 +14,8 @@ import json
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from datetime import timedelta
 from functools import partial
@@ -23,7 +24,7 @@ from typing import cast
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.communication.distributed import DistributedPending, DistributedTransport, session_in
+from decent_opt.communication.distributed import DistributedTransport, session_in
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.network_interface import first_machine, reachable_address, serve_store, told_to_gloo
 from decent_opt.communication.stalls import Watcher
@@ -167,6 +168,8 @@ class SurvivorsTransport(DistributedTransport):
         self.in_world = range(size) if in_world is None else in_world
         self._watcher = Watcher(self.in_world[rank], self.in_world, warn_after, store)
         self._hosts = [[member] for member in range(size)]
+        self._lanes = []
+        self._posted = Counter()
         self.progress = (0, 0)
         self._board = None
         self._group = None
@@ -177,15 +180,6 @@ class SurvivorsTransport(DistributedTransport):
         with told_to_gloo(is_local):
             self._group = cast(dist.ProcessGroup, self._guarded(make, None, -1))
         self._board = StatusBoard(dist.PrefixStore("board", store), rank)
-
-    def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> DistributedPending:
-        began = time.perf_counter()
-        works: list[tuple[int, dist.Work]] = []
-        for peer, buffer in receives.items():
-            works.append((peer, self._guarded(partial(self.group.recv, [buffer], peer, 0), peer, round)))
-        for peer, buffer in sends.items():
-            works.append((peer, self._guarded(partial(self.group.send, [buffer], peer, 0), peer, round)))
-        return DistributedPending(self, works, dict(sends), dict(receives), round, began=began)
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
         for tensor in tensors:

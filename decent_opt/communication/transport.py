@@ -1,8 +1,8 @@
 """The `Transport` protocol, which moves bytes between ranks.
 
-A transport knows only ranks and byte buffers, not parameters, algorithms or compressors. `round` is passed only so that
-errors can name it. `DistributedTransport` (one process per rank) and `LoopbackTransport` (one thread per rank) behave
-identically.
+A transport knows only ranks and byte buffers, not parameters, algorithms or compressors. Errors name the `round`, which
+is -1 outside of rounds. Only a round's message may be shorter than its receive buffer. `DistributedTransport` (one
+process per rank) and `LoopbackTransport` (one thread per rank) behave identically.
 """
 
 from __future__ import annotations

@@ -42,14 +42,14 @@ def test_sinks_totals_and_report_share_the_baseline() -> None:
 
 
 def with_blocking_sends(rank: int) -> Summary:
-    isend = DistributedTransport._isend
+    start = DistributedTransport._start
 
     def blocking(*args: Any) -> Any:
-        work = isend(*args)
-        time.sleep(SEND_SECONDS)
+        work = start(*args)
+        time.sleep(SEND_SECONDS if args[1] == "send" else 0)
         return work
 
-    with mock.patch.object(DistributedTransport, "_isend", blocking):
+    with mock.patch.object(DistributedTransport, "_start", blocking):
         return train(nn.Linear(WIDTH, WIDTH, bias=False), 20)
 
 

@@ -260,7 +260,7 @@ def measure_link(transport: Transport, device: torch.device, ranks: int) -> Link
         incoming = {peer: torch.zeros_like(outgoing) for peer in senders}
 
         def run() -> None:
-            transport.post(dict.fromkeys(receivers, outgoing), incoming, 0).wait()
+            transport.post(dict.fromkeys(receivers, outgoing), incoming, round=-1).wait()
 
         return run
 
