@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 from typing import NamedTuple
 
 import torch
@@ -83,13 +84,20 @@ def broadcast_(
         if transport.rank != source:
             bucket.write(flat)
         progress.advance(flat.nbytes, flat.device)
-    for tensor in tensors:
-        if tensor.dtype not in MIXABLE and tensor.numel():
-            # Send raw bytes, because the backends do not support every dtype.
-            value = tensor.detach().clone(memory_format=torch.contiguous_format)
-            transport.broadcast_([bytes_of(value)], source)
-            tensor.detach().copy_(value)
-            progress.advance(value.nbytes, value.device)
+    for batch in _batches([t.detach() for t in tensors if t.dtype not in MIXABLE and t.numel()], bucket_bytes):
+        flat = torch.cat([bytes_of(tensor) for tensor in batch])  # The backends do not support every dtype.
+        transport.broadcast_([flat], source)
+        for tensor, value in zip(batch, flat.view(batch[0].dtype).split([t.numel() for t in batch]), strict=True):
+            tensor.copy_(value.view(tensor.shape))
+        progress.advance(flat.nbytes, flat.device)
+
+
+def _batches(tensors: Sequence[Tensor], limit_bytes: int) -> Iterable[list[Tensor]]:
+    """Group whole tensors by dtype and device, and begin new groups after every `limit_bytes`."""
+    batches: dict[object, list[Tensor]] = {}
+    for tensor, end in zip(tensors, accumulate(tensor.nbytes for tensor in tensors), strict=True):
+        batches.setdefault((tensor.dtype, tensor.device, end // limit_bytes), []).append(tensor)
+    return batches.values()
 
 
 def _progress(what: str, tensors: Sequence[Tensor], is_shown: bool) -> Progress:
