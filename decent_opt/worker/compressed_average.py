@@ -18,7 +18,7 @@ from torch import Tensor
 from decent_opt.buckets.bucket import Bucket, flatten, make_buckets
 from decent_opt.buckets.collectives import average_
 from decent_opt.buckets.host_copy import copying
-from decent_opt.communication import Transport, objects
+from decent_opt.communication import DistributedTransport, Pending, Transport, objects
 from decent_opt.communication.transport import send_and_receive
 from decent_opt.compression.integer_codes import from_bytes
 from decent_opt.monitoring.progress import Progress
@@ -55,6 +55,7 @@ class CompressedAverage:
         self._least_low_bits = 4 if hints_move else 2
         self._peers = [peer for peer in range(transport.size) if peer != transport.rank]
         self._sent = 0
+        self._early: Pending | None = None  # receives the sizes of the next exchange
 
     def run_(self, model: Sequence[Hinted]) -> int:
         """Replace the tensors with their bit-identical average, and return the bytes sent. Collective."""
@@ -71,7 +72,8 @@ class CompressedAverage:
         return self._sent
 
     def _average_(self, parts: list[GridAverage]) -> None:
-        self._step(parts, GridAverage.survey, GridAverage.plan, GridAverage.apply_plan)
+        self._sizes = {peer: torch.empty(8 * len(parts), dtype=torch.uint8, device=_CPU) for peer in self._peers}
+        self._step(parts, GridAverage.survey, GridAverage.plan, GridAverage.apply_plan, may_end=True)
         if not all(part.is_finite for part in parts):  # The exact average leaves out workers that have diverged.
             pieces = [piece for part in parts for piece in part.bucket.pieces]
             remainders: list[Tensor | None] = []
@@ -84,7 +86,7 @@ class CompressedAverage:
         for bits in REFINEMENTS:
             refine = partial(GridAverage.refine, bits=bits)
             self._step(parts, refine, partial(GridAverage.combine_refined, bits=bits), GridAverage.apply_result)
-        self._step(parts, GridAverage.remaining, GridAverage.finish, GridAverage.apply_remaining)
+        self._step(parts, GridAverage.remaining, GridAverage.finish, GridAverage.apply_remaining, may_end=True)
 
     def _step(
         self,
@@ -93,6 +95,7 @@ class CompressedAverage:
         answer: Callable[[GridAverage, list[Any]], Sequence[object]],
         apply: Callable[[GridAverage, Any], None],
         progress: Progress | None = None,
+        may_end: bool = False,
     ) -> None:
         """Send each bucket's question to its reducer, and its answers back."""
         rank = self._transport.rank
@@ -108,22 +111,27 @@ class CompressedAverage:
             )
             if progress is not None:
                 progress.advance(part.bucket.numel // 4)
-        for part, received in zip(parts, self._exchange(answers), strict=True):
+        for part, received in zip(parts, self._exchange(answers, may_end), strict=True):
             if received:
                 apply(part, received[0])
             if progress is not None:
                 progress.advance(part.bucket.numel // 4)
 
-    def _exchange(self, sends: list[dict[int, Tensor]]) -> Iterator[list[Any]]:
+    def _exchange(self, sends: list[dict[int, Tensor]], may_end: bool = False) -> Iterator[list[Any]]:
         """Send all buckets' messages at once, after their sizes. Yield what arrives for each bucket, in rank order."""
         sizes = {peer: torch.tensor([len(one.get(peer, ())) for one in sends], device=_CPU) for peer in self._peers}
-        expected = {peer: torch.empty_like(sizes[peer]) for peer in self._peers}
-        self._sent += sum(send_and_receive(self._transport, sizes, expected).sent.values())
+        self._sent += sum(send_and_receive(self._transport, sizes, {} if self._early else self._sizes).sent.values())
+        if self._early:
+            self._early.wait()
+        expected = {peer: buffer.view(torch.int64) for peer, buffer in self._sizes.items()}
         posted = []
         for index, messages in enumerate(sends):
             lengths = {peer: int(expected[peer][index]) for peer in self._peers}
             buffers = {peer: torch.empty(n, dtype=torch.uint8, device=_CPU) for peer, n in lengths.items() if n}
             posted.append((self._transport.post(messages, buffers, round=-1), buffers))
+        # gloo sends only once the receiver is ready, so receiving early saves half a round trip. Horovod could not.
+        is_early = isinstance(self._transport, DistributedTransport) and not may_end
+        self._early = self._transport.post({}, self._sizes, round=-1) if is_early else None
         sends.clear()  # Each message is freed once it has been handled.
         while posted:
             pending, buffers = posted.pop(0)
