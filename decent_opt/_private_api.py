@@ -150,6 +150,8 @@ LOCAL_STEPS = PrivateApi(
     },
 )
 
+CHECKPOINTS = PrivateApi("saving checkpoints", {"torch.distributed.checkpoint.filesystem": ("_StorageInfo",)})
+
 COMPRESSED_GRADIENTS = PrivateApi("compressed gradients", {"torch": _foreach("add_ copy_")})
 
 BUFFERS = PrivateApi("synchronizing buffers", {"torch.nn": ("Module()._non_persistent_buffers_set",)})

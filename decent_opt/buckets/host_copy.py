@@ -7,7 +7,8 @@ for their results.
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+import ctypes
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache
 
 import torch
@@ -82,6 +83,12 @@ def wait_for_copies(device: torch.device) -> None:
     """Make the current stream wait for the upload stream, without blocking the host."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).wait_stream(uploads(device))
+
+
+def return_freed_memory() -> None:
+    """Give freed host memory back to the system. glibc would keep most blocks below 32 MiB resident."""
+    with suppress(AttributeError):  # another C library
+        ctypes.pythonapi.malloc_trim(0)
 
 
 def _record_event(stream: torch.cuda.Stream) -> torch.cuda.Event:

@@ -133,6 +133,7 @@ class Part:
 
     Attributes:
         rest: The saved state, with each tensor replaced by its name.
+        names: The names of its tensors.
         about: The metadata of this part and its references to other parts.
         origin: The step and the run that saved the part.
         storage: The files of the part.
@@ -152,6 +153,7 @@ class Part:
         if "run_ids" in self.rest and not self.storage.has_manifest:  # both were introduced together
             raise ConfigError(f"{os.fspath(path / MANIFEST)!r} cannot be read: it is missing")
         self.origin = Origin(step_of(self.rest), self.rest.pop("run_ids", {}))
+        self.names = set(names_in(self.rest))
         self._storages = {rank: self.storage}
 
     def read(self, names: Iterable[str]) -> dict[str, Tensor]:

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from decent_opt._upgrades import add_missing_options, stored_names
+from decent_opt.buckets.host_copy import return_freed_memory
 from decent_opt.checkpoint.collect import HasState, base_of, check_optimizer, to_all
 from decent_opt.checkpoint.files import Part, part_of, parts_in
 from decent_opt.checkpoint.layout import RankLayout, bare
@@ -30,6 +31,7 @@ from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.checkpoint.origin import check_same_save
 from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.resized import resized
+from decent_opt.checkpoint.staging import Staging
 from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.communication.connect import disconnecting_on_error
@@ -107,7 +109,10 @@ def load(
         config = optimizer.rounds.config  # On every rank, because the first access connects.
         if transport.rank == 0 and found.about.identical:  # With local steps, the worker has compared them.
             SavedMethod(saved_options).warn_of_changes(config)
-    return state["extra"]
+    extra = state["extra"]
+    del state
+    return_freed_memory()
+    return extra
 
 
 def _read(
@@ -145,12 +150,13 @@ def _read(
     _check_parts(folder, found.ranks, needed, transport)
     with agreement(transport):
         replica = home.open(folder, found, None if own else here)
+        place = Staging(model, optimizer).place
         if not averages:
-            state = replica.state([*keys, "extra"])
+            state = replica.state([*keys, "extra"], place)
         else:
             replicas = [source.open(folder, found, here) for source in shares]
-            state = resized(replicas, len(saved_replicas(found)), across, model, optimizer)
-            state["extra"] = replica.part_of_state("extra")
+            state = resized(replicas, len(saved_replicas(found)), across, place, model, optimizer)
+            state["extra"] = replica.state(["extra"], place)["extra"]
             _log_reinitialized_state(found, here)
     if not own and state["hook"] is not None and "workers" in state["hook"]:
         state["hook"] = {**state["hook"], "workers": here.ranks, "rank": here.rank}

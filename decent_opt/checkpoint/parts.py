@@ -26,6 +26,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.checkpoint.api import CheckpointException
 
+from decent_opt.buckets.host_copy import return_freed_memory
 from decent_opt.checkpoint.collect import HasState, SaveRequest, collect, collect_together, saving_ranks
 from decent_opt.checkpoint.disk_full import DiskFullError, is_full, write_together
 from decent_opt.checkpoint.files import write
@@ -130,7 +131,7 @@ def _write_together(
 
 
 def _write(part: Path, entries: dict[str, Tensor]) -> bool:
-    """Write a part. If the disk is full, remove what was written."""
+    """Write a part. If the disk is full, remove what was written. This frees `entries`."""
     try:
         write(part, entries)
     except (Exception, CheckpointException) as error:  # The latter does not derive from Exception.
@@ -140,4 +141,6 @@ def _write(part: Path, entries: dict[str, Tensor]) -> bool:
         if isinstance(error, CheckpointException):
             raise OSError(f"{part} was not saved: {next(iter(error.failures.values()))[0]}") from error
         raise
+    entries.clear()
+    return_freed_memory()
     return True

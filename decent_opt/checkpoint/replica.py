@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -58,14 +58,11 @@ class Replica:
         """The names of the saved tensors."""
         return set(names_in(self.rest))
 
-    def state(self, keys: Iterable[str]) -> dict[str, Any]:
-        """Return the saved state, with the tensors under `keys` loaded."""
-        return {**self.rest, **{key: self.part_of_state(key) for key in keys}}
-
-    def part_of_state(self, key: str) -> Any:
-        """Return the state saved under one key, such as "model", "optimizer", "hook" or "extra"."""
-        rest = self.rest[key]
-        return filled(rest, self.read(names_in(rest)))
+    def state(self, keys: Iterable[str], place: Callable[[str, Tensor], Tensor]) -> dict[str, Any]:
+        """Return the saved state, with the tensors under `keys` read one at a time and passed through `place`."""
+        wanted = {key: self.rest[key] for key in keys}
+        tensors = {name: place(name, self.read([name])[name]) for name in names_in(wanted)}
+        return {**self.rest, **filled(wanted, tensors)}
 
     def read(self, names: Iterable[str]) -> dict[str, Tensor]:
         """Read tensors by name, resharded for the reading rank."""
@@ -88,7 +85,7 @@ class Replica:
         """Read tensors without resharding, from the home part if it has them and otherwise from their owner's."""
         missing, found = set(names), dict[str, Tensor]()
         for part in (self.home, *self._keepers):
-            found |= part.read((missing - found.keys()).intersection(names_in(part.rest)))
+            found |= part.read((missing - found.keys()) & part.names)
         return found
 
     @cached_property

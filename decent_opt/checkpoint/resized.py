@@ -18,7 +18,7 @@ Each new worker reads some of the saved replicas, and the workers all-reduce the
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import reduce
 from operator import itemgetter
 from typing import Any
@@ -39,6 +39,7 @@ def resized(
     own: Sequence[Replica],
     saved: int,
     across: Transport,
+    place: Callable[[str, Tensor], Tensor],
     model: nn.Module | None = None,
     optimizer: torch.optim.Optimizer | None = None,
 ) -> dict[str, Any]:
@@ -48,6 +49,7 @@ def resized(
         own: The replicas that this rank reads.
         saved: The number of saved replicas, N.
         across: The connection to the ranks that need the same tensors. Together they read each replica once.
+        place: Moves a mean to where it waits for the others.
         model, optimizer: Used to match each remainder in the optimizer's state with its 16-bit parameter.
 
     Raises:
@@ -72,11 +74,12 @@ def resized(
             failure = failure or error
         across.average_([total])
         total *= across.size / saved
-        tensors.update({name: flat.view(sizes[name].shape) for name, flat in sums.items()})
+        tensors.update({name: place(name, flat.view(sizes[name].shape)) for name, flat in sums.items()})
     if failure is not None:
         raise failure
     _split_remainders(tensors, model, optimizer)
-    tensors.update({name: tensors[name].to(kind.dtype) for name, kind in sizes.items()})
+    for name, kind in sizes.items():
+        tensors[name] = tensors[name].to(kind.dtype)
     state: dict[str, Any] = filled(rest, tensors)
     return state
 
@@ -114,7 +117,7 @@ def _split_remainders(
     for index, parameter in enumerate(parameters):
         remainder, own = f"/optimizer/state/{index}/{REMAINDER}", names.get(id(getattr(parameter, "whole", parameter)))
         if remainder in means and own:
-            value = means[own[0]] + means[remainder]
+            value = means[own[0]].to(means[remainder].device) + means[remainder]
             rounded = value.to(parameter.dtype).float()
             means.update(dict.fromkeys(own, rounded))
-            means[remainder] = value - rounded
+            torch.sub(value, rounded, out=means[remainder])

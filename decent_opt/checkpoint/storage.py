@@ -22,18 +22,22 @@ import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed.checkpoint as dcp
 from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.storage import WriteResult
+from torch.futures import Future
 from torch.utils.serialization import config as serialization
 
+from decent_opt._private_api import CHECKPOINTS
 from decent_opt.checkpoint.unpickling import METADATA, parse_metadata
 from decent_opt.errors import ConfigError
 
 MANIFEST = "manifest.json"
+_DATA = "__0_0.distcp"
 _DIRECTORY_BYTES = 4096  # the end of an archive, which covers its directory of about 600 bytes
 
 
@@ -96,13 +100,14 @@ class Storage:
 
 def store(part: Path, tensors: Mapping[str, Tensor]) -> None:
     """Write the files of a part."""
+    CHECKPOINTS.check()
     # torch writes `.metadata` as its last step, but the part must not look complete before it has its manifest.
     staging = part / ".unfinished"
     staging.mkdir(parents=True, exist_ok=True)
     with warnings.catch_warnings(), _with_archive_checksums():
         warnings.filterwarnings("ignore", message="torch.distributed is disabled")  # each rank writes on its own
         warnings.filterwarnings("ignore", message="Detected an existing checkpoint")  # left by an interrupted save
-        dcp.save(dict(tensors), checkpoint_id=staging, no_dist=True)
+        dcp.save(dict(tensors), storage_writer=_TensorByTensor(staging), no_dist=True)
     _write_manifest(staging)
     for file in sorted(staging.iterdir(), key=lambda file: file.name == METADATA):
         file.replace(part / file.name)
@@ -126,6 +131,26 @@ def reason(error: BaseException) -> str:
     if isinstance(error, CheckpointException):
         (error, _), *_ = error.failures.values()
     return f"{type(error).__name__} {error}".strip()
+
+
+class _TensorByTensor(dcp.FileSystemWriter):
+    """Writes torch's format. torch's own writer would hold a pinned copy of every tensor until the file closes."""
+
+    def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> Future[list[WriteResult]]:
+        results = []
+        with Path(self.path, _DATA).open("wb") as stream:
+            for item in plan.items:
+                tensor = cast(Tensor, planner.resolve_data(item))
+                is_view = tensor.untyped_storage().nbytes() != tensor.nbytes  # `torch.save` writes the whole storage.
+                start = stream.tell()
+                torch.save(tensor.detach().to("cpu", copy=is_view), stream)
+                length = stream.tell() - start
+                results.append(WriteResult(item.index, length, dcp.filesystem._StorageInfo(_DATA, start, length)))
+            stream.flush()
+            os.fsync(stream.fileno())
+        written: Future[list[WriteResult]] = Future()
+        written.set_result(results)
+        return written
 
 
 class _Damaged(Exception):

@@ -48,6 +48,7 @@ CONSENSUS_TERM = OWN_PREFIX + "pull"
 BLOCKS = OWN_PREFIX + "blocks"  # beside "state" and "param_groups": `BlockAllReduce.state_dict()`
 OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, CONSENSUS_TERM, outer_momentum.X_PREV, outer_momentum.VELOCITY])
 _NOTHING = nullcontext()
+_handed_over: WeakIdKeyDictionary = WeakIdKeyDictionary()
 
 
 class OwnState:
@@ -174,6 +175,12 @@ def apart_from_base(base: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer,
     return other, bare
 
 
+def hand_over(tensor: Tensor) -> Tensor:
+    """Mark a tensor that nobody else uses, so that `restore_own_entries` need not copy it, and return it."""
+    _handed_over[tensor] = True
+    return tensor
+
+
 def restore_own_entries(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
     """Add decent_opt's tensors, in their saved dtype, after the base optimizer has loaded `for_base(state_dict)`.
 
@@ -186,7 +193,7 @@ def restore_own_entries(optimizer: torch.optim.Optimizer, state_dict: dict[str, 
         for key, value in state_dict["state"].get(index, {}).items():
             entries = optimizer.state[parameter]
             if _is_own_tensor(key, value):
-                entries[key] = value.detach().to(parameter.device, copy=True)
+                entries[key] = value.detach().to(parameter.device, copy=not _handed_over.pop(value, False))
             entry: Any = entries.get(key)
             dense = type(entry) is Tensor and not entry.is_sparse and entry.device == parameter.device
             if dense and entry.shape == parameter.shape and not parameter.is_contiguous():

@@ -12,7 +12,7 @@ from torch import Tensor
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.buckets.bucket import flatten, make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
-from decent_opt.buckets.host_copy import copying
+from decent_opt.buckets.host_copy import copying, return_freed_memory
 from decent_opt.communication import Transport
 from decent_opt.state import outer_momentum
 from decent_opt.state.checksums import checksums
@@ -229,14 +229,16 @@ def averaged(
 
 @contextmanager
 def restored(tensors: Sequence[Tensor]) -> Iterator[None]:
-    """Restore the current values of these tensors at the end of the block."""
-    saved = [t.detach().clone() for t in tensors]
+    """Restore the current values of these tensors at the end of the block. They wait in host memory."""
+    saved = [t.detach().to("cpu" if type(t.detach()) is Tensor else t.device, copy=True) for t in tensors]
     try:
         yield
     finally:
         with torch.no_grad():
             for tensor, value in zip(tensors, saved, strict=True):
                 tensor.copy_(value)
+        saved.clear()
+        return_freed_memory()
 
 
 @torch.no_grad()

@@ -235,9 +235,9 @@ def parts_in(folder: Path, tag: str) -> list[Path]:
     return sorted((folder / tag).glob("decent_rank_*.pt"))
 
 
-def load_part(part: Path, mmap: bool = False) -> dict[str, Any]:
-    """Read one rank's file with decent-opt's state."""
-    saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True, mmap=mmap)
+def load_part(part: Path) -> dict[str, Any]:
+    """Map one rank's file with decent-opt's state into memory."""
+    saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True, mmap=True)
     add_missing_options(saved["carrier"]["groups"], json.loads(saved.get("options", "{}")))
     return saved
 
@@ -260,7 +260,7 @@ def saved_method_in(folder: Any, tag: Any) -> SavedMethod | None:
     with raise_on_all_ranks():
         if (tag := tag_of(folder, tag)) is not None:
             if parts := parts_in(Path(folder), tag):
-                found = saved_method(load_part(parts[0], mmap=True)["carrier"]["groups"][0])
+                found = saved_method(load_part(parts[0])["carrier"]["groups"][0])
             elif (file := Path(folder, tag, OPTIONS_FILE)).is_file():
                 found = SavedMethod(json.loads(file.read_text("utf-8")))
     return next(filter(None, all_gather_object(found)), None)

@@ -104,7 +104,8 @@ class AveragedView:
             return
         now = fingerprints(self.model)
         tensors = values_of(self.model)
-        changed = {name: tensors[name].clone() for name in now if now[name] != self._entry_checksums.get(name)}
+        names = [name for name in now if now[name] != self._entry_checksums.get(name)]
+        changed = {name: tensors[name].to("cpu", copy=True) for name in names}
         self._average_context.close()
         self._average_context = None
         for name, value in changed.items():

@@ -18,7 +18,8 @@ from transformers import TrainerCallback
 
 from decent_opt._patching import replaced
 from decent_opt.checkpoint.collect import averaged_state
-from decent_opt.checkpoint.files import filled, names_in
+from decent_opt.checkpoint.files import names_in
+from decent_opt.checkpoint.sharing import batches
 from decent_opt.communication import control
 from decent_opt.config import Source
 from decent_opt.config.switches import check_not_elastic
@@ -144,8 +145,9 @@ class LocalStepsHooks(TrainerHooks):
         if self.is_sharded or (part := part_with_model(Path(checkpoint))) is None:
             load()
             return
-        saved = part.rest["model"]  # DDP's broadcast supplies the frozen weights if they differ from rank 0's.
-        self.model.load_state_dict(filled(saved, part.read(names_in(saved))), strict=False)
+        sizes = part.sizes()  # DDP's broadcast supplies the frozen weights if they differ from rank 0's.
+        for batch in batches({name: sizes[name].nbytes for name in names_in(part.rest["model"])}):
+            self.model.load_state_dict({n.removeprefix("/model/"): t for n, t in part.read(batch).items()}, False)
 
     def resume_without_state(self) -> None:
         self._has_lost_parts = True
