@@ -23,7 +23,8 @@ class Staging:
     """The places of a checkpoint's tensors until `load_state_dict` takes them."""
 
     def __init__(self, model: nn.Module | None, optimizer: torch.optim.Optimizer | None) -> None:
-        parameters = [p for group in (optimizer.param_groups if optimizer else ()) for p in group["params"]]
+        groups = optimizer.param_groups if optimizer else ()
+        parameters = [getattr(p, "whole", p) for group in groups for p in group["params"]]
         self._parameters = _ordinary("/optimizer/state", enumerate(parameters))
         self._weights = _ordinary("/model", () if model is None else model.state_dict().items())
         self._trained = {parameter.data_ptr() for parameter in self._parameters.values()}
