@@ -85,6 +85,13 @@ def wait_for_copies(device: torch.device) -> None:
         torch.cuda.current_stream(device).wait_stream(uploads(device))
 
 
+def release_pinned_memory() -> None:
+    """Return the unused blocks of torch's cache of pinned memory to the system, if this version of torch can."""
+    empty_cache = getattr(torch.accelerator, "empty_host_cache", None) or getattr(torch._C, "_host_emptyCache", None)
+    if empty_cache is not None and torch.cuda.is_initialized():
+        empty_cache()
+
+
 def return_freed_memory() -> None:
     """Give freed host memory back to the system. glibc would keep most blocks below 32 MiB resident."""
     with suppress(AttributeError):  # another C library

@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.checkpoint.api import CheckpointException
 
-from decent_opt.buckets.host_copy import return_freed_memory
+from decent_opt.buckets.host_copy import release_pinned_memory, return_freed_memory
 from decent_opt.checkpoint.collect import HasState, SaveRequest, collect, collect_together, saving_ranks
 from decent_opt.checkpoint.disk_full import DiskFullError, is_full, write_together
 from decent_opt.checkpoint.files import write
@@ -105,6 +105,7 @@ def save_together(
     """Save collectively, writing tensors that are identical across ranks once. A failure raises on all ranks."""
     part, entries = collect_together(folder, SaveRequest(model, optimizer, None, extra), None, exact)
     _write_together(part, entries, optimizer, None)
+    release_pinned_memory()  # With FSDP2, the framework has just written its own files through pinned copies.
 
 
 def _collect(

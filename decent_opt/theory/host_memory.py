@@ -1,4 +1,4 @@
-"""What a sharded job keeps in host memory, and what it copies over PCIe: the weight cache, and offloaded state.
+"""What a job keeps in host memory, and what it copies over PCIe: the weight cache, offloaded state and `cpd`'s copies.
 
 All sizes are bytes per GPU. The cache's formulas agree with the counts of `python -m benchmarks.gpu_cost sharded`.
 Those for offloading follow the frameworks' documented layouts, and have not been compared with a run.
@@ -12,6 +12,7 @@ from decent_opt.theory import memory
 from decent_opt.theory.time import BFLOAT16, Job
 
 MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `collectives/sharded/held.py`
+AVERAGE_MESSAGES = 1.5  # bytes per parameter that a compressed average holds at once
 SLAB = 2**28  # bytes that are pinned at once, as in `collectives/sharded/memory.py`
 
 
@@ -23,17 +24,10 @@ class HostUse(NamedTuple):
     download: float = 0.0
 
 
-def held(job: Job, lossless: bool) -> float:
-    """Return the bytes of the whole model's held gradients, which only `lossless` keeps in the framework's dtype."""
-    if not lossless:
-        return BFLOAT16 * job.trained
-    return job.scattered_bytes if job.uses_zero else job.gradient_bytes
-
-
-def cache(job: Job, lossless: bool = False) -> HostUse:
+def cache(job: Job) -> HostUse:
     """Return the use by the weight cache and the held gradients of a model that is sharded over all GPUs."""
     others = (job.hosts - 1) / job.workers  # the share of the model that a rank's counterparts own
-    sums = others * held(job, lossless)
+    sums = others * BFLOAT16 * job.trained
     if job.replicates_weights:  # The other shards are on the GPU anyway.
         own = job.scattered_bytes / job.workers
         cached = own
@@ -53,6 +47,22 @@ def cache(job: Job, lossless: bool = False) -> HostUse:
 def cache_budget(nbytes: float) -> float:
     """Return a budget that has room for a cache of this size, although whole slabs are charged against it."""
     return 1.1 * nbytes + SLAB  # The slabs' unused ends depend on the layers, and were counted at a few percent.
+
+
+def with_cpd(job: Job, shards: int) -> float:
+    """Return the peak of `cpd`: its pinned messages, and a worker's own weights while the model holds the average.
+
+    A save or a resume holds one tensor at a time. The Trainer adds a copy of the weights, which is smaller than this.
+    """
+    held = job.trained / shards
+    own = (job.gradient_bytes + job.nbytes * job.trains_in_bf16) / shards  # with the remainders
+    if job.uses_zero:  # DeepSpeed reads its master weights and moments at once.
+        peak = (job.nbytes + memory.moments(job)) / shards
+    elif job.trainer:
+        peak = own + AVERAGE_MESSAGES * held
+    else:  # A rank that evaluates or saves alone also holds the average.
+        peak = max(own, (job.gradient_bytes + job.nbytes) / job.gpus_per_host if shards == 1 else 0.0)
+    return peak + memory.cpd_messages(job, held)
 
 
 def offloaded(job: Job, shards: int) -> HostUse:

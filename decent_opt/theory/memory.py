@@ -1,4 +1,4 @@
-"""Formulas for each method's GPU memory. `tests/theory/test_memory.py` compares them with real allocations.
+"""Formulas for each method's GPU memory. `tests/gpu/test_memory.py` compares them with real allocations.
 
 If the model is sharded inside a host, each GPU holds only its share of all per-parameter state.
 """
@@ -6,31 +6,38 @@ If the model is sharded inside a host, each GPU holds only its share of all per-
 from __future__ import annotations
 
 from decent_opt.communication.groups import HOST_CHANNELS, NCCL_CHANNELS
-from decent_opt.theory.time import BFLOAT16, BUCKET, Job
+from decent_opt.theory.time import BFLOAT16, BUCKET, FLOAT32, Job
 
 MOMENTS = {"adamw": 2, "sgd": 1, "muon": 1}  # optimizer state tensors per parameter; SGD is assumed to use momentum
 LAYERS = 32  # assumed for every model; FSDP2 holds two unsharded layers at a time
 ROUND = 25e6  # bytes of a round's bucket, `bucket_mb`
 ZERO3_SUB_GROUP = 1e9  # the parameters that ZeRO-3 steps at once, `sub_group_size`
+MOST_NEIGHBORS = 4  # of `topology="auto"`
 NCCL_BUFFER = 12 * 2**20  # bytes per peer and channel
 
 # The peak bytes of the sharded collectives' buffers, as counted by `python -m benchmarks.gpu_cost sharded`.
 STAGING = 0.52e9
 
+# The scratch memory of `cpd` in bytes per element, counted on the emulated GPU. Triton's kernels for signs need less.
+TIMING_SCRATCH, TIMED_ELEMENTS = 32, 2**24  # `cpd_sgdm/codec_time.py`
+AVERAGE_SCRATCH, AVERAGE_BUCKET = 120, 2**24  # `worker/compressed_average.py`, whose bucket has this many bytes
 
-def training(job: Job, sharded: bool, shard_state: bool = False) -> float:
-    """Return the bytes per GPU of weights, gradients, optimizer state and activations.
+
+def training(job: Job, sharded: bool, scratch: float = 0.0) -> float:
+    """Return the peak bytes per GPU of weights, gradients, optimizer state, activations and the step's temporaries.
 
     Args:
         sharded: Whether the job's engine shards the model over the GPUs of a host.
-        shard_state: Whether they shard only the optimizer state.
+        scratch: Further bytes that are needed only while there are no activations.
     """
     if sharded and job.uses_megatron:
         return _with_megatron(job)
     if sharded:
-        return _with_zero(job) if job.uses_zero else _with_fsdp2(job)
-    state = moments(job) / (job.gpus_per_host if shard_state else 1)
-    return job.weight_bytes + job.gradient_bytes + state + job.activations
+        return _with_zero(job) + scratch if job.uses_zero else _with_fsdp2(job, scratch)
+    # Autocast holds its copies of the weights through the forward pass, next to the earlier micro-batches' gradients.
+    casts = BFLOAT16 * job.trained if job.precision == "bf16-mixed" and job.accumulation > 1 else 0.0
+    temporary = max(job.activations + casts, _square_roots(job), scratch)
+    return job.weight_bytes + job.gradient_bytes + moments(job) + temporary
 
 
 def moments(job: Job) -> float:
@@ -41,12 +48,19 @@ def moments(job: Job) -> float:
     return elements if job.eight_bit else elements * job.gradient_bytes / job.trained
 
 
-def _with_fsdp2(job: Job) -> float:
+def _square_roots(job: Job) -> float:
+    """Return the bytes that torch's default `foreach` AdamW allocates in its step. The Trainer's default is fused."""
+    return job.gradient_bytes if job.optimizer == "adamw" and not (job.trainer or job.eight_bit) else 0.0
+
+
+def _with_fsdp2(job: Job, scratch: float) -> float:
     share = 0.0 if job.offload else 1 / job.gpus_per_host
     gradients = share * job.gradient_bytes
     if job.reductions < job.accumulation:  # The shards replace the whole gradients during the last backward pass.
         gradients = max(gradients, job.scattered_bytes)
-    return share * (job.weight_bytes + moments(job)) + gradients + unsharded_layers(job) + job.activations
+    in_pass = gradients + unsharded_layers(job) + job.activations
+    in_step = share * job.gradient_bytes + max(share * _square_roots(job), scratch)
+    return share * (job.weight_bytes + moments(job)) + max(in_pass, in_step)
 
 
 def _with_zero(job: Job) -> float:
@@ -86,26 +100,28 @@ def unsharded_layers(job: Job) -> float:
     return 2 * job.gathered_bytes / LAYERS
 
 
-def signs(held: float, neighbours: int) -> float:
-    """Return the bytes of `cpd`: the public copy, the correction, its own and each neighbor's message, and a bucket.
+def with_cpd(job: Job, sharded: bool) -> float:
+    """Return the peak bytes per GPU of training, evaluating, saving and resuming with `cpd`, which frees DDP's buckets.
 
-    Args:
-        held: The bytes of the parameters that the GPU holds.
+    A resume adds nothing to it, because it reads the weights into the room of the gradients.
     """
-    return 2 * held + (1 + neighbours) * held / 32 + min(held, ROUND)
+    held = job.trained / (job.gpus_per_host if sharded else 1)
+    itemsize = job.gradient_bytes / job.trained
+    # The activations are gone when `period="auto"` times the codec, and in an average, so are the gradients.
+    timing = TIMING_SCRATCH * min(held, TIMED_ELEMENTS)
+    average = AVERAGE_SCRATCH * min(held / 4, AVERAGE_BUCKET / itemsize) - itemsize * held
+    return cpd_state(job, held) + training(job, sharded, max(timing, average))
 
 
-def parameters(held: float, neighbours: int, momentum: bool) -> float:
-    """Return the bytes of blocking `pd`: buckets for sending, receiving and summing.
-
-    With `momentum`, `LocalAdamW` adds the second moment's shape and two tensors for the outer momentum.
-    """
-    return (neighbours + 2) * min(held, ROUND) + (3 * held if momentum else 0)
+def cpd_state(job: Job, held: float) -> float:
+    """Return the bytes that `cpd` keeps on a GPU with this many parameters."""
+    tensors = 3 if job.trains_in_bf16 else 2  # the public copy, the consensus term, and the remainder of a bfloat16
+    return tensors * FLOAT32 * held + cpd_messages(job, held) + min(FLOAT32 * held, ROUND)
 
 
-def hidden(held: float, neighbours: int, parts: int) -> float:
-    """Return the bytes of overlapped `pd`: a snapshot of one fragment of the parameters, and each neighbor's."""
-    return (neighbours + 1) * held / parts + min(held / parts, ROUND)
+def cpd_messages(job: Job, held: float) -> float:
+    """Return the bytes of the signs that a GPU with this many parameters sends and receives in a round."""
+    return (1 + min(job.hosts - 1, MOST_NEIGHBORS)) * held / 8
 
 
 def ddp_buckets(job: Job) -> float:
@@ -126,8 +142,3 @@ def quantized(held: float, share: float) -> float:
 def public_weights(job: Job, shards: int) -> float:
     """Return the bytes of the residuals of `sparse`, and of its copy of the weights during the optimizer's step."""
     return (BFLOAT16 * job.trained + job.gradient_bytes) / shards
-
-
-def gathered(job: Job, share: float) -> float:
-    """Return the bytes of a DDP hook with error feedback: residuals, buckets, and all messages for one bucket."""
-    return 2 * job.nbytes + job.workers * share * min(job.nbytes, BUCKET)

@@ -118,16 +118,15 @@ def memory_per_gpu(job: Job, method: Method) -> float:
     """Return the peak bytes of a GPU."""
     job = method.applied_to(job)
     shards = method.shards(job)
-    held = job.nbytes / shards
+    if method.algorithm == "cpd":
+        return memory.with_cpd(job, method.is_sharded)
     nbytes = memory.training(replace(job, gpus_per_host=shards), method.is_sharded)
     if not method.is_sharded and job.workers > 1:
         nbytes += memory.ddp_buckets(job)
     if method.caches_weights:
         nbytes += memory.staging(job)
     elif method.algorithm == "allreduce":
-        nbytes += memory.quantized(held, 4 / 32)
-    if method.algorithm == "cpd":
-        nbytes += memory.signs(held, min(step_time.MOST_NEIGHBORS, job.hosts - 1)) + held * job.trains_in_bf16
+        nbytes += memory.quantized(job.nbytes / shards, 4 / 32)
     if method.algorithm == "sparse" and not job.offload:
         nbytes += memory.public_weights(job, shards)
     return nbytes
@@ -138,6 +137,8 @@ def memory_per_host(job: Job, method: Method) -> float:
     job = method.applied_to(job)
     shards = method.shards(job)
     nbytes = host_memory.offloaded(job, shards).nbytes + cache_per_gpu(job, method)
+    if method.algorithm == "cpd":
+        nbytes += host_memory.with_cpd(job, shards)
     if method.algorithm == "sparse" and job.offload:
         nbytes += memory.public_weights(job, shards)
     return job.gpus_per_host * nbytes

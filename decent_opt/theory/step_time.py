@@ -32,7 +32,6 @@ CODEC_COPIES = {"allreduce": 12, "cpd": 5}
 SPARSE_COPIES = 5  # assumed, on top of the all-reduce's: 1 to copy the weights, 2 to move them, and 2 for the carry
 
 LAYERS = 32  # assumed for every model. FSDP and ZeRO communicate once per layer.
-MOST_NEIGHBORS = 4  # of the topology "auto"
 
 # The all-gathers of metrics per micro-batch in TRL 1.16: `SFTTrainer.compute_loss` and `DPOTrainer._compute_loss`.
 TRL_GATHERS = {None: 0, "sft": 4, "dpo": 15}
@@ -146,7 +145,7 @@ def _plain(job: Job, link: Link, method: Method) -> Step:
 
 def _round(job: Job, link: Link) -> Step:
     """Return the transfer of one bit per parameter to each neighbor. A host's ranks share the sending, over gloo."""
-    neighbors = min(MOST_NEIGHBORS, job.hosts - 1)
+    neighbors = min(memory.MOST_NEIGHBORS, job.hosts - 1)
     sent = neighbors * job.trained / 8
     return Step(sent / min(link.rate, link.limit(neighbors * job.gpus_per_host)), sent)
 

@@ -47,6 +47,6 @@ def test_allocated_memory_matches_plan(workers: int) -> None:
     before = living()
     kept = run_ranks(train, workers, "loopback", ({"algorithm": "cpd", "period": 1},))
     held = (living() - before) / workers
-    planned = memory.training(job, sharded=False) + memory.signs(job.nbytes, workers - 1)
+    planned = job.weight_bytes + job.gradient_bytes + memory.moments(job) + memory.cpd_state(job, job.trained)
     assert held == pytest.approx(planned, rel=0.1), (held / job.nbytes, planned / job.nbytes)
     assert len(kept) == workers
