@@ -30,6 +30,7 @@ COLLECTIVES_OF_SCRIPTS = (
     "all_reduce reduce broadcast all_gather all_gather_into_tensor all_gather_object broadcast_object_list "
     "destroy_process_group"
 )
+_TRL_METRICS = "_metrics _total_train_tokens"
 _FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
 
 # When the patches apply -> (module or class, its attributes, reason).
@@ -150,6 +151,11 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
     "With TRL's precompute_ref_log_probs": [
         ("trl.trainer.dpo_trainer.DPOTrainer", "_precompute_ref_logps", "Copy the result to every host's cache."),
         ("trl.trainer.kto_trainer.KTOTrainer", "_precompute_ref_logps", "Do the same for KTO."),
+    ],
+    "When one of TRL's trainers runs": [
+        ("trl.trainer.sft_trainer.SFTTrainer", f"compute_loss {_TRL_METRICS}", "Exchange metrics in the background."),
+        ("trl.trainer.dpo_trainer.DPOTrainer", f"_compute_loss {_TRL_METRICS}", "Do the same for DPO."),
+        ("trl.trainer.reward_trainer.RewardTrainer", f"compute_loss {_TRL_METRICS}", "Do the same for reward models."),
     ],
     "When a sharded model needs them": [
         (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_reduce", "Quantize the reduce-scatter and HSDP's all-reduce."),

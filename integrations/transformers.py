@@ -42,6 +42,7 @@ from decent_opt.integrations._internal.hugging_face.sharding import (
 )
 from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
+from decent_opt.integrations._internal.hugging_face.trl_metrics import metrics_in_background
 from decent_opt.monitoring.activity import active_on_error
 from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.job_times import timed_save
@@ -149,7 +150,8 @@ class DecentTrainerMixin(_Base):
             checkpoint = recovery.find(asked) if recovery else agree_on_resume(self, asked, self.decent.is_sharded)
             choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
             self.decent.restart()
-            with self.decent.sharding_by_host(), recovery.training() if recovery else nullcontext():
+            recovering = recovery.training() if recovery else nullcontext()
+            with self.decent.sharding_by_host(), recovering, metrics_in_background(self):
                 result = super().train(checkpoint, *args[1:], **kwargs)
         self.decent.end()
         return result
@@ -173,7 +175,7 @@ class DecentTrainerMixin(_Base):
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         """Evaluate the model. During training, this uses the average of all workers."""
-        with self.decent.sharding_by_host(), self.consensus_model():
+        with self.decent.sharding_by_host(), self.consensus_model(), metrics_in_background(self):
             return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:

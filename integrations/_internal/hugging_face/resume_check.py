@@ -90,10 +90,11 @@ def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> A
         if asked is not True and transport.rank == 0:
             logger.warning("%s is incomplete, because saving it was interrupted. Resuming from %s.", asked, found)
     descriptions = transport.gather(_describe_checkpoint(found))
-    with agreement(transport) as fingerprint:
-        known = [text for text in descriptions if text != _INCOMPLETE] if found is not None else []
-        own = descriptions[transport.rank]
-        fingerprint["resume_from_checkpoint"] = known[0] if known and own == _INCOMPLETE else own
+    if len(set(descriptions)) > 1:
+        with agreement(transport) as fingerprint:
+            known = [text for text in descriptions if text != _INCOMPLETE] if found is not None else []
+            own = descriptions[transport.rank]
+            fingerprint["resume_from_checkpoint"] = known[0] if known and own == _INCOMPLETE else own
     if found is not None:
         _fetch_trainer_files(found, is_sharded, transport)
     return asked if found is None else str(found)

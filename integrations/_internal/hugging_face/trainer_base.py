@@ -28,6 +28,7 @@ from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, is_s
 from decent_opt.integrations._internal.hugging_face.recovery import Recovery
 from decent_opt.integrations._internal.hugging_face.resume_check import fetch_best_weights, step_of
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
+from decent_opt.integrations._internal.hugging_face.same_schedule import check_same_schedule
 from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
 from decent_opt.integrations.accelerate import decentralized
@@ -95,6 +96,11 @@ class TrainerHooks:
     @property
     def apart(self) -> bool:
         """Whether the workers' parameters may currently differ."""
+        return False
+
+    @property
+    def averages_after_epochs(self) -> bool:
+        """Whether a callback of this rank needs the workers' average at the end of each epoch."""
         return False
 
     def count_records(self, monitor: Monitor) -> None:
@@ -241,6 +247,7 @@ class BeginAndEnd(TrainerCallback):
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
+        check_same_schedule(self.trainer, self.trainer.decent.averages_after_epochs)
         self.trainer.decent.find_best_checkpoint()
         self.trainer.decent.begin()
 

@@ -184,8 +184,7 @@ class LocalStepsHooks(TrainerHooks):
             self._view.close()
             self._view = None
         if not self.rounds.alone:
-            watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
-            self._epochs_are_watched = any(control().gather(watched))  # A callback may be on one rank only.
+            self._epochs_are_watched = any(control().gather(self.averages_after_epochs))
             averaged = partial(self.rounds.compressed, self.mixing.averaged)
             self._view = AveragedView(
                 self.model, averaged, lambda: int(self.rounds.group[STEP]), lambda: self.show_average()
@@ -208,6 +207,10 @@ class LocalStepsHooks(TrainerHooks):
     def apart(self) -> bool:
         """Whether the workers' parameters may currently differ."""
         return self._view is not None
+
+    @property
+    def averages_after_epochs(self) -> bool:
+        return any(map(_watches_epochs, self.trainer.callback_handler.callbacks))
 
     def logs(self) -> dict[str, float]:
         return self.metrics.values() if self.apart else {}

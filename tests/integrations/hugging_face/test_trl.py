@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from pathlib import Path
+from types import FunctionType
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -146,3 +148,35 @@ def test_trainers_of_trl_train_in_shards(deepspeed_ranks: RankPool, tmp_path: Pa
     assert losses[1] < losses[0]
     assert all(logged(other, "eval_loss") == losses for other in others)
     assert logged(first, "decent/compression_ratio")[-1] > 1.5
+
+
+def gathers_with_other_trl(rank: int, folder: str, change: str) -> tuple[int, list[float]]:
+    """Return the all-gathers and the logged entropies, with a loss function as another version of TRL may have it."""
+    import trl
+
+    def compute_loss(self: Any, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        loss = model(**inputs).loss
+        tokens, entropy, correct, total = (self.accelerator.gather(loss.new_tensor(rank + k)).sum() for k in range(4))
+        self._metrics["train"]["entropy"].append((entropy / tokens).item() + (change == "formula" and rank == 1))
+        self._metrics["train"]["mean_token_accuracy"].append((correct / tokens).item())
+        self._total_train_tokens += total.item()
+        self._metrics["train"]["num_tokens"] = [self._total_train_tokens]
+        return loss / tokens if change == "loss" else loss
+
+    module = vars(trl.trainer.sft_trainer)
+    as_in_trl = FunctionType(compute_loss.__code__, module, closure=compute_loss.__closure__)
+    with launched(), mock.patch.object(trl.SFTTrainer, "compute_loss", as_in_trl):
+        trainer = trainer_of("SFT", folder)
+        trainer.args.eval_strategy = trainer.args.save_strategy = "no"
+        with mock.patch.object(trainer.accelerator, "gather", wraps=trainer.accelerator.gather) as gather:
+            trainer.train()
+    return gather.call_count, [entry["entropy"] for entry in trainer.state.log_history if "entropy" in entry]
+
+
+@pytest.mark.parametrize(("change", "blocking_steps"), [("none", 1), ("formula", 5), ("loss", 5)])
+def test_gathers_stay_blocking_if_trl_uses_them_otherwise(
+    ranks: RankPool, tmp_path: Path, change: str, blocking_steps: int
+) -> None:
+    for rank, (gathers, entropies) in enumerate(ranks.run(gathers_with_other_trl, 2, (str(tmp_path), change))):
+        assert gathers == 4 * blocking_steps
+        assert entropies == [3.0 + (change == "formula" and rank == 1)] * 5
