@@ -191,15 +191,11 @@ SCALED_STEPS = PrivateApi(
 )
 GOSSIP_HOOK = PrivateApi("gossip_hook", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks",)})
 
-DDP_HOSTS = PrivateApi(
-    "host_size with DDP",
+HOST_GRADIENTS = PrivateApi(
+    "hosts as workers",
     {
-        "torch.distributed": (
-            "Reducer._check_reducer_finalized",
-            "Reducer._rebuild_buckets",
-            "Reducer._update_process_group",
-        ),
-        "torch.nn.parallel": ("DistributedDataParallel()._comm_hooks", "DistributedDataParallel()._join_config"),
+        "torch": ("_foreach_div_", "Tensor._version", "amp.GradScaler()._per_optimizer_states"),
+        "torch._C._distributed_c10d": ("Backend._get_sequence_number_for_group", "Reducer._rebuild_buckets"),
     },
 )
 
@@ -362,6 +358,7 @@ LAUNCHER_DDP = PrivateApi(
     "an unmodified DDP script",
     {
         "torch.nn.parallel": (
+            "DistributedDataParallel()._join_config",
             "DistributedDataParallel._lazy_init",
             "DistributedDataParallel._pre_forward",
             "DistributedDataParallel()._delay_all_reduce_params",

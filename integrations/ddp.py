@@ -87,14 +87,14 @@ def decentralize(
 
     Args:
         model: A `DistributedDataParallel` model, which may be compiled, or a plain module, since DDP is not required.
-            With local steps and without `hosts`, DDP's gradient all-reduce, its exchange of the
-            used-parameter map (`find_unused_parameters`) and its buffer broadcast are disabled permanently. `no_sync`
-            still works but has no effect.
+            With local steps, DDP's gradient all-reduce, its exchange of the used-parameter map
+            (`find_unused_parameters`) and its buffer broadcast are disabled permanently. `no_sync` still says in which
+            backward passes the ranks of a host do not average their gradients.
         optimizer: A torch optimizer for the model's parameters, or a decent-opt optimizer, which is returned as is. It
             may also be a list of torch optimizers that divide the parameters among them, such as Muon and AdamW. They
             are returned in the same order, and the round runs in the last one's step.
         hosts: The result of `host_groups`, to make each host one worker of the topology. The DDP model must be built on
-            `hosts.intra_node`, where it keeps averaging gradients at every step. See `communication.hosts`.
+            `hosts.intra_node`. The option `host_size` does the same without these groups. See `communication.hosts`.
         meet: For elastic training, the "host:port" of any machine in the run. If the address is this machine's own and
             no run is listening there, this machine starts the run. Defaults to the environment variable
             DECENT_OPT_MEET. See docs/elastic.md.
@@ -207,7 +207,6 @@ class GossipState:
         config: DecentConfig | ConfigError,
         sinks: Iterable[Callable[[RoundRecord], object]] = (),
         process_group: dist.ProcessGroup | None = None,
-        hosts: Hosts | None = None,
     ) -> None:
         """Start the worker, and hook the optimizer. Collective."""
         members = optimizer.joined if isinstance(optimizer, CombinedOptimizer) else [optimizer]
@@ -218,10 +217,8 @@ class GossipState:
         buffers = [] if module is None else list(module.buffers())
         if getattr(config, "shard_state", False):  # An unmodified script would save only one rank's shard.
             config = ConfigError("shard_state must be False in a training loop without decentralize(), got True.")
-        timeout = getattr(config, "timeout", None)
-        intra_node = None if hosts is None else connect(hosts.intra_node, timeout)
-        transport = connect(process_group if hosts is None else hosts.inter_node, timeout)
-        self.rounds = Worker(optimizer, config, transport, self.monitor, buffers, module, intra_node)
+        transport = connect(process_group, getattr(config, "timeout", None))
+        self.rounds = Worker(optimizer, config, transport, self.monitor, buffers, module)
         self._depth = 0
         self._hidden: AbstractContextManager[None] | None = None
         self._overflowed: list[tuple[Tensor, Tensor]] = []
@@ -282,7 +279,7 @@ class GossipState:
         self.rounds.before_step()
         scaling = Scaling.of(optimizer)
         if not self._probe:
-            closure = self.rounds.average_within_host(scaling, closure)
+            closure = self.rounds.average_within_host(optimizer, scaling, closure)
         self._hidden = self.rounds.hide_own_state()
         self._hidden.__enter__()
         self._found_inf = scaling.found_inf

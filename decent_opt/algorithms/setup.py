@@ -6,11 +6,13 @@ from decent_opt._private_api import LOCAL_STEPS
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
 from decent_opt.algorithms.cpd_sgdm.algorithm import CPDSGDMAlgorithm
 from decent_opt.algorithms.pd_sgdm.algorithm import PDSGDMAlgorithm
+from decent_opt.communication.transport import weights_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
 from decent_opt.topology import make_topology
+from decent_opt.topology.base import WeightedTopology
 
 
 def make_setup(replica: Replica, config: DecentConfig, transports: Transports) -> AlgorithmSetup:
@@ -29,6 +31,8 @@ def make_setup(replica: Replica, config: DecentConfig, transports: Transports) -
     topology = make_topology(config.topology, transports.inter_node.size)
     algorithm: type[Algorithm] = PDSGDMAlgorithm if config.algorithm == "pd" else CPDSGDMAlgorithm
     compressor, gamma = algorithm.configure(config, topology, replica, transports)
+    if len(set(weights := weights_of(transports.inter_node))) > 1:
+        topology = WeightedTopology(topology, weights)
     return AlgorithmSetup(algorithm, config, transports, topology, compressor, gamma)
 
 

@@ -132,11 +132,11 @@ class StepScale:
         self._squares.nan_to_num_(0.0, 0.0)
         return (gradient / self._squares.sqrt()).nan_to_num_(0.0, 0.0, 0.0).to(_WIRE_DTYPE).view(torch.uint8)
 
-    def compare(self, samples: Sequence[Tensor], workers: int, steps: int) -> None:
+    def compare(self, samples: Sequence[Tensor], workers: float, steps: int) -> None:
         """Update P and M from a round's samples, this worker's among them.
 
         Args:
-            workers: n, of which the samples may come from only some.
+            workers: n, of which the samples may come from only some. With weights p_k, it is 1 / sum_k p_k^2.
             steps: the number of steps since the previous round.
         """
         heard = len(samples)

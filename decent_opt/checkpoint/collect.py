@@ -75,6 +75,7 @@ class SaveRequest(NamedTuple):
             machines={here.rank: socket.gethostname()},
             options=json.dumps(options, default=repr),
             blocks=here.blocks,
+            hosts=here.unequal,
         )
 
     def part(self, folder: str | os.PathLike[str], process_group: dist.ProcessGroup | None) -> tuple[Path, int, int]:
@@ -156,7 +157,7 @@ def collect_together(
             stop_marking(path.parent, rank)
             about.exact = exact
             about.machines = {other.rank: other.machine for other in everyone}
-            if len(here.replica) > 1 and not here.cuts:
+            if len(here.replica) > 1 and not (here.cuts or here.unequal):
                 replicas = transport.gather(here.replica)
                 about.hosts = [list(ranks) for ranks in sorted(set(map(tuple, replicas)))]
             if exact:

@@ -87,9 +87,9 @@ def _average(folder: Path, target: Path) -> Path:
         one = first.read([f"/model/{name}"])[f"/model/{name}"]
         if count == 1 or not one.is_floating_point():
             return one
-        total = one.to(torch.promote_types(one.dtype, torch.float32))
+        total = one.to(torch.promote_types(one.dtype, torch.float32)) * about.weight
         for replica in saved[1:]:
-            total += replica.read([f"/model/{name}"])[f"/model/{name}"]
+            total.add_(replica.read([f"/model/{name}"])[f"/model/{name}"], alpha=replica.home.about.weight)
         return total.div_(count).to(one.dtype)
 
     target.mkdir(parents=True, exist_ok=True)

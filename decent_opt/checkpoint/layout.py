@@ -44,7 +44,7 @@ class PartMetadata:
         options: The options of the run, as JSON.
         blocks: The layout of tensors that are sharded along several dimensions, as with tensor parallelism. Such a
             checkpoint can be loaded only if the same ranks hold the same blocks.
-        hosts: The ranks of each replica, if they hold full copies and saved collectively.
+        hosts: The ranks of each replica, if they hold full copies, and saved collectively or differ in number.
     """
 
     replica: list[int]
@@ -76,6 +76,11 @@ class PartMetadata:
         """Whether all replicas have the same parameters and optimizer state, so that any one stands for all."""
         return json.loads(self.options).get("algorithm") in GRADIENT_METHODS
 
+    @property
+    def weight(self) -> float:
+        """This replica's factor in the workers' mean, which is 1 unless the hosts had different numbers of ranks."""
+        return len(self.replica) * len(self.hosts) / sum(map(len, self.hosts)) if self.hosts else 1.0
+
     def replicas(self, ranks: int) -> list[list[int]]:
         """Return the ranks of each saved replica."""
         return self.hosts or replicas(self.replica, ranks)
@@ -102,6 +107,7 @@ class RankLayout:
         replica: The ranks that hold this rank's replica, including this one.
         cuts: This rank's shards, keyed by name for the model's tensors and by index for the optimizer's parameters.
         blocks: See `PartMetadata`.
+        unequal: The ranks of each replica if their numbers differ.
     """
 
     rank: int
@@ -109,6 +115,7 @@ class RankLayout:
     replica: list[int]
     cuts: dict[str, ShardSpec]
     blocks: str = ""
+    unequal: list[list[int]] = field(default_factory=list)
 
     @classmethod
     def of(cls, model: nn.Module | None, optimizer: torch.optim.Optimizer | None, rank: int, ranks: int) -> RankLayout:
@@ -126,7 +133,8 @@ class RankLayout:
             replica = _holders(next(iter(sharded.values())))
         blocks = sorted({_block(tensor) for tensor in tensors.values() if len(_cut_over(tensor)) > 1})
         cuts = {name: _cut(tensor) for name, tensor in sharded.items()}
-        return cls(rank, ranks, replica or [rank], cuts, ", ".join(blocks))
+        unequal = getattr(optimizer.rounds.transport, "hosts", []) if isinstance(optimizer, Decentralized) else []
+        return cls(rank, ranks, replica or [rank], cuts, ", ".join(blocks), unequal)
 
     @property
     def place(self) -> int:
@@ -136,7 +144,7 @@ class RankLayout:
     @property
     def replicas(self) -> list[list[int]]:
         """The ranks of each replica."""
-        return replicas(self.replica, self.ranks)
+        return self.unequal or replicas(self.replica, self.ranks)
 
     @property
     def index(self) -> int:

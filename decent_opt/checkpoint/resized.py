@@ -69,7 +69,7 @@ def resized(
         try:
             for replica in own:
                 for name, value in replica.read(replica.names & sums.keys()).items():
-                    sums[name] += value.reshape(-1)
+                    sums[name].add_(value.reshape(-1), alpha=replica.home.about.weight)
         except ConfigError as error:
             failure = failure or error
         across.average_([total])

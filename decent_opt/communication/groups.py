@@ -121,7 +121,11 @@ def new_group(
         arguments |= _nccl_arguments(process_group, limit, channels)
     is_local = share_loopback(note.get("loopback", "") for note in notes)
     hosts = list(ranks_by_name([note["host"] for note in notes]).values())
-    sizes = [*map(len, hosts), *(int(note["local_ranks"]) for note in notes if note["local_ranks"].isdecimal())]
+    launched = [int(note["local_ranks"]) for note in notes if note["local_ranks"].isdecimal()]
+    sizes = [
+        *map(len, hosts),
+        min(launched, default=1),
+    ]  # Of unequal hosts, only as many ranks send as the smallest has.
     round_trip = 0.0 if is_local else max(note["round_trip"] for note in notes)
     more = connections(round_trip, max(sizes), len(members)) - 1
     make: Any = torch_groups._new_process_group_helper

@@ -1,14 +1,13 @@
 """Hierarchical communication: average gradients within a host at every step, and mix parameters across hosts.
 
-    hosts = host_groups()  # groups by host name; host_groups(8) groups 8 consecutive ranks
-    model = DistributedDataParallel(model, process_group=hosts.intra_node)
-    optimizer = decentralize(model, optimizer, hosts=hosts, topology="ring")
+`worker/hosts.py` decides whether hosts are the workers, and `host_groups` lets a script create the groups itself.
 
 `HostTransport` connects hosts whose ranks hold copies of one replica, so that each message crosses the slow link only
 once. All ranks of a host compute the same messages. The first rank exchanges the first message with its counterparts on
-the other hosts, the second rank the second message, and so on, which uses all network interfaces. Each rank forwards
-what it receives to the other ranks of its host through shared memory (`host_broadcast.py`), so they stay
-bit-identical. Each rank's optimizer state is complete, except with `shard_state`, where every rank must save its part.
+the other hosts, the second rank the second message, and so on, which uses all network interfaces. Only as many
+ranks take turns as the smallest host has. Each forwards what it receives to the other ranks of its host through shared
+memory (`host_broadcast.py`), so they stay bit-identical. Each rank's optimizer state is complete, except with
+`shard_state`, where every rank must save its part.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from torch import Tensor
 from decent_opt.communication.gather import gather_in_group
 from decent_opt.communication.host_broadcast import HostBroadcast
 from decent_opt.communication.message_thread import MessageThread
-from decent_opt.communication.transport import Item, Pending, Traffic, Transport, global_rank
+from decent_opt.communication.transport import Item, Pending, Traffic, Transport, global_rank, senders_of
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -42,11 +41,14 @@ class Hosts:
 
     Attributes:
         intra_node: the ranks on this rank's host.
-        inter_node: the ranks with the same local rank, one on each host.
+        inter_node: the ranks with the same local rank, one on each host. If some host has no such rank, it is torch's
+            `NON_GROUP_MEMBER`.
+        unequal: the ranks of each host if their numbers differ, and otherwise None.
     """
 
     intra_node: dist.ProcessGroup
     inter_node: dist.ProcessGroup
+    unequal: list[list[int]] | None = None
 
 
 class ShardedHosts(Hosts):
@@ -63,9 +65,6 @@ def host_groups(host_size: int | None = None) -> Hosts:
         host_size: the number of consecutive ranks per host, as numbered by torchrun. If None, ranks are grouped by
             host name and torchrun's node rank, regardless of how the launcher numbered them. Rank 0 warns if this
             finds only one host, unless the launcher reports that all ranks are on one machine.
-
-    Raises:
-        ConfigError: if the hosts have different numbers of ranks.
     """
     return groups_of(_named_hosts(dist.get_world_size()) if host_size is None else consecutive_ranks(host_size))
 
@@ -113,7 +112,7 @@ def groups_of(hosts: list[list[int]], limit: float | None = None) -> Hosts:
     Raises:
         ConfigError: if this version of torch cannot preserve the order of the ranks.
     """
-    counterparts = [list(ranks) for ranks in zip(*hosts, strict=True)]
+    counterparts = [list(ranks) for ranks in zip(*hosts, strict=False)]
     options: dict[str, Any] = {} if limit is None else {"timeout": timedelta(seconds=limit)}
     # A host must have the same rank in every inter-node group. With hosts [0, 3] and [1, 2], sorted groups would give
     # each host rank 0 in one group and rank 1 in the other.
@@ -128,7 +127,8 @@ def groups_of(hosts: list[list[int]], limit: float | None = None) -> Hosts:
     inter_node = [dist.new_group(ranks, **options) for ranks in counterparts]
     rank = dist.get_rank()
     host, local_rank = next((host, ranks.index(rank)) for host, ranks in enumerate(hosts) if rank in ranks)
-    return Hosts(intra_node[host], inter_node[local_rank])
+    across: Any = inter_node[local_rank] if local_rank < len(inter_node) else dist.GroupMember.NON_GROUP_MEMBER
+    return Hosts(intra_node[host], across, hosts if len(set(map(len, hosts))) > 1 else None)
 
 
 class HostTransport:
@@ -159,7 +159,7 @@ class HostTransport:
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Pending:
         """Post messages on one rank of the host. All its ranks must post the same messages in the same order."""
-        sender = self._posted % self.intra_node.size
+        sender = self._posted % senders_of(self.inter_node, self.intra_node)
         self._posted += 1
         own = self.inter_node.post(sends, receives, round) if sender == self.intra_node.rank else None
         return _OnHost(self._host, sender, own, receives, round)
@@ -183,9 +183,6 @@ def _detect_hosts(gather: Callable[[str], Sequence[Any]]) -> dict[str, list[int]
 
 def _named_hosts(world: int) -> list[list[int]]:
     hosts = _detect_hosts(gather_in_group)
-    if len({len(ranks) for ranks in hosts.values()}) > 1:
-        counts = ", ".join(f"{len(ranks)} on {name}" for name, ranks in hosts.items())
-        raise ConfigError(f"All hosts must have the same number of ranks, got {counts}")
     # torchrun sets LOCAL_WORLD_SIZE. If it equals the world size, the job is on one machine and needs no warning.
     if len(hosts) == 1 and world > 1 and dist.get_rank() == 0 and os.environ.get("LOCAL_WORLD_SIZE") != str(world):
         _warn_of_one_host(socket.gethostname(), world)

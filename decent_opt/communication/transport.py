@@ -93,6 +93,21 @@ def global_rank(transport: Transport, rank: int) -> int:
     return names[rank] if 0 <= rank < len(names) else rank
 
 
+def weights_of(transport: Transport) -> Sequence[int]:
+    """Return each member's weight in the transport's averages. Only hosts with different numbers of ranks differ."""
+    return getattr(transport, "weights", None) or [1] * transport.size
+
+
+def world_of(transport: Transport) -> Transport | None:
+    """Return the transport to all ranks if the members are hosts with different numbers of ranks, and else None."""
+    return getattr(transport, "all_ranks", None)
+
+
+def senders_of(inter_node: Transport, intra_node: Transport) -> int:
+    """Return how many ranks of a host have a counterpart on every other host."""
+    return min(weights_of(inter_node)) if world_of(inter_node) else intra_node.size
+
+
 def ring_all_reduce_bytes(nbytes: int, size: int) -> int:
     """Return the bytes that each of n = `size` workers sends in a ring all-reduce: 2 (n - 1) / n times `nbytes`."""
     return 2 * (size - 1) * nbytes // size

@@ -221,7 +221,7 @@ class Decentralized(ConnectedOptimizer):
         """Return a context manager inside which backward passes do not average their gradients, like DDP's `no_sync`.
 
         Use it for all but the last pass of a step, so that accumulated gradients are sent once. The step averages those
-        of a plain module that are still local. Local steps never average gradients in a backward pass.
+        of a plain module that are still local. With local steps, only DDP's own `no_sync` has an effect.
         """
         return nullcontext() if (worker := self.allreduce_worker) is None else worker.no_sync()
 

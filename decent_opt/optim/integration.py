@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -12,7 +12,8 @@ from torch import nn
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.collectives.attachment import Attachment, ModuleAdapter, attach
-from decent_opt.communication import Hosts, ShardedHosts, Transport, agreement, connect
+from decent_opt.communication import DistributedTransport, Hosts, ShardedHosts, Transport, agreement, connect
+from decent_opt.communication.host_transports import connect_hosts
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
@@ -58,7 +59,10 @@ class Integration:
         """Return `transports`. The first call is collective."""
         if self.transports is None:
             group = self.process_group
-            if isinstance(group, Hosts):
+            if isinstance(group, Hosts) and group.unequal:
+                world = cast(DistributedTransport, connect(None, timeout))
+                self.transports = Transports(*connect_hosts(world, group.unequal))
+            elif isinstance(group, Hosts):
                 intra_node = connect(group.intra_node, timeout)
                 self.transports = Transports(
                     connect(group.inter_node, timeout), intra_node, isinstance(group, ShardedHosts)
@@ -78,6 +82,11 @@ class Integration:
         Raises:
             ConfigError, Disagreement: If an option is invalid, or the ranks differ in options or parameters.
         """
+        if isinstance(group := self.process_group, Hosts) and group.unequal:
+            raise ConfigError(
+                f'hosts must have the same number of ranks with algorithm="{config.algorithm}", got '
+                f"{[len(ranks) for ranks in group.unequal]}. Leave it out, since that method detects the hosts itself."
+            )
         layout = self.connect(config.timeout)
         if layout.sharded:
             raise ConfigError(
@@ -90,7 +99,6 @@ class Integration:
             host_fingerprint["config"] = repr(config)
             fingerprint.update(_fingerprint(optimizer, config, self.model, fresh))
         worker = self.attach(optimizer, config, monitor, layout)
-        group = self.process_group
         wait_as_long_as(group.inter_node if isinstance(group, Hosts) else group, worker)
         worker.watch_gradients()
         if fresh and config.sync_init and not worker.alone:

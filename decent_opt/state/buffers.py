@@ -58,9 +58,9 @@ class NonOptimizedTensors:
         model: The model. If None, only `buffers` are tracked.
         buffers: The buffers to track when there is no model.
         option: The value of the `buffers` option.
-        intra_node: The transport to the other ranks of this host, if they hold copies of the same replica.
 
     Attributes:
+        intra_node: The transport to the other ranks of this host, if they hold copies of the same replica.
         at_start: The checksum of each tensor, by name, from when the workers were identical.
         is_empty: Whether no worker had non-optimized tensors at the start. If so, rounds skip the comparison.
         rounds: The number of rounds since the algorithm started or last lost a peer.
@@ -74,13 +74,12 @@ class NonOptimizedTensors:
         model: torch.nn.Module | None,
         buffers: Sequence[Tensor] | Mapping[str, Tensor],
         option: BufferRule | Mapping[str, BufferRule],
-        intra_node: Transport | None = None,
     ) -> None:
         self._replica = replica
         self._model = model
         self._explicit_buffers = buffers if isinstance(buffers, Mapping) else {str(i): b for i, b in enumerate(buffers)}
         self._option = option
-        self.intra_node = intra_node
+        self.intra_node: Transport | None = None
         self._rules: dict[str, BufferRule] = {}  # rules for the buffers that training has changed
         self.at_start: dict[str, int] = {}
         self._had_gradient: WeakIdKeyDictionary = WeakIdKeyDictionary()

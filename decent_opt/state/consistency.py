@@ -14,6 +14,7 @@ from torch import Tensor
 
 from decent_opt.buckets.message import all_compare
 from decent_opt.communication import Transport, agreement
+from decent_opt.communication.transport import world_of
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
@@ -80,6 +81,8 @@ def ask_everyone(item: object, inter_node: Transport, intra_node: Transport | No
         inter_node: The transport to this rank's counterparts on other hosts.
         intra_node: The transport to the other ranks of this host, or None if each host has one rank.
     """
+    if (world := world_of(inter_node)) is not None:
+        return world.gather(item)
     answers = inter_node.gather(item)
     if intra_node is None:
         return answers

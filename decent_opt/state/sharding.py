@@ -1,7 +1,7 @@
 """Layouts of a replica over the ranks of a host (one rank, copies or shards), and sharding of optimizer state.
 
 With `shard_state`, the ranks of a host divide the optimizer state and the rounds among themselves, as in ZeRO stage 1
-(arXiv 1910.02054). Every rank of the host has the whole model and, through DDP, the same gradients. Each parameter has
+(arXiv 1910.02054). Every rank of the host has the whole model and the same gradients. Each parameter has
 one shard owner among these ranks, which:
 
 1. steps the parameter,
@@ -25,6 +25,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport
+from decent_opt.communication.transport import senders_of, weights_of, world_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.state.param_groups import KEEPERS, SHARD
@@ -61,24 +62,35 @@ class Transports(NamedTuple):
         """Whether there are hosts, and each of their ranks updates and exchanges the whole replica."""
         return self.intra_node is not None and self.shards is None
 
+    @property
+    def senders(self) -> int:
+        """The number of ranks that divide a worker's messages among them: all that the smallest host has."""
+        if self.intra_node is None or not self.each_holds_all:
+            return 1
+        return senders_of(self.inter_node, self.intra_node)
+
+    @property
+    def effective_workers(self) -> float:
+        """The factor by which the workers' weighted mean has less variance than one of them; n with equal weights."""
+        weights = weights_of(self.inter_node)
+        return sum(weights) ** 2 / sum(weight**2 for weight in weights)
+
 
 def check_layout(config: DecentConfig, replica: Replica, transports: Transports) -> None:
     """Raise `ConfigError` if an option about the ranks of a host is not supported in this setup."""
     if config.shard_group_size is not None:
         raise ConfigError(f"shard_group_size must be None without ZeRO, got {config.shard_group_size}")
-    copies = transports.intra_node.size if transports.intra_node and transports.have_copies else 1
-    auto_detected = config.host_size == "auto" and (copies > 1 or transports.inter_node.size == 1)
-    if config.host_size not in (None, copies) and not auto_detected:
+    if world_of(transports.inter_node) and (config.shard_state or config.message_path == "device"):
         raise ConfigError(
-            f"host_size must be None or {copies} here, got {config.host_size!r}. It applies to a torch optimizer "
-            "under the DDP of the Trainer, Accelerate or decent_opt.run. With decentralize(), pass hosts=."
+            'shard_state must be False and message_path must be "host" if the hosts have different numbers of ranks, '
+            f"got {config.shard_state} and {config.message_path!r}"
         )
     check_part(replica.optimizer.state, replica.optimizer.param_groups, transports)
     if not config.shard_state:
         return
     # `host_size` may have detected hosts with a single rank each.
     if not transports.have_copies and config.host_size is None:
-        raise ConfigError("shard_state must be False without hosts= or host_size under DDP, got True")
+        raise ConfigError("shard_state must be False without hosts= or host_size, got True")
     if any(map(needs_closure, replica.stepping)):
         raise ConfigError(
             f"shard_state must be False with {replica.kind}, which updates all parameters jointly, got True"

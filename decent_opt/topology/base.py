@@ -15,7 +15,7 @@ from typing import Protocol
 import numpy as np
 
 from decent_opt.errors import ConfigError
-from decent_opt.topology.validation import check_consensus, check_doubly_stochastic
+from decent_opt.topology.validation import check_consensus, check_doubly_stochastic, is_symmetric
 
 
 @dataclass(frozen=True)
@@ -91,3 +91,20 @@ class CyclicTopology:
 
     def __repr__(self) -> str:
         return f"CyclicTopology({self.name!r}, size={self.size}, period={self.period})"
+
+
+class WeightedTopology(CyclicTopology):
+    """The same graph for workers with unequal weights p_k. Its rounds preserve their weighted mean, and converge to it.
+
+    For that, as much weight must flow into each worker as out of it. A symmetric W becomes w_kj p_j / max_i (W p)_i,
+    so that a complete graph still takes the mean in one round. A directed one becomes w_kj min_i p_i / p_k. The rest
+    of each row stays on the diagonal.
+    """
+
+    def __init__(self, unweighted: Topology, weights: Sequence[int]) -> None:
+        matrices = [unweighted.matrix(round) for round in range(unweighted.period)]
+        super().__init__(matrices, unweighted.name)
+        self.unweighted = unweighted
+        p = np.array(weights, dtype=np.float64)
+        scaled = [W * p / (W @ p).max() if is_symmetric(W) else W * p.min() / p[:, None] for W in matrices]
+        self._matrices = tuple(W + np.diag(np.maximum(1 - W.sum(axis=1), 0)) for W in scaled)

@@ -161,13 +161,10 @@ class AutoPeriod:
     def _measure(self, algorithm: Algorithm) -> Times:
         """Return the times of the slowest ranks, which are the same on all ranks."""
         max_over_ranks = partial(self._max_over_ranks, algorithm)
-        transports = algorithm.transports
         if self._codec_seconds is None:
             self._codec_seconds = algorithm.codec_seconds_per_element()
         codec = self._codec_seconds * sum(p.numel() for p in algorithm.replica.trainable().values())
-        nbytes: float = message_bytes(algorithm)
-        if transports.intra_node is not None and transports.each_holds_all:
-            nbytes /= transports.intra_node.size  # They share the sending.
+        nbytes = message_bytes(algorithm) / algorithm.transports.senders
         # This is also a barrier, so that no wait for a straggler is taken for the link's time.
         step, codec, nbytes = max_over_ranks([statistics.median_low(self._step_times), codec, nbytes])
 

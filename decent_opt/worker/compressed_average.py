@@ -19,7 +19,7 @@ from decent_opt.buckets.bucket import Bucket, flatten, make_buckets
 from decent_opt.buckets.collectives import average_
 from decent_opt.buckets.host_copy import copying
 from decent_opt.communication import DistributedTransport, Pending, Transport, objects
-from decent_opt.communication.transport import send_and_receive
+from decent_opt.communication.transport import send_and_receive, senders_of, weights_of
 from decent_opt.compression.integer_codes import from_bytes
 from decent_opt.monitoring.progress import Progress
 from decent_opt.worker.grid_average import REFINEMENTS, GridAverage
@@ -63,30 +63,33 @@ class CompressedAverage:
         limit = _bucket_bytes(sum(tensor.nbytes for tensor in tensors), self._transport.size)
         buckets = make_buckets(tensors, limit, remainders)
         host = self._host
-        own = buckets if host is None else buckets[host.rank :: host.size]
-        if own:
-            self._average_([GridAverage(one, partial(_add_terms, one, terms), self._least_low_bits) for one in own])
+        weights = list(weights_of(self._transport))
+        place, senders = (0, 1) if host is None else (host.rank, senders_of(self._transport, host))
+        weights.append(weights.pop(self._transport.rank))  # A reducer counts itself last.
+        own = buckets[place::senders] if place < senders else []
+        parts = [GridAverage(one, partial(_add_terms, one, terms), self._least_low_bits, weights) for one in own]
+        is_finite = not parts or self._average_(parts)
         if host is not None:
+            is_finite = all(host.gather(is_finite))
             for index, bucket in enumerate(buckets):
-                host.broadcast_([*bucket.pieces, *bucket.remainders], index % host.size)
+                host.broadcast_([*bucket.pieces, *bucket.remainders], index % senders)
+        if not is_finite:  # The exact average leaves out workers that have diverged.
+            self._sent += average_(self._transport, tensors, _BUCKET_BYTES, remainders, shows_progress=True).sent
         return self._sent
 
-    def _average_(self, parts: list[GridAverage]) -> None:
+    def _average_(self, parts: list[GridAverage]) -> bool:
+        """Average these buckets and return True, unless some worker's are not finite."""
         self._sizes = {peer: torch.empty(8 * len(parts), dtype=torch.uint8, device=_CPU) for peer in self._peers}
         self._step(parts, GridAverage.survey, GridAverage.plan, GridAverage.apply_plan, may_end=True)
-        if not all(part.is_finite for part in parts):  # The exact average leaves out workers that have diverged.
-            pieces = [piece for part in parts for piece in part.bucket.pieces]
-            remainders: list[Tensor | None] = []
-            for part in parts:
-                remainders += part.bucket.remainders or [None] * len(part.bucket.pieces)
-            self._sent += average_(self._transport, pieces, _BUCKET_BYTES, remainders, shows_progress=True).sent
-            return
+        if not all(part.is_finite for part in parts):
+            return False
         progress = Progress("averaging the replicas", sum(2 * (part.bucket.numel // 4) for part in parts))
         self._step(parts, GridAverage.locate, GridAverage.combine, GridAverage.apply_result, progress)
         for bits in REFINEMENTS:
             refine = partial(GridAverage.refine, bits=bits)
             self._step(parts, refine, partial(GridAverage.combine_refined, bits=bits), GridAverage.apply_result)
         self._step(parts, GridAverage.remaining, GridAverage.finish, GridAverage.apply_remaining, may_end=True)
+        return True
 
     def _step(
         self,

@@ -26,7 +26,7 @@ def method_of(algorithm: Algorithm, reason: str) -> Method:
 def adapted(network: Network, algorithm: Algorithm) -> Network:
     """Return the network with what depends on how this algorithm sends its messages."""
     on_device = algorithm.config.message_path == "device" and algorithm.replica.device.type != "cpu"
-    turns = network.ranks_per_worker if algorithm.transports.each_holds_all else 1
+    turns = algorithm.transports.senders
     # A rank whose neighbors are all on its own host says nothing about the links between hosts.
     if network.hosts not in (1, network.workers):
         network = replace(network, interfaces=())

@@ -90,9 +90,13 @@ class GridAverage:
     Args:
         read_hint: Writes R_k into a flat tensor of zeros.
         least_low_bits: 2, or more if the hints may move apart after step 1.
+        weights: Those of the other workers in the mean, in the order of their messages, and then this worker's.
     """
 
-    def __init__(self, bucket: Bucket, read_hint: Callable[[Tensor], None], least_low_bits: int) -> None:
+    def __init__(
+        self, bucket: Bucket, read_hint: Callable[[Tensor], None], least_low_bits: int, weights: list[int]
+    ) -> None:
+        self._weights = weights
         self.bucket = bucket
         self.is_finite = True
         self._read_hint = read_hint
@@ -211,8 +215,11 @@ class GridAverage:
         self._offsets = to_bytes(offsets.index_select(1, positions(to_refine)).short())
 
         # In half cells from the reducer's own grid line. The others count with the centers of their cells.
-        total = (grid.scaled - grid.cells).add_(reduce(torch.add, offsets)).add_(len(offsets) / 2)
-        mean = total.mul_(2 / (len(offsets) + 1)).round_().int().clamp_(2 * first + 2, 2 * last)
+        *others, own = self._weights
+        total = (grid.scaled - grid.cells).mul_(own).add_(sum(others) / 2)
+        for row, weight in zip(offsets, others, strict=True):
+            total.add_(row, alpha=weight)
+        mean = total.mul_(2 / sum(self._weights)).round_().int().clamp_(2 * first + 2, 2 * last)
         done = positions(~(to_refine | unknown))
         moves = mean.index_select(0, done).sub_(1)
         masks = Bits.of(to_refine, True), Bits.of(unknown, True)
@@ -240,7 +247,8 @@ class GridAverage:
     def finish(self, messages: list[bytes]) -> list[bytes]:
         """Average these values."""
         values = self._stack([*messages, self.remaining()], self._dtype)
-        mean = to_bytes(values.div(len(values)).sum(0).clamp_(values.amin(0), values.amax(0)))
+        shares = values.new_tensor(self._weights).div_(sum(self._weights))
+        mean = to_bytes(values.mul(shares[:, None]).sum(0).clamp_(values.amin(0), values.amax(0)))
         self.apply_remaining(mean)
         return [mean] * len(messages)
 

@@ -13,6 +13,7 @@ from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam, stepp
 from decent_opt.algorithms.base import AlgorithmSetup
 from decent_opt.algorithms.setup import make_setup
 from decent_opt.communication import Transport, agreement
+from decent_opt.communication.transport import world_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.state import param_groups
@@ -48,7 +49,8 @@ def agree(
     """
     optimizer = replica.optimizer
     # Each rank compares with its counterparts on the other hosts, and then with the ranks of its own host.
-    on_host = nullcontext(dict[str, str]()) if transports.intra_node is None else agreement(transports.intra_node)
+    others = world_of(transports.inter_node) or transports.intra_node
+    on_host = nullcontext(dict[str, str]()) if others is None else agreement(others)
     with on_host as host_fingerprint, agreement(transports.inter_node, PIPELINE_HINT) as fingerprint:
         host_fingerprint["config"] = repr(config)
 

@@ -140,7 +140,7 @@ class LocalStep:
         self._learner = learner
         self._data = data
         self._surviving = surviving
-        self.workers: Callable[[], int] = lambda: self.algorithm.transport.size
+        self.workers: Callable[[], float] = lambda: self.algorithm.transports.effective_workers
         self._warned_uncorrected = False
 
     @property

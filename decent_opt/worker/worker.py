@@ -53,9 +53,9 @@ from decent_opt.topology import Topology
 from decent_opt.worker.auto_period import AutoPeriod
 from decent_opt.worker.averaging import Consensus
 from decent_opt.worker.base import Wrapper
-from decent_opt.worker.default_hosts import JOIN, DefaultHosts
 from decent_opt.worker.description import adapted, method_of
 from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_options
+from decent_opt.worker.hosts import JOIN, HostWorkers
 from decent_opt.worker.local_step import Closure, LocalStep, Scaling, called, is_state_probe
 from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
 from decent_opt.worker.scaled_steps import ScaledSteps, clip_for_mean
@@ -84,7 +84,7 @@ class Worker:
         method: the method of the run. `config` differs from it only if its topology does not suit the survivors.
         algorithm: runs the rounds. Loading a state and islands may replace it.
         non_optimized: the model's tensors that no optimizer updates.
-        hosts: groups the ranks into hosts where that is the default.
+        hosts: groups the ranks into hosts, and averages their gradients.
         sharded_state: None without the option `shard_state`.
         local_step: takes the base optimizer's step.
         scaled_steps: scales the learning rate during that step.
@@ -120,12 +120,6 @@ class Worker:
         learner = optimizer if isinstance(optimizer, LearnsFromAverages) else None
 
         # Agree on the options. Until then `config` may be an error.
-        several_on_host = intra_node is not None and intra_node.size > 1
-        shard_state = getattr(config, "shard_state", False) and several_on_host and not sharded
-        transports = Transports(transport, intra_node, sharded, shard_state)
-        copies = intra_node if transports.have_copies else None
-        buffer_rule: Any = getattr(config, "buffers", "local") or "average"
-        self.non_optimized = NonOptimizedTensors(self.replica, model, buffers, buffer_rule, copies)
         try:
             if isinstance(config, DecentConfig):
                 self.requested = config
@@ -133,25 +127,29 @@ class Worker:
                 config = self.method.config
         except ConfigError as error:
             config = error
+        given = Transports(transport, intra_node, sharded)
+        self.hosts = HostWorkers(self.replica, model, config if isinstance(config, DecentConfig) else None, given)
+        transports = self.hosts.transports
+        buffer_rule: Any = getattr(config, "buffers", "local") or "average"
+        self.non_optimized = NonOptimizedTensors(self.replica, model, buffers, buffer_rule)
         setup = agree(self.replica, config, transports, self.non_optimized.fingerprint, learner, fresh)
         config = setup.config
-        self.hosts = DefaultHosts(self.replica, model, config, transports)
         if (chosen := self.hosts.choose(config, transports)) != transports:
             if not self.group[STEP]:
                 self.group[GAMMA] = None  # It was chosen for the graph of the ranks.
             setup = make_setup(self.replica, config, chosen)
-            self.non_optimized.intra_node = chosen.intra_node
+        self.non_optimized.intra_node = chosen.intra_node if chosen.have_copies else None
         network = survey(chosen.inter_node, chosen.intra_node)
 
         # Create the algorithm.
-        if isinstance(transport, DistributedTransport):
-            transport.through_host = config.message_path != "device"
-            if not transport.through_host:
+        if isinstance(across := chosen.inter_node, DistributedTransport):
+            across.through_host = config.message_path != "device"
+            if not across.through_host:
                 # NCCL connects a group in its first call, which all ranks must make. In a round, some may not send.
-                transport.average_([torch.zeros(1, device=self.replica.device)])
+                across.average_([torch.zeros(1, device=self.replica.device)])
         self.sharded_state = None
-        if intra_node is not None and shard_state:
-            self.sharded_state = ShardedState(self.replica, intra_node, bytes_of_buckets(config))
+        if chosen.intra_node is not None and chosen.shard_state:
+            self.sharded_state = ShardedState(self.replica, chosen.intra_node, bytes_of_buckets(config))
         self.algorithm = self._make_algorithm(setup)
         monitor.report.enabled = config.report
         monitor.report.asks_for_recovery = config.recovery
@@ -212,7 +210,8 @@ class Worker:
             self._closed = True
             self.scaled_steps.release()
             self.replica.release()
-            for part in (*(self.hosts.connections or self.transports), self.elastic):
+            self.hosts.release()
+            for part in (*self.connections, self.elastic):
                 if part is not None:
                     part.close()
 
@@ -221,6 +220,7 @@ class Worker:
         self.finish_round()
         self.scaled_steps.release()
         self.replica.release()
+        self.hosts.release()
         for group in self.optimizer.param_groups:
             for key in group.keys() - param_groups.without_ours(group).keys():
                 del group[key]
@@ -234,7 +234,7 @@ class Worker:
         self.replica.note_update(base)
         self.before_step()
         if not probe:
-            closure = self.average_within_host(scaling, closure)
+            closure = self.average_within_host(base, scaling, closure)
         sharded = self.sharded_state
         if sharded is not None and closure is not None:
             closure = called(closure)  # evaluate it now, because it computes the gradients of all parameters
@@ -268,7 +268,8 @@ class Worker:
 
     def join_with(self, empty_step: Callable[[], object]) -> AbstractContextManager[None]:
         """Like `join`, for a caller that takes the empty steps itself."""
-        self._check_hosts(JOIN, averages=True)
+        if self.hosts.is_grouped:  # A script that has built the groups itself knows which ranks must step together.
+            self._check_hosts(JOIN, averages=True)
         return self.data.until_all_are_done(empty_step)
 
     def clip_grad_norm_(self, parameters: Any, *args: Any, **kwargs: Any) -> Tensor:
@@ -297,21 +298,24 @@ class Worker:
         self._state_created = True
 
     @untraced
-    def average_within_host(self, scaling: Scaling, closure: Closure | None) -> Closure | None:
-        """With default hosts, average the gradients now or in the returned closure. Call it after `before_step`."""
+    def average_within_host(
+        self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None
+    ) -> Closure | None:
+        """With hosts, average the gradients now or in the returned closure. Call it after `before_step`."""
+        closure = self.hosts.average_gradients(base, scaling, closure)  # first, since other ranks may wait in a pass
         if self.hosts.is_active and self.hosts.is_check_due():
             self._check_hosts(averages=True)
-        if self.hosts.is_active:
-            if closure is not None:
-                return self.hosts.averaging(closure)
-            self.hosts.average_gradients_(scaling)
         return closure
 
     def _check_hosts(self, obstacle: str | None = None, averages: bool = False) -> None:
-        """Continue with one worker per rank if default hosts have met an obstacle. Collective."""
-        if self.hosts.is_active and self.hosts.merge_resumed_():
-            self.algorithm.on_load()
-        if self.hosts.is_active and (obstacle := obstacle or self.hosts.find_obstacle()):
+        """Continue with one worker per rank, or raise, if hosts have met an obstacle. Collective."""
+        if not self.hosts.is_active:
+            return
+        if self.sharded_state is None:  # Otherwise every step broadcasts the parameters.
+            if self.hosts.merge_resumed_(self.bucket_bytes):
+                self.algorithm.on_load()
+            obstacle = obstacle or self.hosts.find_obstacle()
+        if obstacle:
             self.flush_state()
             self.hosts.give_up(obstacle)
             self._continue_as(self.method)
@@ -580,6 +584,11 @@ class Worker:
         """The transport to the other workers and, with hosts, that to the ranks of this host."""
         intra_node = self.algorithm.transports.intra_node
         return [self.transport] if intra_node is None else [self.transport, intra_node]
+
+    @property
+    def connections(self) -> list[Transport]:
+        """All open transports, including those of another grouping of the ranks."""
+        return list(dict.fromkeys([*self.transports, *self.hosts.connections]))
 
     @property
     def shards(self) -> Transport | None:

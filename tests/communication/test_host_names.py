@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 import torch.distributed as dist
 
-from decent_opt import ConfigError
 from decent_opt.communication import host_groups
 from decent_opt.communication.hosts import _warn_of_one_host, logger
 from decent_opt.testing import RankPool
@@ -35,16 +34,6 @@ def groups_by_node(rank: int, variable: str) -> list[int]:
 @pytest.mark.parametrize("variable", ["GROUP_RANK", "NODE_RANK"])
 def test_the_launcher_tells_hosts_of_the_same_name_apart(ranks: RankPool, variable: str) -> None:
     assert ranks.run(groups_by_node, 4, (variable,)) == [[0, 1], [0, 1], [2, 3], [2, 3]]
-
-
-def refused(rank: int) -> str:
-    with pytest.raises(ConfigError) as error:
-        groups(rank, "aab")
-    return str(error.value)
-
-
-def test_hosts_need_equally_many_ranks(ranks: RankPool) -> None:
-    assert set(ranks.run(refused, 3)) == {"All hosts must have the same number of ranks, got 2 on a, 1 on b"}
 
 
 def warnings_of(rank: int, names: str, size: int | None, launched: str | None) -> list[str]:

@@ -1,5 +1,6 @@
-"""What the sharded collectives ask of NCCL inside a host, under the real frameworks."""
+"""What the sharded collectives and local steps ask of NCCL inside a host, under the real frameworks."""
 
+from contextlib import nullcontext
 from functools import partial
 from graphlib import TopologicalSorter
 from itertools import pairwise
@@ -10,11 +11,25 @@ import pytest
 import torch
 import torch.distributed as dist
 from emulated_gpu.nccl import Communicator
+from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.collectives.sharded import host, messages
 from decent_opt.communication import side_stream
 from decent_opt.communication.groups import HOST_CHANNELS
-from tests.gpu.frameworks import fsdp1, fsdp2, launched, on_hosts, relative_error, zero
+from decent_opt.integrations.ddp import decentralize
+from decent_opt.worker import host_gradients
+from tests.gpu.frameworks import (
+    batches,
+    flat,
+    fsdp1,
+    fsdp2,
+    launched,
+    network,
+    no_waits,
+    on_hosts,
+    relative_error,
+    zero,
+)
 from tests.helpers.combinations import quick
 
 pytestmark = pytest.mark.emulated
@@ -120,3 +135,33 @@ def test_the_network_overlaps_with_the_copies_the_codec_and_the_sums_inside_the_
     network = "gradients between hosts"
     for pairs in on_hosts(ranks, overlapping_work, TWO_BY_TWO):
         assert {("sums inside the host", network), ("copies of held gradients", network), (network, network)} <= pairs
+
+
+def local_steps(device):
+    """Return the weights after six steps of `cpd`. In one, rank 1 runs no backward pass, so the step has to average."""
+    model = DistributedDataParallel(network(layers=4).to(device))
+    optimizer = decentralize(model, torch.optim.SGD(model.parameters(), 0.1), algorithm="cpd", period=8)
+    with mock.patch.object(host_gradients, "BUCKET_BYTES", 1):
+        for step, (first, last) in enumerate([*batches(model.module[0].weight)] * 2):
+            with no_waits() if step >= 4 and device == "cuda" else nullcontext():
+                with model.no_sync():
+                    model(first).square().mean().backward()
+                if (dist.get_rank(), step) != (1, 4):
+                    model(last).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+    optimizer.close()
+    return flat(model.parameters()).cpu()
+
+
+@pytest.mark.parametrize(
+    ("hosts", "backend"),
+    quick([((0, 0, 1), "nccl")], [((0, 0, 1), "nccl"), (TWO_BY_TWO, "nccl"), (TWO_BY_TWO, "gloo")]),
+)
+def test_hosts_sum_their_gradients_without_waiting_for_the_gpu(ranks, hosts, backend):
+    found = on_hosts(ranks, partial(with_calls, partial(local_steps, "cuda")), hosts, backend)
+    results, calls_by_rank = zip(*found, strict=True)
+    assert_one_order(calls_by_rank)
+    torch.testing.assert_close(list(results), on_hosts(ranks, partial(local_steps, "cpu"), hosts, "gloo"))
+    if backend == "nccl":  # Eight tensors in each of six steps, the first connection, and one flag for an overflow.
+        assert sum(call.channels == HOST_CHANNELS for call in calls_by_rank[0]) == 8 * 6 + 2

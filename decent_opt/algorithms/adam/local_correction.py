@@ -43,7 +43,7 @@ def note_before_step(optimizer: torch.optim.Optimizer) -> str | None:
 
 @untraced
 @torch.no_grad()
-def correct_second_moment_(optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> None:
+def correct_second_moment_(optimizer: torch.optim.Optimizer, workers: float, found_inf: Tensor | None) -> None:
     """Correct the second moments in place after an Adam step on this worker's local gradients.
 
         v <- v + (1 - b2) (m^2 + (g - m)^2 / n - g^2)
@@ -90,7 +90,7 @@ def _add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tens
 
 
 def _correct_(
-    stepped: SteppedParameters, group: dict[str, Any], workers: int, skipped: Tensor | None, may_skip: bool
+    stepped: SteppedParameters, group: dict[str, Any], workers: float, skipped: Tensor | None, may_skip: bool
 ) -> None:
     """Correct v for a batch of parameters in a few kernel launches.
 

@@ -84,7 +84,7 @@ class CPDSGDMAlgorithm(Algorithm):
     def connect(self, topology: Topology) -> None:
         transport = transport_for_deltas(self.transports)
         self.gossip = CompressedGossip(transport, topology, self.bucket_bytes, self.config.seed)
-        self._stale_gamma = stale_gamma(topology)
+        self._stale_gamma = stale_gamma(getattr(topology, "unweighted", topology))
 
     # -- one round -----------------------------------------------------------------------------------------------
 
@@ -137,7 +137,7 @@ class CPDSGDMAlgorithm(Algorithm):
             return
         stats = self.gossip.receive()
         if self.step_scale is not None:
-            self.step_scale.compare(self.gossip.trailers, self.transport.size, self._steps_per_round)
+            self.step_scale.compare(self.gossip.trailers, self.transports.effective_workers, self._steps_per_round)
         self._buckets.restore_entries()
         stats.spread = stats.spread * self.parts**0.5  # extrapolate from one fragment to the whole model
         self._observe_norms(stats, round)

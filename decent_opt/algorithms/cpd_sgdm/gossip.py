@@ -5,7 +5,8 @@ Of its neighbors' public copies, a worker needs only the weighted sum in the con
     z_k = sum_j w_kj (xhat_j - xhat_k)
 
 So it keeps two vectors, xhat and z, however many neighbors it has, but W must be the same in every round. Since W is
-symmetric and doubly stochastic, the z_k sum to 0, and mixing preserves the workers' average.
+symmetric and doubly stochastic, the z_k sum to 0, and mixing preserves the workers' average. With unequal hosts, that
+holds for the weighted sum and average (`WeightedTopology`).
 """
 
 from __future__ import annotations

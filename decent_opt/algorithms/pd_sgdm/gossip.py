@@ -33,6 +33,7 @@ from decent_opt.algorithms.pd_sgdm.bucket_exchange import BucketExchange
 from decent_opt.buckets.bucket import Bucket, Fragment, flatten, make_buckets
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
+from decent_opt.communication.transport import senders_of
 from decent_opt.topology import Peers, Topology
 
 
@@ -178,36 +179,36 @@ class HostGossip(PeriodicGossip):
     ) -> None:
         super().__init__(transport, topology, bucket_bytes, message_dtype)
         self.intra_node = intra_node
+        self._senders = senders_of(transport, intra_node)  # g; any further workers only receive the results
 
     def _limit(self, tensors: Sequence[Tensor]) -> int:
         # Make the buckets small enough that each worker on the host gets at least one.
-        workers = self.intra_node.size * self._fragment.parts
+        workers = self._senders * self._fragment.parts
         share = -(-sum(t.nbytes for t in tensors) // workers)
         return max(1, min(self.bucket_bytes, share))
 
     def _post_first(self) -> None:
-        if self.intra_node.rank < len(self._buckets):
+        if self.intra_node.rank < min(self._senders, len(self._buckets)):
             self._exchange = self._post(self._buckets[self.intra_node.rank])
 
     def finish(self) -> RoundStats:
         """Mix this worker's buckets and broadcast the results within the host."""
-        host_size = self.intra_node.size
+        senders = self._senders
         local_rank = self.intra_node.rank
-        for wave in range(0, len(self._buckets), host_size):
-            if wave + local_rank < len(self._buckets):
+        own = range(local_rank, len(self._buckets) if local_rank < senders else 0, senders)
+        for wave in range(0, len(self._buckets), senders):
+            if wave + local_rank in own:
                 self._mix(self._buckets[wave + local_rank])
-            for source, bucket in enumerate(self._buckets[wave : wave + host_size]):
+            for source, bucket in enumerate(self._buckets[wave : wave + senders]):
                 values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
                 if source == local_rank:
                     bucket.read(values)
                 self.intra_node.broadcast_([values], source=source)
                 if source != local_rank:
                     bucket.write(values)
-            if wave + host_size + local_rank < len(self._buckets):
-                self._exchange = self._post(self._buckets[wave + host_size + local_rank])
-        self._norms = [
-            norm * host_size**0.5 for norm in self._norms
-        ]  # this worker mixed only its share of the elements
+            if wave + senders + local_rank in own:
+                self._exchange = self._post(self._buckets[wave + senders + local_rank])
+        self._norms = [norm * senders**0.5 for norm in self._norms]  # This worker has mixed only its share.
         return self._done()
 
 

@@ -27,7 +27,7 @@ from decent_opt.worker.base import wait_as_long_as
 
 
 class DDPIntegration(Integration):
-    """Replaces DDP's all-reduce by the quantized one, or turns it off for local steps unless it runs inside hosts."""
+    """Replaces DDP's all-reduce by the quantized one, or turns it off for local steps."""
 
     def __init__(
         self,
@@ -58,8 +58,7 @@ class DDPIntegration(Integration):
         if (ddp := self._ddp) is None:
             return
         wait_as_long_as(ddp.process_group, last.rounds)
-        if not self._inside_hosts:
-            warn_if_hook_is_lost(ddp)
-            if not is_installed(ddp):  # Otherwise the report knows the hook that ours has replaced.
-                last.monitor.report.plain_scale = plain_scale_of(ddp)
-            disable_grad_sync(ddp)
+        warn_if_hook_is_lost(ddp)
+        if not is_installed(ddp):  # Otherwise the report knows the hook that ours has replaced.
+            last.monitor.report.plain_scale = plain_scale_of(ddp)
+        disable_grad_sync(ddp)

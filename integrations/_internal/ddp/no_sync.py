@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from weakref import ref
 
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._private_api import DDP_NO_SYNC
 from decent_opt.errors import ConfigError
+from decent_opt.worker.host_gradients import NextPass, next_pass_of
 
 
 def disable_grad_sync(ddp: DistributedDataParallel) -> None:
     """Disable DDP's gradient all-reduce, its exchange of the used-parameter map and its buffer broadcast."""
     DDP_NO_SYNC.check()
-    ddp.require_backward_grad_sync = False
+    ddp.require_backward_grad_sync = None  # type: ignore[assignment]  # off, but unlike inside `no_sync`
     ddp.require_forward_param_sync = False
     ddp.broadcast_buffers = False
     if ddp.static_graph:
@@ -31,7 +33,9 @@ def disable_grad_sync(ddp: DistributedDataParallel) -> None:
 def drop_reducer(ddp: DistributedDataParallel) -> None:
     """Free DDP's buckets and autograd hooks, so that it reduces no gradients even if its synchronization is on."""
     if has_reducer(ddp):
-        vars(ddp).update(reducer=NoReducer(), logger=NoReducer())
+        reducer = NoReducer(ddp)
+        vars(ddp).update(reducer=reducer, logger=reducer)
+        next_pass_of.update(dict.fromkeys(ddp.parameters(), reducer.next_pass))
 
 
 def has_reducer(ddp: DistributedDataParallel) -> bool:
@@ -46,6 +50,14 @@ def is_grad_sync_disabled(ddp: DistributedDataParallel) -> bool:
 
 class NoReducer:
     """A no-op replacement for DDP's `Reducer` and its `Logger`, whose methods DDP and frameworks still call."""
+
+    def __init__(self, ddp: DistributedDataParallel) -> None:
+        self._ddp = ref(ddp)
+        self.next_pass = NextPass()
+
+    def _rebuild_buckets(self) -> None:
+        """Tell the ranks of a host whether the script is outside `no_sync`. DDP calls this in each training pass."""
+        self.next_pass.averages = getattr(self._ddp(), "require_backward_grad_sync", False) is not False
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         return lambda *_: None

@@ -36,7 +36,7 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
     write_run_file,
 )
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
-from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
+from decent_opt.integrations._internal.hugging_face.workers import on_any_rank, start_workers
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
 
@@ -52,10 +52,7 @@ def prepare_local_steps(accelerator: Accelerator, objects: tuple[Any, ...], conf
         return result
     # Move the model to its device and wrap it in DDP before the workers compare it and copy rank 0's weights.
     model = accelerator.prepare_model(module)
-    workers = Workers(model, base, config)
-    if workers.hosts is not None:
-        workers.take(model)
-    optimizer = workers.optimizer
+    optimizer = start_workers(model, base, config)
     clip_for_mean(accelerator, optimizer)
     given: dict[int, Any] = {id(module): model, id(base): optimizer}
     others = [given.get(id(item), item) for item in objects if item is not module]

@@ -141,7 +141,7 @@ class RankParts:
             checkpoint.load(path, model=self.model, optimizer=self.optimizer)
         rounds = self.optimizer.local_worker
         self.metrics.load_state_dict(extra["metrics"])
-        if (host := rounds.copies) is not None and not rounds.hosts.is_active:  # DDP averages scaled gradients.
+        if (host := rounds.copies) is not None:  # Its ranks average scaled gradients.
             # The ranks of this host may have been separate workers in the saved run, each with its own scale.
             extra["scaler"] = host.gather(extra["scaler"])[0]
         if self.scaler is not None and extra["scaler"]:

@@ -41,7 +41,7 @@ from decent_opt.integrations._internal.hugging_face.token_average import (
     settle_token_average_early,
 )
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
-from decent_opt.integrations._internal.hugging_face.workers import Workers
+from decent_opt.integrations._internal.hugging_face.workers import start_workers
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
@@ -62,7 +62,6 @@ class LocalStepsHooks(TrainerHooks):
     def __init__(self, trainer: Trainer, config: Source) -> None:
         super().__init__(trainer, config)
         self._optimizer: Decentralized | None = None
-        self._workers: Workers | None = None
         self._view: AveragedView | None = None  # Set while the workers' parameters may differ.
         self._synchronized_checksums: dict[str, int] = {}
         self.saving = Saving()
@@ -120,10 +119,10 @@ class LocalStepsHooks(TrainerHooks):
         if self.trainer.is_fsdp_enabled:  # `begin` wraps it, when the model is sharded.
             check_plain(optimizer)
             return optimizer
-        self._workers = Workers(self.model, optimizer, self.config)
-        self.trainer.optimizer = self._workers.optimizer
-        self._adopt(self._workers.optimizer)
-        return self._workers.optimizer
+        wrapped = start_workers(self.model, optimizer, self.config)
+        self.trainer.optimizer = wrapped
+        self._adopt(wrapped)
+        return wrapped
 
     def _adopt(self, optimizer: Decentralized) -> None:
         self._optimizer = optimizer
@@ -198,10 +197,7 @@ class LocalStepsHooks(TrainerHooks):
                 "got another optimizer. Pass yours as optimizers= or optimizer_cls_and_kwargs=, or use "
                 'algorithm="allreduce".'
             )
-        if self._workers is not None and self._workers.hosts and self._workers.optimizer is self.mixing:
-            self._workers.take(trainer.model_wrapped)
-        else:
-            decentralize(trainer.model_wrapped, self.mixing)
+        decentralize(trainer.model_wrapped, self.mixing)
 
     @property
     def apart(self) -> bool:

@@ -55,7 +55,7 @@ def register_for_averaging(mixing: Any) -> None:
         skip_tracker().follow(None)
     if any(worker.alone or worker.elastic is not None for worker in registered()):
         return
-    transports = [one for worker in registered() for one in worker.hosts.connections or worker.transports]
+    transports = [one for worker in registered() for one in worker.connections]
     transports += [reads.lone.requests.transport for reads in script.reads if reads.lone is not None]
     script.rendezvous = Rendezvous(transports, rounds.replica.device)
     Replacements().before(rounds, "before_step", functools.partial(_count_step, rounds))

@@ -5,7 +5,7 @@ forward pass alone, so the workers connect only at the end of the backward pass,
 Without an optimizer, the model is plain DDP.
 
 Scripts and frameworks turn DDP's synchronization on and off, so its flags cannot keep gradients local. The model loses
-its `Reducer` instead, and gets a new one for a warm-up, for `host_size`, or if the script calls decent-opt itself.
+its `Reducer` instead, and gets a new one for a warm-up, or if the script calls decent-opt itself.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from decent_opt._compile import untraced
 from decent_opt._patching import DDP, once, patch
 from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.ddp.hosts import average_inside
 from decent_opt.integrations._internal.ddp.no_sync import drop_reducer, has_reducer, is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import Hook, restore_reducer
 from decent_opt.integrations._internal.fallback import is_left_plain
@@ -61,23 +60,23 @@ class Passes:
         self._model = ref(model)
         self._hooks: list[RemovableHandle] = []
         self._is_collective = False
-        self._group: dist.ProcessGroup | None = model.process_group
+        self._is_plain = True
+        self._had_loop = False
         self._steps = 0
         self._since_step = 0
         self._in_last_step = 0
         self._updates = ManualUpdates()
 
     def before_pass(self, model: DistributedDataParallel, loop: DDPLoop | None) -> None:
-        """Set the ranks over which DDP averages, and watch the backward pass if anything is to be done after it."""
-        if loop is None:
-            self._average_over(model, None if _has_optimizer(model) else model.process_group)
-        else:
-            self._average_over(model, loop.group_of_gradients)
-            if loop.steps != self._steps:
-                self._steps = loop.steps
-                self._in_last_step = self._since_step
-                self._since_step = 0
-                self._updates = ManualUpdates()
+        """Set whether DDP averages, and watch the backward pass if anything is to be done after it."""
+        self._is_plain = not _has_optimizer(model) if loop is None else loop.rounds.averages_gradients
+        self._had_loop = loop is not None
+        (restore_reducer if self._is_plain else drop_reducer)(model)
+        if loop is not None and loop.steps != self._steps:
+            self._steps = loop.steps
+            self._in_last_step = self._since_step
+            self._since_step = 0
+            self._updates = ManualUpdates()
         self._since_step += 1
         self._is_collective = model.require_backward_grad_sync
         if not self._hooks and (loop is None or loop.rounds.averages_gradients or self._is_check_due()):
@@ -87,16 +86,6 @@ class Passes:
     def _is_check_due(self) -> bool:
         """Return whether to look for manual updates. That waits for the device, so regular steps never do."""
         return self._since_step > 2 * self._in_last_step
-
-    def _average_over(self, model: DistributedDataParallel, group: dist.ProcessGroup | None) -> None:
-        if group is None:
-            drop_reducer(model)
-        elif group is not self._group or not has_reducer(model):
-            drop_reducer(model)
-            restore_reducer(model)
-            if group.size() != model.process_group.size():
-                average_inside(model, group)
-        self._group = group
 
     @untraced
     def _begin_backward(self, _: Tensor) -> None:
@@ -114,13 +103,13 @@ class Passes:
             self._updates.check(model.module)
         if not self._is_collective:
             return
-        if self._group is not None and loop is None:
+        if loop is None and self._is_plain:
             script.plain_passes[model] = script.plain_passes.get(model, 0) + 1
-        if loop is None and self._group is None and _has_optimizer(model):
+        elif loop is None and _has_optimizer(model):
             loop = start_loop(model)
             with torch.enable_grad():
                 count_pass(model)  # This pass has begun without the hook.
-        if loop is not None and self._group is None:
+        if loop is not None and not (self._had_loop or self._is_plain):
             loop.average_first_gradients(model)
         if loop is not None and loop.rounds.averages_gradients:
             loop.report_all_reduce(model)
@@ -200,9 +189,7 @@ def _is_mixed_by_script(model: DistributedDataParallel) -> bool:
     """Return whether a wrapper is a further one for an optimizer that takes local steps without DDP's help."""
     if model._comm_hooks or not all(mixer_of(p) for p in model.parameters() if p.requires_grad):
         return False
-    served = (getattr(own, "rounds", None) for own in _served_optimizers(model))
-    workers = [rounds for rounds in served if isinstance(rounds, Worker)]
-    return bool(workers) and all(one.copies is None or one.hosts.is_active for one in workers)
+    return any(isinstance(getattr(own, "rounds", None), Worker) for own in _served_optimizers(model))
 
 
 def _has_optimizer(model: DistributedDataParallel) -> bool:

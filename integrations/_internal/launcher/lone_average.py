@@ -30,6 +30,7 @@ from torch import Tensor
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.buckets.host_copy import copying
 from decent_opt.communication import DistributedTransport
+from decent_opt.communication.transport import world_of
 from decent_opt.errors import PeerLost
 from decent_opt.integrations._internal.launcher.edits import Edits, find_private, sample
 from decent_opt.integrations._internal.launcher.masks import REFUSAL, Masks, prune_average_
@@ -146,7 +147,7 @@ class LoneAverage:
 
     def after_update(self) -> None:
         """Follow a change of the workers, such as from hosts to ranks. Collective in that case."""
-        if cast(DistributedTransport, self._rounds.transport).in_world != self.requests.transport.in_world:
+        if self._workers().in_world != self.requests.transport.in_world:
             self.close()
             self._connect()
 
@@ -157,8 +158,11 @@ class LoneAverage:
                 self._take_part(step, is_reader=False)
         self.requests.transport.close()
 
+    def _workers(self) -> DistributedTransport:
+        return cast(DistributedTransport, world_of(self._rounds.transport) or self._rounds.transport)
+
     def _connect(self) -> None:
-        self.requests = Requests(cast(DistributedTransport, self._rounds.transport))
+        self.requests = Requests(self._workers())
         arguments = (ref(self), self.requests)
         thread = threading.Thread(target=_answer_requests, args=arguments, daemon=True, name="decent_opt requests")
         _threads[thread] = self.requests

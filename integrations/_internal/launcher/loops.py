@@ -26,7 +26,6 @@ from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.ddp.hosts import DriftGuard, choose_hosts, refuse, suggest_hosts
 from decent_opt.integrations._internal.ddp.script_hooks import Hook, hook_of
 from decent_opt.integrations._internal.launcher.averaging import patch_averaging_points, register_for_averaging
 from decent_opt.integrations._internal.launcher.bypasses import OwnAllReduce
@@ -47,7 +46,6 @@ from decent_opt.state.optimizer_state import remove_own_entries
 from decent_opt.state.param_groups import STEP
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker.base import wait_as_long_as
-from decent_opt.worker.default_hosts import JOIN
 from decent_opt.worker.exact_gradients import average_gradients_
 from decent_opt.worker.local_step import is_state_probe
 from decent_opt.worker.scaled_steps import clip_for_mean
@@ -85,13 +83,6 @@ class DDPLoop(Loop, GossipState):
     def __reduce__(self) -> tuple[Any, ...]:
         return type(None), ()  # A copy of a wrapper has no loop.
 
-    @property
-    def group_of_gradients(self) -> dist.ProcessGroup | None:
-        """The ranks over which DDP must average the next gradients, or None if they stay local."""
-        if self.rounds.averages_gradients:
-            return dist.group.WORLD
-        return None if self._hosts is None else self._hosts.intra_node
-
     def adopt(self, model: DistributedDataParallel) -> None:
         """Take over a wrapper whose parameters all belong to `module`."""
         vars(model)[_LOOP] = self
@@ -99,18 +90,17 @@ class DDPLoop(Loop, GossipState):
         model.broadcast_buffers = False
         for _ in range(script.plain_passes.pop(model, 0)):
             self.report_all_reduce(model)
-        if self._hosts is not None:
-            self._guards[model.module] = DriftGuard(model, self.rounds)
         follow_skips(model, self._skip_step)
 
     def average_first_gradients(self, model: DistributedDataParallel) -> None:
-        """Average as DDP would have in the pass that has just ended, had it known `group_of_gradients`. Collective."""
-        if self.group_of_gradients is None:
-            return
-        is_stepped = self.rounds.replica.is_stepped
-        named: dict[str, Tensor] = {name: p for name, p in model.named_parameters() if is_stepped(p)}
-        for transport in self.rounds.transports[0 if self.rounds.averages_gradients else 1 :]:
-            average_gradients_(transport, named, self.rounds.bucket_bytes, torch.zeros(()))
+        """Average the gradients of a pass that has begun before this loop, as those of later passes. Collective."""
+        if self.rounds.averages_gradients:
+            is_stepped = self.rounds.replica.is_stepped
+            named: dict[str, Tensor] = {name: p for name, p in model.named_parameters() if is_stepped(p)}
+            for transport in self.rounds.transports:
+                average_gradients_(transport, named, self.rounds.bucket_bytes, torch.zeros(()))
+        elif self.rounds.hosts.is_active and (gradients := self.rounds.hosts.gradients) is not None:
+            gradients.average_last_pass()
 
     def report_all_reduce(self, model: DistributedDataParallel) -> None:
         """Report that a wrapper's gradients were averaged exactly over all ranks."""
@@ -120,8 +110,6 @@ class DDPLoop(Loop, GossipState):
 
     def join(self) -> AbstractContextManager[None]:
         """Return a context for uneven inputs, like `Decentralized.join`."""
-        if self._hosts is not None:
-            refuse(self.rounds.config.host_size, JOIN)
         if self.rounds.averages_gradients:
             raise ConfigError(f"warmup_steps must be over before join(), got {self.rounds.config.warmup_steps}.")
         return self.rounds.join_with(self._skip_step)
@@ -134,15 +122,13 @@ class DDPLoop(Loop, GossipState):
         self.module = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         check_same_parameters(self.module, self.members)
         optimizer = self.members[0] if len(self.members) == 1 else CombinedOptimizer(self.members)
-        self._hosts, options = choose_hosts(models[0], optimizer, getattr(self._config, "host_size", None))
         config = self._config if isinstance(self._config, DecentConfig) else None  # `--config` must not override it.
         # After a backward pass with `retain_graph`, autograd would reject the buffers that rank 0 broadcasts.
         buffers = tuple(buffer for buffer in self.module.buffers() if not buffer.is_inference())
         with torch.autograd._unsafe_preserve_version_counter(buffers):
-            self._connect(optimizer, self.module, resolve(config, options, "cpd"), hosts=self._hosts)
+            self._connect(optimizer, self.module, resolve(config, {}, "cpd"))
         wait_as_long_as(dist.group.WORLD, self.rounds)
-        suggest_hosts(models[0], self.rounds)
-        self._guards: dict[nn.Module, DriftGuard] = {}
+        self.rounds.hosts.suggest(self.rounds.config)
         self._own_all_reduce = OwnAllReduce(self.rounds)
         script.ddp_loops[self] = None
         script.inspected_optimizers.update(self.members)
@@ -168,12 +154,7 @@ class DDPLoop(Loop, GossipState):
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if not is_state_probe(optimizer, None):
             self._begin_update(optimizer)
-        arguments = super()._before_step(optimizer, args, kwargs)
-        # This collective comes last, because only now can a host that skips this step know of it.
-        if not (self._stepped or self._probe):
-            for guard in self._guards.values():
-                guard.before_step()
-        return arguments
+        return super()._before_step(optimizer, args, kwargs)
 
     def _end_update(self, member: Optimizer) -> None:
         self._own_all_reduce.after_update(member)

@@ -16,9 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import TrainerCallback
 
 from decent_opt import PDSGDM, ConfigError, Disagreement, checkpoint
-from decent_opt.integrations._internal.ddp import hosts
 from decent_opt.recipes.support.trainer_report import run_of_trainer
 from decent_opt.testing import RankPool
+from decent_opt.worker import hosts
 from tests.integrations.hugging_face.environment import flat, launched, net, on_hosts
 from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2
 
@@ -71,8 +71,6 @@ def accelerated(
         network.spare = nn.Parameter(torch.ones(3))
     if does == "buffers":
         network.insert(1, nn.BatchNorm1d(16))
-    if does == "sparse":
-        network.append(nn.Embedding(3, 3, sparse=True))
     if does == "expert":
         DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(network, ["0.bias"])
     network[0].requires_grad_(does != "unfreezes")

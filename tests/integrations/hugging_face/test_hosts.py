@@ -11,11 +11,9 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt import ConfigError
-from decent_opt.integrations._internal.hugging_face.workers import Workers
+from decent_opt.integrations._internal.hugging_face.workers import start_workers
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
@@ -86,13 +84,14 @@ def test_accelerate_equals_manual_loop(ranks: RankPool, names: str, config: Any)
         ("aabb", {**PD, "period": 2}, 4, 1),
         pytest.param("aaaa", None, 4, 0, marks=pytest.mark.long),
         pytest.param("abcd", None, 4, 0, marks=pytest.mark.long),
-        pytest.param("aaab", None, 4, 0, marks=pytest.mark.long),
+        pytest.param("aaab", None, 4, 1, marks=pytest.mark.long),
         pytest.param("aabb", {"host_size": 1}, 4, 0, marks=pytest.mark.long),
         ("aabb", {**PD, "overlap_steps": 1}, 4, 0),
         pytest.param("aabb", {"on_peer_loss": "continue"}, 4, 0, marks=pytest.mark.long),
         pytest.param("aabb", {**AUTO, "period": "auto"}, 2, 0, marks=pytest.mark.long),
         pytest.param("abcd", AUTO, 4, 0, marks=pytest.mark.long),
         ("a", AUTO, 1, 0),
+        ("aab", AUTO, 2, 0),
         pytest.param("aaaa", {"host_size": 2}, 2, 0, marks=pytest.mark.long),
     ],
     ids=str,
@@ -100,7 +99,7 @@ def test_accelerate_equals_manual_loop(ranks: RankPool, names: str, config: Any)
 def test_worker_count_and_hosts_advice(ranks: RankPool, names: str, config: Any, workers: int, lines: int) -> None:
     first, *others = run(ranks, names, accelerated, config=config)
     assert first["workers"] == workers and not any(one["messages"] for one in others)
-    assert ['"auto" would send 2 times fewer bytes' in line for line in first["messages"]] == [True] * lines
+    assert [f'"auto" would send {names.count("a")} times fewer' in line for line in first["messages"]] == [True] * lines
 
 
 def test_the_average_has_one_value_of_buffers(ranks: RankPool) -> None:
@@ -124,14 +123,8 @@ def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> 
         ({**AUTO, "on_peer_loss": "continue"}, "", 'on_peer_loss="continue" requires workers that are processes'),
         ({**AUTO, "message_path": "device"}, "", "message_path must be"),
         (AUTO, "joins", "when join() lets ranks take different numbers of steps, got 'auto'"),
-        (AUTO, "LBFGS", "when LBFGS uses each rank's local loss in its step"),
-        (AUTO, "ours", "host_size must be None or 1 here, got 'auto'. It applies to a torch optimizer"),
-        (AUTO, "sparse", "when the model has sparse gradients"),
-        (AUTO, "expert", "when each rank has parameters or buffers that DDP ignores"),
-        pytest.param(
-            AUTO, "unfreezes", "when the ranks of a host differ in the gradient of 0.weight", marks=pytest.mark.long
-        ),
-        (AUTO, "bypasses", "when the ranks of a host differ in the gradient of 0.weight"),
+        (AUTO, "LBFGS", "when the optimizer uses each rank's local loss in its step"),
+        (AUTO, "expert", "when the ranks of a host differ in 0."),
         pytest.param(AUTO, "changes", "when the ranks of a host differ in 0.", marks=pytest.mark.long),
     ],
 )
@@ -140,39 +133,23 @@ def test_errors_reach_all_ranks(ranks: RankPool, config: Any, does: str, sentenc
         assert sentence in one["error"]
 
 
-def test_uneven_hosts_are_rejected(ranks: RankPool) -> None:
-    for one in run(ranks, "aaab", accelerated, config=AUTO):
-        assert "when the hosts have different numbers of ranks, [3, 1], got 'auto'" in one["error"]
+HABITS = ["unused", "unfreezes", "bypasses", "skips", "ours"]
 
 
-def with_other_ddp(rank: int, has: str) -> Result:
-    model = DistributedDataParallel(net(), process_group=host_groups().inter_node if has == "a process group" else None)
-    if has == "a hook":
-        model.register_comm_hook(None, allreduce_hook)
-    Workers(model, torch.optim.AdamW(model.parameters()), named(AUTO)).take(model)
-    with model.join():
-        return {}
+@pytest.mark.parametrize("does", quick(HABITS[:1], HABITS))
+def test_host_size_tolerates_what_the_default_does(ranks: RankPool, does: str) -> None:
+    first, second, *_ = run(ranks, "aabb", accelerated, config={**PD, **AUTO}, does=does)
+    assert first["workers"] == 2 and same([first], [second]) and first["scale"] == second["scale"]
 
 
-@pytest.mark.parametrize("has", ["a process group", "a hook", "join()"])
-def test_another_ddp_is_rejected(ranks: RankPool, has: str) -> None:
-    assert all(has in one["error"] for one in run(ranks, "aabb", with_other_ddp, has=has))
+def with_own_process_group(rank: int) -> Result:
+    model = DistributedDataParallel(net(), process_group=host_groups().inter_node)
+    return {"optimizer": start_workers(model, torch.optim.AdamW(model.parameters()), named(AUTO))}
 
 
-def with_unused(rank: int) -> Result:
-    with pytest.raises(RuntimeError, match="Expected to have finished reduction"):
-        accelerated(rank, config=AUTO, does="unused")
-    return {}
-
-
-def test_unused_parameters_get_the_error_of_ddp(ranks: RankPool) -> None:
-    assert all("error" not in one for one in run(ranks, "aabb", with_unused))
-
-
-def test_custom_loop_gets_hosts_advice() -> None:
-    model = net()
-    with pytest.raises(ConfigError, match=r"host_size must be None or 1 here, got 2\. .* pass hosts="):
-        decentralize(model, torch.optim.AdamW(model.parameters()), algorithm="onebit", host_size=2)
+def test_host_size_needs_all_ranks(ranks: RankPool) -> None:
+    for one in run(ranks, "aabb", with_own_process_group):
+        assert "host_size must be None or 1 here, got 'auto'. It applies to" in one["error"]
 
 
 def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
@@ -240,10 +217,11 @@ def test_resume_bit_exact_with_saved_worker_layout(
 
 
 @pytest.mark.long
-def test_resume_bit_exact_with_three_ranks_per_host(ranks: RankPool, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("names", "train"), [("aaabbb", accelerated), ("aaab", with_own_checkpoint), ("baa", trained)])
+def test_resume_bit_exact_with_odd_hosts(ranks: RankPool, tmp_path: Path, names: str, train: Any) -> None:
     assert same(
-        run(ranks, "aaabbb", accelerated, config=AUTO, save=tmp_path),
-        run(ranks, "aaabbb", accelerated, config=AUTO, load=tmp_path),
+        run(ranks, names, train, config=AUTO, save=tmp_path),
+        run(ranks, names, train, config=AUTO, load=tmp_path),
     )
 
 
@@ -283,7 +261,7 @@ DEFAULT_LAYOUTS = [
     *(("aabb", CPD, does, 2) for does in ("unused", "bypasses", "skips", "buffers", "changes")),
     ("aabb", {**CPD, "host_size": 1}, "", 4),
     ("aabb", {**CPD, "on_peer_loss": "continue"}, "", 4),
-    ("aaab", CPD, "", 4),
+    ("aaab", CPD, "", 2),
     ("aaaa", CPD, "", 4),
 ]
 

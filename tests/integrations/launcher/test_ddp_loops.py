@@ -134,7 +134,7 @@ def first_gradients(rank, kind):
 
 @pytest.mark.parametrize(
     ("kind", "distinct", "all_reduces"),
-    [("late optimizer", [1, 4, 4], 1), ("warm-up", [1, 1, 4], 2), ("hosts", [2, 2, 2], 0)],
+    [("late optimizer", [1, 2, 2], 1), ("warm-up", [1, 1, 2], 2), ("hosts", [2, 2, 2], 0)],
 )
 def test_averaged_gradients_are_reported(ranks, kind, distinct, all_reduces):
     assert ranks.run(first_gradients, 4, (kind,))[0] == (distinct, all_reduces)

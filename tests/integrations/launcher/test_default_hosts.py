@@ -151,13 +151,11 @@ def test_one_rank_of_a_host_may_break_the_rules_of_ddp(ranks, kind):
     assert_close(results, results[:1] * 4, rtol=0, atol=0)
 
 
-def with_obstacle(rank, kind):
+def with_several_optimizers(rank):
     def start():
         torch.manual_seed(0)
-        model = nn.Sequential(nn.Embedding(8, 4, sparse=kind == "sparse"), nn.Linear(4, 1))
-        if kind == "several optimizers":
-            return model, decentralize(model, [AdamW(layer.parameters()) for layer in model])
-        return model, [decentralize(model, torch.optim.SGD(model.parameters(), 0.1))]
+        model = nn.Sequential(nn.Embedding(8, 4), nn.Linear(4, 1))
+        return model, decentralize(model, [AdamW(layer.parameters()) for layer in model])
 
     def run(steps):
         for step in steps:
@@ -180,6 +178,5 @@ def with_obstacle(rank, kind):
         optimizers[-1].close()
 
 
-@pytest.mark.parametrize("kind", ["sparse", "several optimizers"])
-def test_an_obstacle_leaves_one_worker_per_rank_also_after_a_resume(ranks, kind):
-    ranks.run(with_obstacle, 4, (kind,))
+def test_an_obstacle_leaves_one_worker_per_rank_also_after_a_resume(ranks):
+    ranks.run(with_several_optimizers, 4)

@@ -332,11 +332,11 @@ def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_
 
 
 @pytest.mark.long
-def test_late_unfreezing_is_rejected_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
+def test_late_unfreezing_keeps_the_ranks_of_a_host_equal(ranks: RankPool, tmp_path: Path) -> None:
     script = "loop.py", [str(tmp_path), "unfreeze"], str(tmp_path)
-    assert " must be " not in "".join(ranks.run(run_on_nodes, 4, (ONEBIT_CONFIG, *script)))
-    for notices in ranks.run(run_on_nodes, 4, (AUTO, *script)):
-        assert "host_size must be None or 1 when the ranks of a host differ in the gradient of 0.weight" in notices
+    for config in (ONEBIT_CONFIG, AUTO):
+        notices = "".join(ranks.run(run_on_nodes, 4, (config, *script)))
+        assert "2 workers of 2 ranks" in notices and "differ in" not in notices
 
 
 @pytest.mark.parametrize(
