@@ -141,6 +141,25 @@ def test_faulty_sharding_fails_the_check(ranks: RankPool, fault: str, message: s
         assert passed is False and message in found
 
 
+def check_resume(rank: int, engine: str, loads_optimizer: bool) -> tuple[bool | None, str]:
+    load = training_runs.checkpoint.load
+
+    def load_partly(folder: str, model: Any, optimizer: Any) -> None:
+        load(folder, model=model, optimizer=optimizer if loads_optimizer else None)
+
+    with (
+        mock.patch.dict(os.environ, GROUP_RANK=str(rank)),
+        mock.patch.object(training_runs.checkpoint, "load", load_partly),
+    ):
+        return attempt(dict(gpu_checks.all_checks())[f"save and resume: {engine}, cpd"], torch.device("cpu"))
+
+
+@pytest.mark.parametrize(("engine", "loads_optimizer"), [("FSDP2", True), ("DDP", False)])
+def test_the_resume_check_passes_only_with_the_whole_state(ranks: RankPool, engine: str, loads_optimizer: bool) -> None:
+    for passed, found in ranks.run(check_resume, 2, (engine, loads_optimizer)):
+        assert passed is loads_optimizer and "bit-identical" in found, found
+
+
 def check_with_deepspeed_on_rank_0(rank: int) -> tuple[bool | None, str]:
     with mock.patch.object(distributed_checks, "find_spec", return_value=None if rank else object()):
         return attempt(dict(gpu_checks.all_checks())["training: ZeRO-3, allreduce"], torch.device("cpu"))

@@ -76,7 +76,7 @@ def test_the_command_passes(has_torchrun: bool, capsys: pytest.CaptureFixture[st
 
 def test_one_process_times_the_kernels_and_starts_ranks_that_train() -> None:
     code, output = doctor("throughput|connection|DDP, cpd")
-    assert code == 0 and "6 of 6 checks passed" in output, output
+    assert code == 0 and "7 of 7 checks passed" in output, output
     assert re.search(r"device:   1 x .+, \d+ GiB, compute capability \d+\.\d\n", output)
     assert len(re.findall(r", copy \S+ GB/s of", output)) == 4
 
@@ -87,7 +87,7 @@ def crash(device: torch.device) -> str:
 
 @pytest.mark.long
 def test_new_ranks_continue_after_a_crash() -> None:
-    code, output = doctor("DDP, (allreduce|cpd)", {"training: DDP, allreduce": crash})
+    code, output = doctor("training: DDP, (allreduce|cpd)", {"training: DDP, allreduce": crash})
     crashed, (status, _) = results_in(output).values()
     assert (code, status) == (1, "ok")
     assert crashed == ("FAILED", "rank 0, 1, 2, 3: died with exit code 3")
@@ -177,7 +177,7 @@ def test_errors_are_redacted_and_a_failed_connection_skips_the_training() -> Non
         mock.patch.dict(os.environ, NCCL_DEBUG_FILE="/home/alice/log", NCCL_MAX_CTAS="32"),
     ):
         code, output = doctor(
-            "random numbers|connection|DDP, cpd", {distributed_checks.CONNECTION: fail_with_private_names}
+            "random numbers|connection|training: DDP, cpd", {distributed_checks.CONNECTION: fail_with_private_names}
         )
     kernel, connection, training = results_in(output).values()
     redacted = "OSError: no cc in '<path>' on <host>, peer [<address>]:80 or [<address>]:80"

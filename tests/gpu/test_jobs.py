@@ -30,7 +30,7 @@ WITH_LOCAL_PEERS = (
     "sft_8b_cpd",
     "sft_72b_zero3",
 )  # one job per layout; the others have one rank per host
-IN_GPU_SUITE = ("sft_8b_sparse", "sft_8b_lora")
+IN_GPU_SUITE = ("sft_8b_sparse", "sft_8b_lora", "sft_1.7b_cpd", "sft_8b_cpd")
 
 
 @pytest.fixture(autouse=True)

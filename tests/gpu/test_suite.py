@@ -43,7 +43,7 @@ def test_the_first_tests_exist_and_the_omitted_ones_are_listed():
     output = run(*SUITE, "--collect-only", "tests/gpu").stdout
     positions = [output.index(start) for start in (*FIRST, "test_backends.py::")]
     assert positions == sorted(positions)
-    assert output.count("test_jobs.py::") == 2 and "in test_jobs.py" in output and "long cases" in output
+    assert output.count("test_jobs.py::") == 4 and "in test_jobs.py" in output and "long cases" in output
 
 
 @pytest.mark.long

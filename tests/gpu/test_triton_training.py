@@ -180,9 +180,9 @@ def train_fsdp(rank: int) -> tuple[Tensor, Tensor, set[str]]:
     share_gpu(rank)
     mesh = DeviceMesh.from_group(dist.new_group(backend="nccl"), "cuda")  # The pool's default group uses gloo.
     with mock.patch.object(sharded_runs, "init_device_mesh", return_value=mesh), launched() as variants:
-        plain = sharded_runs.train_fsdp(DEVICE, None, training_runs.sgd)
+        plain = sharded_runs.prepare_fsdp(DEVICE, None, training_runs.sgd).run()
         config = DecentConfig.load({"algorithm": "allreduce", "host_size": 2})
-        run = sharded_runs.train_fsdp(DEVICE, config, training_runs.sgd)
+        run = sharded_runs.prepare_fsdp(DEVICE, config, training_runs.sgd).run()
     return run.weights, plain.weights, {name for name, _ in variants}
 
 
@@ -202,8 +202,8 @@ def test_fsdp_on_two_hosts_uses_the_hadamard_and_lossless_kernels(ranks: RankPoo
 @mock.patch.multiple(training_runs, STEPS=2, MICRO_BATCHES=1, _LAYERS=1, WIDTH=64)
 def train_ddp(rank: int) -> tuple[Tensor, Tensor, set[str]]:
     with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2)), launched() as variants:
-        plain = training_runs.train_ddp(DEVICE, None, training_runs.sgd)
-        run = training_runs.train_ddp(DEVICE, DecentConfig.load({"algorithm": "allreduce"}), training_runs.sgd)
+        plain = training_runs.prepare_ddp(DEVICE, None, training_runs.sgd).run()
+        run = training_runs.prepare_ddp(DEVICE, DecentConfig.load({"algorithm": "allreduce"}), training_runs.sgd).run()
     return run.weights, plain.weights, {name for name, _ in variants}
 
 

@@ -21,7 +21,7 @@ def doctor(
         typer.Option(
             "--gpu",
             help="Instead, test and time the kernels, and compare DDP, FSDP2 and ZeRO-3 over NCCL with their plain "
-            "runs. One GPU is enough; under torchrun, it uses the job's ranks.",
+            "runs. Also save and resume cpd. One GPU is enough; under torchrun, it uses the job's ranks.",
         ),
     ] = False,
     patches: Annotated[

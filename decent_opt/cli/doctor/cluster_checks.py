@@ -137,7 +137,10 @@ def verdict(
             f"and keeps compression only for a gain of at least {CLEAR_GAIN - 1:.0%}."
         )
     elif bits_per_gpu < SLOW_BITS_PER_GPU and not is_lower_bound:
-        text = f"the network is slow ({measured}), so decent-opt is likely to help. {compresses}"
+        text = (
+            f"the network is slow ({measured}), so decent-opt is likely to help. {compresses} One host alone may "
+            "still beat the default method: `decent-opt plan` tells whether your job needs cpd or sparse."
+        )
     else:
         text = f"with {measured}, the gain depends on your model and batch size. {compresses}"
     if different:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import os
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
@@ -14,8 +16,18 @@ import torch.distributed as dist
 
 from decent_opt.cli.doctor import collective_benchmarks
 from decent_opt.cli.doctor.outcomes import Check, CheckFailed, CheckSkipped
-from decent_opt.cli.doctor.sharded_runs import fewest_parts, train_fsdp, train_zero3
-from decent_opt.cli.doctor.training_runs import MICRO_BATCHES, MakeOptimizer, Run, adamw, sgd, train_ddp
+from decent_opt.cli.doctor.sharded_runs import fewest_parts, prepare_fsdp, train_zero3
+from decent_opt.cli.doctor.training_runs import (
+    MICRO_BATCHES,
+    SAVED_STEP,
+    MakeOptimizer,
+    Run,
+    Training,
+    adamw,
+    prepare_ddp,
+    save_and_resume,
+    sgd,
+)
 from decent_opt.collectives.sharded.group import ShardGroup, shard_group
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.hosts import find_hosts
@@ -23,8 +35,10 @@ from decent_opt.config import DecentConfig
 
 CONNECTION = "connection: plain all-reduce"
 TIMEOUT = 120.0  # seconds that a rank waits for a peer, which may be compiling kernels
+_PRESET_LOSS = 0.6  # of the first loss. On 2 to 4 CPU ranks, the last one was below 0.4 of it.
 
 Train = Callable[[torch.device, DecentConfig | None, MakeOptimizer], Run]
+Prepare = Callable[[torch.device, DecentConfig | None, MakeOptimizer], Training]
 
 
 class _Method(NamedTuple):
@@ -35,29 +49,29 @@ class _Method(NamedTuple):
     """
 
     options: dict[str, object]
-    make_optimizer: MakeOptimizer
     max_error: float
 
 
-# With 2 to 8 ranks on CPUs, the errors of these methods reached 0.03, 0.18, 0.14 and 0.33. Without any exchange, they
-# were above 0.75 on some rank.
+# With 2 to 8 ranks on CPUs, the errors of these methods reached 0.03, 0.18 and 0.14. Without any exchange, they were
+# above 0.75 on some rank.
 _METHODS = {
-    "allreduce": _Method({"micro_batches": MICRO_BATCHES}, sgd, 0.1),
-    "sparse": _Method({"micro_batches": MICRO_BATCHES, "tau": 0.5}, sgd, 0.35),
-    # In a ring, the error would grow with the number of ranks.
-    "cpd": _Method({"period": 1}, sgd, 0.35),
-    # With AdamW, the local steps are scaled.
-    "onebit": _Method({}, adamw, 0.6),
+    "allreduce": _Method({"micro_batches": MICRO_BATCHES}, 0.1),
+    "sparse": _Method({"micro_batches": MICRO_BATCHES, "tau": 0.5}, 0.35),
+    # With the preset's own period, the error would depend on the link. `_check_preset` uses that one.
+    "cpd": _Method({"period": 1}, 0.35),
 }
 
 
 def checks() -> Iterator[tuple[str, Check]]:
     """Yield the checks with their names, the most important first. They can be pickled."""
     yield CONNECTION, _check_connection
-    for algorithm in ("allreduce", "sparse", "cpd"):
-        yield f"training: DDP, {algorithm}", partial(_check_training, "torch", train_ddp, algorithm)
-        yield f"training: FSDP2, {algorithm}", partial(_check_training, "torch", train_fsdp, algorithm)
-    yield "training: DDP, onebit", partial(_check_training, "torch", train_ddp, "onebit")
+    for engine, prepare in (("DDP", prepare_ddp), ("FSDP2", prepare_fsdp)):
+        for algorithm in _METHODS:
+            yield (
+                f"training: {engine}, {algorithm}",
+                partial(_check_training, "torch", partial(_run, prepare), algorithm),
+            )
+        yield f"save and resume: {engine}, cpd", partial(_check_preset, prepare)
     yield "training: ZeRO-3, allreduce", partial(_check_training, "deepspeed", train_zero3, "allreduce")
     yield "collectives: inside a host", _time_inside_host
     yield "collectives: across hosts", _time_across_hosts
@@ -81,9 +95,9 @@ def _check_training(package: str, train: Train, algorithm: str, device: torch.de
     with closing(connect(timeout=TIMEOUT, cpu_only=True)) as transport:
         if not all(transport.gather(find_spec(package) is not None)):
             raise CheckSkipped(f"needs {package} on every host")
-        config, layout = _config(transport, algorithm)
-        plain = train(device, None, method.make_optimizer)
-        run = train(device, config, method.make_optimizer)
+        config, layout = _config(transport, algorithm, **method.options)
+        plain = train(device, None, sgd)
+        run = train(device, config, sgd)
         digests = transport.gather(hashlib.sha256(run.weights.numpy().tobytes()).hexdigest())
         has_sent = any(transport.gather(run.bytes_sent))
 
@@ -104,12 +118,35 @@ def _check_training(package: str, train: Train, algorithm: str, device: torch.de
     return found
 
 
-def _config(transport: Transport, algorithm: str) -> tuple[DecentConfig, str]:
+def _run(prepare: Prepare, device: torch.device, config: DecentConfig | None, make_optimizer: MakeOptimizer) -> Run:
+    return prepare(device, config, make_optimizer).run()
+
+
+def _check_preset(prepare: Prepare, device: torch.device) -> str:
+    """Train with the unchanged preset of `cpd`, save to each host's own disk, and compare a resumed run."""
+    with closing(connect(timeout=TIMEOUT, cpu_only=True)) as transport, tempfile.TemporaryDirectory() as own_folder:
+        config, layout = _config(transport, "cpd")
+        first_on_host = next(ranks[0] for ranks in find_hosts(transport) if transport.rank in ranks)
+        folder = os.path.join(transport.gather(own_folder)[first_on_host], "checkpoint")
+        uninterrupted, resumed = save_and_resume(partial(prepare, device, config, adamw), folder)
+        expected = uninterrupted.weights[SAVED_STEP * MICRO_BATCHES :][: len(resumed.weights)]
+        if not all(transport.gather(torch.equal(resumed.weights, expected))):
+            raise CheckFailed("the resumed run's weights should be bit-identical to the saving run's, but differ")
+        if not any(transport.gather(uninterrupted.bytes_sent)):
+            raise CheckFailed("no worker has sent a message")
+    first, *_, last = uninterrupted.losses
+    found = f"{layout}; loss {first:.3f} to {last:.3f}"
+    if not last < _PRESET_LOSS * first:
+        raise CheckFailed(f"{found}, expected at most {_PRESET_LOSS * first:.3f}")
+    return f"{found}; resumes bit-identically from step {SAVED_STEP}"
+
+
+def _config(transport: Transport, algorithm: str, **options: object) -> tuple[DecentConfig, str]:
     """Return the options of a method, and a description of the hosts."""
-    options = {"algorithm": algorithm, "timeout": TIMEOUT, "report": False, **_METHODS[algorithm].options}
+    options |= {"algorithm": algorithm, "timeout": TIMEOUT, "report": False}
     hosts = len(find_hosts(transport))
     layout = f"{hosts} hosts"
-    if DecentConfig.load(options).has_rounds:  # Local steps exchange between all replicas, wherever they are.
+    if hosts == 1 and algorithm == "cpd":  # Its workers are then the ranks, or FSDP's replicas.
         layout = f"{transport.size} ranks"
     elif hosts == 1:  # Nothing is compressed inside a host.
         hosts = fewest_parts(transport.size)
@@ -151,7 +188,7 @@ def _time_across_hosts(device: torch.device) -> str:
 def _connect_shards() -> tuple[ShardGroup, DecentConfig, str]:
     """Return the connections that training would use over all ranks, and `_config`. Collective."""
     with closing(connect(timeout=TIMEOUT, cpu_only=True)) as transport:
-        config, layout = _config(transport, "allreduce")
+        config, layout = _config(transport, "allreduce", micro_batches=MICRO_BATCHES)
     group = shard_group(None, config)
     assert group is not None  # There are several hosts, if only emulated ones.
     return group, config, layout

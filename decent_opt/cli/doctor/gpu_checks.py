@@ -99,7 +99,7 @@ def _header(devices: Sequence[str], hosts: int) -> str:
         workers = f"{len(devices)} ranks on {hosts} host{'s' * (hosts > 1)}, over {dist.get_backend()}"
         is_shared = gpu_ranks.ranks_per_gpu() > 1
     else:
-        workers = f"{gpu_ranks.LOCAL_RANKS} ranks on 1 host, over nccl"
+        workers = f"{gpu_ranks.LOCAL_RANKS} ranks on 1 host, over nccl, acting as 2 hosts"
         is_shared = torch.cuda.device_count() < gpu_ranks.LOCAL_RANKS
     if is_shared:
         workers += "; ranks share a GPU, so their times say nothing about a cluster"

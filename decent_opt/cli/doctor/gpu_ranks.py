@@ -70,6 +70,7 @@ def _attempt_on_rank(rank: int, check: Check, store: str) -> Outcome:
     if dist.get_backend() != "nccl":  # The pool connects new ranks over gloo.
         os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # NCCL's log has host names, which the report must not.
         os.environ.update(LOCAL_WORLD_SIZE=str(LOCAL_RANKS), NCCL_SOCKET_IFNAME="lo")
+        os.environ["GROUP_RANK"] = str(2 * rank // LOCAL_RANKS)  # Two nodes of torchrun count as two hosts.
         dist.destroy_process_group()
         join(f"file://{store}")
     passed, found = attempt(check, torch.device("cuda", torch.cuda.current_device()))

@@ -163,7 +163,7 @@ def backends() -> list[Finding]:
 
 def messages() -> list[Finding]:
     """Report the transport and the network interface that messages between workers would use."""
-    path = "through host memory, over gloo" if torch.cuda.is_available() else "over gloo"
+    path = "over NCCL; those of cpd through host memory, over gloo" if torch.cuda.is_available() else "over gloo"
     named = os.environ.get(VARIABLE)
     there = [name for _, name in socket.if_nameindex()]
     problem = None

@@ -18,8 +18,8 @@ from decent_opt.cli.doctor.training_runs import (
     MakeOptimizer,
     Model,
     Run,
+    Training,
     batches,
-    train,
 )
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
@@ -27,8 +27,8 @@ from decent_opt.integrations.deepspeed import attach, init_distributed
 from decent_opt.integrations.fsdp import decentralize
 
 
-def train_fsdp(device: torch.device, config: DecentConfig | None, make_optimizer: MakeOptimizer) -> Run:
-    """Train with FSDP2 over all ranks, and with decent-opt unless `config` is None. Collective."""
+def prepare_fsdp(device: torch.device, config: DecentConfig | None, make_optimizer: MakeOptimizer) -> Training:
+    """Set up FSDP2 over all ranks, with decent-opt unless `config` is None. Collective."""
     model = Model(device)
     ranks = dist.get_world_size()
     if config is None or config.keeps_sharding:
@@ -41,7 +41,7 @@ def train_fsdp(device: torch.device, config: DecentConfig | None, make_optimizer
     optimizer = make_optimizer(model.parameters())
     if config is not None:
         optimizer = decentralize(model, optimizer, config=config)
-    return model.result(train(model, optimizer, batches(device, torch.bfloat16)))
+    return Training(model, model, optimizer, batches(device, torch.bfloat16))
 
 
 def train_zero3(device: torch.device, config: DecentConfig | None, make_optimizer: MakeOptimizer) -> Run:

@@ -13,12 +13,15 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt import checkpoint
 from decent_opt.config import DecentConfig
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.native import gpu
 from decent_opt.optim import Decentralized
 
 STEPS = 28  # enough to go beyond the first steps, which check the weight cache at every all-gather
+SAVED_STEP = 6  # `cpd` has chosen its period by then
+RESUMED_STEPS = 3  # After these, a resumed `cpd` measures the link again.
 MICRO_BATCHES = 2  # so that gradients are held
 WIDTH = 128
 BATCH_SIZE = 32
@@ -63,6 +66,31 @@ class Model(nn.Module):
         return Run(torch.stack(self.losses).tolist(), weights.cpu().float(), bytes_sent)
 
 
+class Training(NamedTuple):
+    """A model that is ready to train. `wrapped` is the module to call."""
+
+    model: Model
+    wrapped: nn.Module
+    optimizer: torch.optim.Optimizer
+    data: Tensor
+
+    def run(self, steps: slice = slice(None)) -> Run:
+        """Take these steps, which are the last, and return the results of all. Collective."""
+        self.take(steps)
+        if not isinstance(self.optimizer, Decentralized):
+            return self.model.result(0)
+        self.optimizer.close()
+        return self.model.result(self.optimizer.monitor.bytes_sent)
+
+    def take(self, steps: slice) -> None:
+        """Take these steps. Collective."""
+        for batch in self.data[steps]:
+            for inputs in batch:
+                (self.wrapped(inputs) / len(batch)).backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+
+
 def sgd(parameters: Iterable[Tensor]) -> torch.optim.Optimizer:
     """Return SGD, which unlike Adam reveals gradients of the wrong scale."""
     return torch.optim.SGD(parameters, lr=0.5, momentum=0.5)
@@ -73,27 +101,25 @@ def adamw(parameters: Iterable[Tensor]) -> torch.optim.Optimizer:
     return torch.optim.AdamW(parameters, lr=1e-3)
 
 
-def train_ddp(device: torch.device, config: DecentConfig | None, make_optimizer: MakeOptimizer) -> Run:
-    """Train with DDP in float32, and with decent-opt unless `config` is None. Collective."""
+def prepare_ddp(device: torch.device, config: DecentConfig | None, make_optimizer: MakeOptimizer) -> Training:
+    """Set up DDP in float32, with decent-opt unless `config` is None. Collective."""
     model = Model(device)
     wrapped = DistributedDataParallel(model)
     optimizer = make_optimizer(model.parameters())
     if config is not None:
         optimizer = decentralize(wrapped, optimizer, config=config)
-    return model.result(train(wrapped, optimizer, batches(device, torch.float32)))
+    return Training(model, wrapped, optimizer, batches(device, torch.float32))
 
 
-def train(model: nn.Module, optimizer: torch.optim.Optimizer, data: Tensor) -> int:
-    """Take one step per batch, and return the bytes that decent-opt has sent. Collective."""
-    for batch in data:
-        for inputs in batch:
-            (model(inputs) / len(batch)).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    if not isinstance(optimizer, Decentralized):
-        return 0
-    optimizer.close()
-    return optimizer.monitor.bytes_sent
+def save_and_resume(prepare: Callable[[], Training], folder: str) -> tuple[Run, Run]:
+    """Return a run that saves and continues, and one that takes a few steps from the checkpoint. Collective."""
+    saving = prepare()
+    saving.take(slice(SAVED_STEP))
+    checkpoint.save(folder, model=saving.model, optimizer=saving.optimizer)
+    uninterrupted = saving.run(slice(SAVED_STEP, None))
+    resuming = prepare()
+    checkpoint.load(folder, model=resuming.model, optimizer=resuming.optimizer)
+    return uninterrupted, resuming.run(slice(SAVED_STEP, SAVED_STEP + RESUMED_STEPS))
 
 
 def batches(device: torch.device, dtype: torch.dtype) -> Tensor:
