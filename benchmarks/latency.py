@@ -35,9 +35,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from benchmarks import jsonl
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.collectives.sharded import fast_path
+from decent_opt.theory.hardware import CPU_COPIES, Link, Processor
 from decent_opt.theory.methods import Layout, Method
 from decent_opt.theory.plan import row_of
-from decent_opt.theory.time import CPU_COPIES, Job, Link, Processor
+from decent_opt.theory.time import Job
 
 RESULTS = jsonl.RESULTS / "latency.jsonl"
 PLANNED_ENGINES = ("ddp", "megatron", "zero2", "zero3", "fsdp2")

@@ -23,15 +23,15 @@ from decent_opt.config.shares import HIDDEN_SHARE, most_slices, weight_share_for
 from decent_opt.config.values import LONGEST_AUTO_PERIOD, share_of_pace
 from decent_opt.theory import host_memory, memory, message_sizes
 from decent_opt.theory.collectives import Group, all_reduce
+from decent_opt.theory.hardware import CPU_COPIES, HEADROOM, Link, Processor
 from decent_opt.theory.methods import Layout, Method
-from decent_opt.theory.time import BFLOAT16, BUCKET, CPU_COPIES, FORWARD, HEADROOM, Job, Link, Processor
+from decent_opt.theory.time import BFLOAT16, BUCKET, FORWARD, Job
 
 # The time to encode, decode and apply one exchange, in float32 copies of the parameters that a GPU handles. It was
 # measured on CPUs (`benchmarks/codec.py`). GPUs move no more memory than that (`benchmarks/gpu_cost`).
 CODEC_COPIES = {"allreduce": 12, "cpd": 5}
 SPARSE_COPIES = 5  # assumed, on top of the all-reduce's: 1 to copy the weights, 2 to move them, and 2 for the carry
 
-LAYERS = 32  # assumed for every model. FSDP and ZeRO communicate once per layer.
 
 # The all-gathers of metrics per micro-batch in TRL 1.16: `SFTTrainer.compute_loss` and `DPOTrainer._compute_loss`.
 TRL_GATHERS = {None: 0, "sft": 4, "dpo": 15}
@@ -55,7 +55,7 @@ def fitted(job: Job, link: Link, processor: Processor, method: Method) -> Method
         return replace(method, period=rung(need, LONGEST_AUTO_PERIOD))
     if method.algorithm == "sparse":
         most = most_slices(message_sizes.relative_rate(job), job.steps // 2, is_sharded=True)
-        transfer = _quantized_bytes(job, replace(method, period=1)) / _rate(job, link)
+        transfer = _quantized_bytes(job, replace(method, period=1)) / link.backend_rate(job)
         return replace(method, period=rung(transfer / (HIDDEN_SHARE * job.step), most))
     return method
 
@@ -78,13 +78,8 @@ def step(job: Job, link: Link, processor: Processor, method: Method) -> Step:
     sent = sum(part.sent for part in parts)
     seconds = sum(part.seconds for part in parts)
     if sent and method.algorithm != "cpd":  # Gradients and weights share the link.
-        seconds = max(seconds, sent / _rate(job, link))
+        seconds = max(seconds, sent / link.backend_rate(job))
     return Step(seconds + _wait_for_metrics(job, link, processor, method), sent)
-
-
-def _rate(job: Job, link: Link) -> float:
-    """Return a host's bytes per second over the framework's backend, which is taken to have one connection per GPU."""
-    return min(link.all_reduce_rate or link.rate, link.inside, link.limit(job.gpus_per_host))
 
 
 def _codec_seconds(job: Job, processor: Processor, method: Method) -> float:
@@ -120,19 +115,19 @@ def _during_backward(job: Job, seconds: float, buckets: float) -> float:
 
 def _plain(job: Job, link: Link, method: Method) -> Step:
     """Return the step of DDP, HSDP, FSDP, ZeRO or Megatron, whose collectives are rings or trees."""
-    rate = _rate(job, link)
+    rate = link.backend_rate(job)
     if method.layout is Layout.FULLY_SHARDED:
         ring = 1 - 1 / job.workers
-        hops = LAYERS * (job.hosts - 1)
+        hops = memory.LAYERS * (job.hosts - 1)
         sent = ring * job.fsdp_bytes
         if not job.uses_megatron:  # Prefetching overlaps each micro-batch's three collectives with the whole step.
             return Step(max(job.step, sent / rate + 3 * job.accumulation * hops * link.latency), sent)
-        seconds = _during_backward(job, ring * job.reduced_bytes / rate + hops * link.latency, LAYERS)
+        seconds = _during_backward(job, ring * job.reduced_bytes / rate + hops * link.latency, memory.LAYERS)
         first_forward = FORWARD * job.step / job.accumulation
         return Step(seconds + max(0.0, ring * job.all_gather_bytes / rate - first_forward), sent)
 
     if method.is_sharded:
-        group, nbytes, buckets = Group(job.hosts, 1), job.reduced_bytes, float(LAYERS)
+        group, nbytes, buckets = Group(job.hosts, 1), job.reduced_bytes, float(memory.LAYERS)
     else:
         group, nbytes = Group(job.hosts, job.gpus_per_host), job.gradient_bytes
         buckets = max(1.0, nbytes / BUCKET)
@@ -147,7 +142,7 @@ def _round(job: Job, link: Link) -> Step:
     """Return the transfer of one bit per parameter to each neighbor. A host's ranks share the sending, over gloo."""
     neighbors = min(memory.MOST_NEIGHBORS, job.hosts - 1)
     sent = neighbors * job.trained / 8
-    return Step(sent / min(link.rate, link.limit(neighbors * job.gpus_per_host)), sent)
+    return Step(sent / link.gloo_rate(job, neighbors), sent)
 
 
 def _quantized_bytes(job: Job, method: Method) -> float:
@@ -163,7 +158,7 @@ def _quantized(job: Job, link: Link, processor: Processor, method: Method) -> St
     """Return a step with the quantized gradients of `allreduce` or `sparse`."""
     sent = _quantized_bytes(job, method)
     stages = 1 if method.caches_weights or job.hosts == 2 else 2
-    buckets = LAYERS if method.is_sharded else max(1.0, job.gradient_bytes / BUCKET)
+    buckets = memory.LAYERS if method.is_sharded else max(1.0, job.gradient_bytes / BUCKET)
     latency = link.latency if processor.is_gpu else 2 * link.latency  # gloo waits for the receiver's notice.
     transfers = stages * buckets
     is_fsdp = method.is_sharded and not (job.uses_zero or job.uses_megatron)
@@ -174,7 +169,7 @@ def _quantized(job: Job, link: Link, processor: Processor, method: Method) -> St
         # A bucket's second stage travels with the next bucket's first. FSDP's ranks vote on deferring their results.
         transfers = max(buckets, per_rank / MAX_TRANSFER_BYTES) + stages - 1 + is_fsdp
 
-    seconds = sent / _rate(job, link) + transfers * latency
+    seconds = sent / link.backend_rate(job) + transfers * latency
     if job.uses_zero and not method.caches_weights:  # ZeRO's replicas exchange after the backward pass.
         seconds += job.step
     else:
@@ -189,7 +184,7 @@ def _weight_differences(job: Job, link: Link, method: Method) -> Step:
     if not method.caches_weights:
         return Step(0.0, 0.0)
     sent = message_sizes.to_other_hosts(job, message_sizes.weight_bits(job, weight_share_for(method.period)))
-    transfer = sent / _rate(job, link) + sent / job.gpus_per_host // MAX_TRANSFER_BYTES * link.latency
+    transfer = sent / link.backend_rate(job) + sent / job.gpus_per_host // MAX_TRANSFER_BYTES * link.latency
     if job.replicates_weights:  # ZeRO-2 gathers inside the optimizer's step, and Megatron waits for the sizes.
         return Step(transfer + 4 * 2 * link.latency, sent)
     first_forward = FORWARD * job.step / job.accumulation
@@ -218,7 +213,7 @@ def _optimizer_step(job: Job, link: Link, processor: Processor, method: Method) 
         sent = message_sizes.muon_gather(job)
     elif method.is_plain and shards > 1 and job.hosts > 1:
         sent = message_sizes.PLAIN_MUON_BITS / 8 * job.muon_parameters
-    return Step(seconds + sent / _rate(job, link), sent)
+    return Step(seconds + sent / link.backend_rate(job), sent)
 
 
 def _wait_for_metrics(job: Job, link: Link, processor: Processor, method: Method) -> float:

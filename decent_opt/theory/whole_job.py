@@ -8,8 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from decent_opt.theory import memory
+from decent_opt.theory.hardware import Link
 from decent_opt.theory.methods import Method
-from decent_opt.theory.time import Job, Link
+from decent_opt.theory.time import Job
 
 COMPRESSED_AVERAGE_BITS = 4.7  # per parameter, of `worker/compressed_average.py` on two hosts
 
@@ -45,18 +46,18 @@ def outside_steps(job: Job, link: Link, method: Method) -> OutsideSteps:
     readers = 1 if has_loader and not is_ours else job.hosts  # The frameworks' loaders read on rank 0 only.
     read = readers * job.gathered_bytes if job.pretrained else 0.0
 
-    save = 0.0
+    rate = link.backend_rate(job)
+    save = 0.0  # seconds
     written = job.gradient_bytes + memory.moments(job) + (job.scattered_bytes if job.uses_zero else 0.0)
     if method.algorithm == "cpd":  # The replicas are averaged, and each has its own moments.
-        save = 2 * remote * job.trained * COMPRESSED_AVERAGE_BITS / 8
+        save = 2 * remote * job.trained * COMPRESSED_AVERAGE_BITS / 8 / link.gloo_rate(job, job.hosts - 1)
         written += (job.hosts - 1) * memory.moments(job)
     elif is_zero3 and not is_ours:  # It gathers the 16-bit model, and then broadcasts it.
-        save = (remote + 1) * job.gathered_bytes
+        save = (remote + 1) * job.gathered_bytes / rate
 
-    rate = min(link.all_reduce_rate or link.rate, link.limit(job.gpus_per_host))
     round_trip = 2 * link.latency if is_ours else 0.0  # The frameworks' own round trips are not known.
     start_seconds = start / rate + (START_ROUND_TRIPS + START_ROUND_TRIPS_PER_RANK * job.workers) * round_trip
-    save_seconds = save / rate + SAVE_ROUND_TRIPS * round_trip
+    save_seconds = save + SAVE_ROUND_TRIPS * round_trip
     return OutsideSteps(
         start_seconds, start_seconds + read / link.rate, save_seconds, save_seconds + written / link.rate
     )

@@ -32,7 +32,7 @@ from decent_opt.monitoring.wording import format_seconds
 from decent_opt.state.consistency import ask_everyone
 from decent_opt.state.param_groups import ROUND, STEP
 from decent_opt.state.period_fit import Fit, fit_in_force, write_fit
-from decent_opt.theory.time import HEADROOM
+from decent_opt.theory.hardware import HEADROOM
 from decent_opt.worker.description import message_bytes
 
 # The steps from the first round to the first measurement, to the second, and between later ones. The first step is not

@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 import pytest
 
+from decent_opt.theory.hardware import Link
 from decent_opt.theory.step_time import step
-from decent_opt.theory.time import Job, Link
+from decent_opt.theory.time import Job
 from tests.theory.estimates import DDP, GPU
 
 NVLINK = 130e9  # bytes per second, of V100

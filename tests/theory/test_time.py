@@ -13,10 +13,11 @@ from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.config import DecentConfig
 from decent_opt.state.period_fit import Fit
+from decent_opt.theory.hardware import CPU_COPIES, Link, Processor
 from decent_opt.theory.methods import methods
 from decent_opt.theory.plan import row_of
 from decent_opt.theory.step_time import CODEC_COPIES, step
-from decent_opt.theory.time import CPU_COPIES, FORWARD, Job, Link, Processor
+from decent_opt.theory.time import FORWARD, Job
 from decent_opt.topology import make_topology
 from decent_opt.worker.auto_period import Times, fit_period
 from tests.theory.estimates import ALLREDUCE, ALLREDUCE_HOST_SHARDS, CPD, DDP, GPU, SPARSE, network
@@ -54,9 +55,11 @@ def test_a_gpu_sends_one_tcp_window_per_round_trip(method, gpus: int) -> None:
     assert step(job, rdma, GPU, method).seconds < seconds / 1.5
 
 
-def test_a_round_is_limited_by_the_windows_of_its_connections() -> None:
-    seconds, sent = step(replace(JOB, step=0.01), network(10, latency=0.05), GPU, CPD)
-    assert sent / seconds == pytest.approx(2.7e6 / 0.1, rel=0.05)
+@pytest.mark.parametrize("gpus", [1, 2, 8])
+def test_a_round_fills_the_windows_of_eight_connections(gpus: int) -> None:
+    job = replace(JOB, workers=2 * gpus, gpus_per_host=gpus, step=0.01)
+    seconds, sent = step(job, network(10, latency=0.05), GPU, CPD)
+    assert sent / seconds == pytest.approx(8 * 2.7e6 / 0.1, rel=0.05)
 
 
 @pytest.mark.parametrize("hosts", [2, 3, 5, 6, 9, 16])
