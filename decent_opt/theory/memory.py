@@ -34,9 +34,10 @@ def training(job: Job, sharded: bool, scratch: float = 0.0) -> float:
         return _with_megatron(job)
     if sharded:
         return _with_zero(job) + scratch if job.uses_zero else _with_fsdp2(job, scratch)
-    # Autocast holds its copies of the weights through the forward pass, next to the earlier micro-batches' gradients.
-    casts = BFLOAT16 * job.trained if job.precision == "bf16-mixed" and job.accumulation > 1 else 0.0
-    temporary = max(job.activations + casts, _square_roots(job), scratch)
+    in_pass = job.activations
+    if job.accumulation > 1:  # A layer's new gradients and autocast's weights are added to the earlier gradients.
+        in_pass += job.gradient_bytes / LAYERS + BFLOAT16 * job.trained * (job.precision == "bf16-mixed")
+    temporary = max(in_pass, _square_roots(job), scratch)
     return job.weight_bytes + job.gradient_bytes + moments(job) + temporary
 
 
