@@ -10,7 +10,7 @@ from decent_opt.monitoring.pace import NOTABLE_SHARE, HostTime, pacesetters
 from decent_opt.monitoring.usage import Usage
 from decent_opt.monitoring.wording import format_hosts
 
-VERY_SLOW = 0.5  # from this share of the time spent waiting for the network, local steps are advised
+_VERY_SLOW = 0.5  # from this share of the time spent waiting for the network, local steps are advised
 _CLEAR_GAIN = 1.05  # that fewer hosts must promise
 _ACCUMULATE = "use more gradient accumulation"
 _QUANTIZED = ("allreduce", "sparse")
@@ -56,19 +56,6 @@ def foreign_traffic_notice(replicas_option: str | None) -> str:
     return f"{notice} If the model fits one host, {replicas_option} keeps the optimizer's collectives inside it."
 
 
-def remedies_for_waiting(method: Method, usage: Usage) -> str:
-    """Return the remedies for steps of the all-reduce or of `sparse` that mostly wait for the network."""
-    if method.is_lossless or method.bits is None or method.adapts:
-        return _ACCUMULATE
-    if method.bits > 1:  # whole gradients
-        options = "compression=SparseCompression()" if usage is Usage.HOROVOD else usage.spell(algorithm="sparse")
-    elif method.has_weights and method.slices < 4:  # Replicas tolerate less delay.
-        options = usage.spell(algorithm="sparse", tau=0.25, weight_share=min(method.weight_share, 0.05))
-    else:
-        return _ACCUMULATE
-    return f"{_ACCUMULATE}, or try {options}, which sends less but may raise the loss (docs/sparse.md)"
-
-
 def _slow_host_advice(slow: Sequence[HostTime], hosts: Sequence[HostTime], step: float, method: Method) -> str:
     places = format_hosts(slow)
     sentence = f"check the GPUs, the data loading and other programs on {places}; sending less would not help"
@@ -83,8 +70,8 @@ def _slow_host_advice(slow: Sequence[HostTime], hosts: Sequence[HostTime], step:
 
 def _remedy(method: Method, usage: Usage, share: float, is_latency: bool) -> str:
     has_rounds = method.is_tunable and usage not in (Usage.HOOK, Usage.HOROVOD)
-    if method.algorithm in _QUANTIZED and (share < VERY_SLOW or not has_rounds or method.is_lossless):
-        return _ACCUMULATE if is_latency else remedies_for_waiting(method, usage)
+    if method.algorithm in _QUANTIZED and (share < _VERY_SLOW or not has_rounds or method.is_lossless):
+        return _ACCUMULATE if is_latency else _remedy_without_local_steps(method, usage)
     if method.algorithm == "blocks" and not is_latency:
         return f"try {usage.spell(algorithm='allreduce')} instead, which sends 4 bits per parameter"
     if not has_rounds or method.bits is None:
@@ -94,3 +81,16 @@ def _remedy(method: Method, usage: Usage, share: float, is_latency: bool) -> str
         f"{_ACCUMULATE}, or try {options}, which sends only what the network can carry while the next steps compute, "
         "but may need more steps (docs/choose.md)"
     )
+
+
+def _remedy_without_local_steps(method: Method, usage: Usage) -> str:
+    """Return the remedies for steps of the all-reduce or of `sparse` that mostly wait for the network."""
+    if method.is_lossless or method.bits is None or method.adapts:
+        return _ACCUMULATE
+    if method.bits > 1:  # whole gradients
+        options = "compression=SparseCompression()" if usage is Usage.HOROVOD else usage.spell(algorithm="sparse")
+    elif method.has_weights and method.slices < 4:  # Replicas tolerate less delay.
+        options = usage.spell(algorithm="sparse", tau=0.25, weight_share=min(method.weight_share, 0.05))
+    else:
+        return _ACCUMULATE
+    return f"{_ACCUMULATE}, or try {options}, which sends less but may raise the loss (docs/sparse.md)"

@@ -10,7 +10,7 @@ from statistics import median
 from decent_opt.monitoring.costs import Costs
 from decent_opt.monitoring.description import Network
 from decent_opt.monitoring.host_traffic import HostBytes, HostTraffic, Progress
-from decent_opt.monitoring.pace import HostTime
+from decent_opt.monitoring.pace import HostTime, by_host
 from decent_opt.monitoring.process import process
 
 UNTIMED_STEPS = 5  # the first steps allocate, compile and connect
@@ -30,6 +30,8 @@ class Measurement:
         steady: The costs of the timed steps, without those that block only at the start of a run.
         is_steady: Whether later steps will wait as long as the last one did.
         host: The host's traffic, or None if this rank does not follow it.
+        hosts: The compute times of all hosts, as of the last `read_hosts`.
+        exchanges: The exchanges of gradients in the step in progress.
         timed_exchanges: The number of exchanges after the first steps.
         step_factors: The sum and the number of the factors by which `scale_steps` has multiplied the learning rate.
         pending_plain_bytes: What the plain engine would have sent in the local steps since the last round. The next
@@ -46,6 +48,9 @@ class Measurement:
         self.timed = Costs()
         self.steady = Costs()
         self.is_steady = True
+        self.has_paused = False
+        self.hosts: list[HostTime] = []
+        self.exchanges = 0
         self.timed_exchanges = 0
         self.step_factors = (0.0, 0)
         self.pending_plain_bytes = 0
@@ -57,6 +62,7 @@ class Measurement:
         self._covered_steps = 0  # those whose plain all-reduce is counted
         self.compute_seconds: deque[float] = deque(maxlen=16)  # of the latest steps
         self._unrecorded = Costs()  # the part of the next record that is counted already
+        self._hosts_read_at = 0
         self._paused_at: float | None = None
         self._paused_seconds = 0.0
 
@@ -103,6 +109,7 @@ class Measurement:
         """Return the costs of the step in progress, and reset them."""
         step = self.step
         self.step = Costs()
+        self.exchanges = 0
         return step
 
     def count_step(self, step: Costs, is_steady: bool) -> None:
@@ -144,6 +151,7 @@ class Measurement:
 
     def pause(self) -> None:
         """Stop the clock and the count of the host's traffic."""
+        self.has_paused = True
         if self._paused_at is None:
             self._paused_at = self.clock()
             if self.host is not None:
@@ -177,6 +185,12 @@ class Measurement:
     def host_bytes(self) -> HostBytes | None:
         """Read the host's counters, and return what it has sent, or None if that is unknown."""
         return None if self.host is None else self.host.sent(self._progress())
+
+    def read_hosts(self) -> None:
+        """Update `hosts`, unless that was done since the last step."""
+        if self._hosts_read_at != self.steps:
+            self._hosts_read_at = self.steps
+            self.hosts = by_host(self.network.published())
 
     def _now(self) -> float:
         """Return the time on a clock that stands still during pauses."""

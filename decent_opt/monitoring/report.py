@@ -24,13 +24,12 @@ from decent_opt.config.method_rules import SHARDING_OPTIONS, is_active
 from decent_opt.config.presets import PRESETS
 from decent_opt.config.shares import FIXED_SHARES
 from decent_opt.monitoring import announcements, job_sinks, job_times
-from decent_opt.monitoring.advice import VERY_SLOW, advice_for_run, foreign_traffic_notice, remedies_for_waiting
+from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.costs import Costs
 from decent_opt.monitoring.description import Method, Network
 from decent_opt.monitoring.engine_info import UNKNOWN, EngineInfo
 from decent_opt.monitoring.measurement import Measurement, Summary, summarize
-from decent_opt.monitoring.pace import HostTime, by_host
 from decent_opt.monitoring.process import process
 from decent_opt.monitoring.steps import count_compiled_step
 from decent_opt.monitoring.usage import Usage
@@ -100,17 +99,12 @@ class RunReport:
         self._sparse_options: dict[str, object] = {}
         self._earlier: RunReport | None = None  # the leader of a run that was under way when this one was connected
         self._leader: RunReport | None = None  # the report that includes this one's costs and prints instead of it
-        self._steps_alone = 0  # since the leader's last step
-        self._leader_steps = 0
+        self._last_together = (0, 0)  # the leader's steps and these, when it last took one
         self._summarized_at = 0
         self._finished_at = 0
-        self._hosts: list[HostTime] = []
-        self._hosts_read_at = 0
         self._is_early_done = False
         self._is_advised = False
         self._has_noted_traffic = False
-        self._has_paused = False
-        self._exchanges = 0  # of gradients, since the last step
         self._is_new = True
         self._is_running = False
 
@@ -216,14 +210,14 @@ class RunReport:
         """End an exchange of gradients. A step has several if the script sends them in every micro-batch."""
         if self._measurement.is_paused:
             return
-        self._exchanges += 1
+        self._measurement.exchanges += 1
         if self._method is None or (method.has_gradients and not self._method.has_gradients):
             self._start(method)
         self._confirm(method)
 
     def end_optimizer_step(self) -> None:
         """Count a step if gradients were exchanged since the last one."""
-        if self._exchanges:
+        if self._measurement.exchanges:
             self._leave_idle_leader()
             self._count_step(is_steady=True)
 
@@ -244,7 +238,6 @@ class RunReport:
         Until `resume`, neither time nor the host's traffic is counted, and no warning says that gradients are not
         compressed. A step is counted only if it exchanged gradients before the pause.
         """
-        self._has_paused = True
         self._measurement.pause()
         announcements.note_paused(self)
 
@@ -262,12 +255,14 @@ class RunReport:
         self._is_new = False
         self._is_running = False
         announcements.note_pause_ended(self)  # A run that ends while paused must not silence the warnings of the next.
-        if self._exchanges and not self._steps:  # The script updates its weights without one of torch's optimizers.
-            exchanges = format_count(self._exchanges, "gradient exchange")
+        if (
+            measurement.exchanges and not self._steps
+        ):  # The script updates its weights without one of torch's optimizers.
+            exchanges = format_count(measurement.exchanges, "gradient exchange")
             self.note(f"{exchanges} in total: {self._describe_bytes(measurement.step)}")
             self._take_step()
-        elif self._exchanges and self._has_news:
-            self._measurement.total.include(self._take_step())
+        elif measurement.exchanges and self._has_news:
+            measurement.total.include(self._take_step())
         if self._steps > self._finished_at:
             self._finished_at = self._steps
             self._summarize("in total", is_final=True)
@@ -279,18 +274,8 @@ class RunReport:
 
     def read_hosts(self) -> None:
         """Fetch the hosts' compute times for this step's summary. They are lost with the default process group."""
-        is_wanted = self._prints or (self._network.prints and job_sinks.is_wanted())
-        if is_wanted and self._has_times and self._hosts_read_at != self._steps:
-            self._hosts_read_at = self._steps
-            self._hosts = by_host(self._network.published())
-
-    def advise_if_mostly_waiting(self) -> None:
-        """Name the remedies if the steps so far have mostly waited, on a network that the caller knows to be slow."""
-        report = self._leader or self
-        timed = report._measurement.timed
-        if report._method is not None and report._network.is_timed and timed.seconds and timed.wait_share >= VERY_SLOW:
-            remedies = remedies_for_waiting(report._method, report.usage)
-            report.note(f"advice: steps still wait for the network {timed.wait_share:.0%} of the time; {remedies}")
+        if self._has_times and (self._prints or (self._network.prints and job_sinks.is_wanted())):
+            self._measurement.read_hosts()
 
     def metrics(self) -> dict[str, float]:
         """Return the numbers of the summary that depend on time, from the first summary on."""
@@ -338,7 +323,6 @@ class RunReport:
 
     def _take_step(self) -> Costs:
         step = self._measurement.take_step()
-        self._exchanges = 0
         if process.leader in (None, self):
             step.include(process.unrecorded)
             process.unrecorded = Costs()
@@ -363,9 +347,9 @@ class RunReport:
         leader = self._leader
         if leader is None:
             return
-        self._steps_alone = self._steps_alone + 1 if leader._steps == self._leader_steps else 0
-        self._leader_steps = leader._steps
-        if self._steps_alone >= _IDLE_LEADER_STEPS and leader is process.leader:
+        if leader._steps != self._last_together[0]:
+            self._last_together = leader._steps, self._steps
+        elif self._steps - self._last_together[1] >= _IDLE_LEADER_STEPS and leader is process.leader:
             leader.finish()
             self._leader = None
             self._method = None  # so that it is printed
@@ -436,12 +420,12 @@ class RunReport:
         """Export the summary, and print it if it is new."""
         measurement = self._measurement
         self.read_hosts()
-        summary = summarize(measurement, self._has_times, self._hosts)
+        summary = summarize(measurement, self._has_times, measurement.hosts)
         self._export_summary(summary, is_final)
         if not self._has_news:
             return
         self._summarized_at = self._steps
-        if self._has_paused:
+        if measurement.has_paused:
             when += ", without the plain ones"
         total = Costs(sent_bytes=summary.sent_bytes, plain_bytes=summary.plain_bytes)
         traffic = f"{format_count(self._steps, 'step')} {when}: {self._describe_bytes(total)}"
@@ -463,13 +447,7 @@ class RunReport:
             job_sinks.write_event(kind, {"model": job_sinks.model_number(self), **values})
 
     def _describe_bytes(self, costs: Costs) -> str:
-        own = describe_bytes(
-            costs,
-            self._network,
-            self.info.baseline,
-            is_lower_bound=self.plain_sends_more,
-            only_weights=self._has_only_weights,
-        )
+        own = describe_bytes(costs, self._network, self.info.baseline, self.plain_sends_more, self._has_only_weights)
         return with_details(own, describe_host_bytes(self._measurement.host_bytes()))
 
     def _note_foreign_traffic(self) -> None:
@@ -486,7 +464,7 @@ class RunReport:
         measurement = self._measurement
         if self._method is None or not self._has_times or self._emulates_hosts or measurement.seems_mostly_foreign:
             return
-        if sentence := advice_for_run(measurement.steady, self._hosts, self._network, self._method, self.usage):
+        if sentence := advice_for_run(measurement.steady, measurement.hosts, self._network, self._method, self.usage):
             self.note(f"advice: {sentence}")
 
     @property

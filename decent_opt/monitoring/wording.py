@@ -50,7 +50,7 @@ def describe_run(method: Method, network: Network, is_sharded: bool, emulates_ho
     return f"{'shards' if is_sharded else workers} on {hosts}; {size}"
 
 
-def describe_bytes(costs: Costs, network: Network, baseline: str, *, is_lower_bound: bool, only_weights: bool) -> str:
+def describe_bytes(costs: Costs, network: Network, baseline: str, is_lower_bound: bool, only_weights: bool) -> str:
     """Return the bytes that were sent, beside those that `baseline` would send.
 
     Args:

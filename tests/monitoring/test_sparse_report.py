@@ -74,15 +74,6 @@ def test_stronger_options_are_advised_within_limits(options, is_sharded: bool, s
     )
 
 
-@pytest.mark.parametrize(("steps", "wait", "is_advised"), [(10, 0.3, True), (10, 0.05, False), (1, 0.3, False)])
-def test_the_few_steps_of_compare_suffice_for_both_remedies(steps: int, wait: float, is_advised: bool, capsys) -> None:
-    run = Simulated()
-    run.train(steps, compute=0.1, wait=wait)
-    run.report.pause()
-    run.report.advise_if_mostly_waiting()
-    assert ('more gradient accumulation, or try algorithm="sparse"' in lines(capsys)[-1]) == is_advised
-
-
 def test_advised_options_keep_the_method(capsys) -> None:
     advice = AccumulationAdvice(waiting_run(AUTO, True, steps=1).report, None)
     for number in range(8):

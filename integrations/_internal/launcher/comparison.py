@@ -38,7 +38,6 @@ _SETTLING_STEPS = 2  # after a change: the step in which it happens, and one tha
 PLAIN_STEPS = _SETTLING_STEPS + TIMED_STEPS
 CLEAR_GAIN = 1.1  # Unasked, compression stays only if it beats the noise of five steps, because it is lossy.
 CERTAIN_GAIN = 3  # If the plain transfers alone take this many compressed steps, timing them would only waste time.
-_BANDWIDTH_GAIN = 1.3  # Below this gain, waits are for latency or a slower rank, and sending less would not help.
 _STAYS_PLAIN = "compare stays plain"
 
 
@@ -251,8 +250,6 @@ class Comparison:
         self._say(f"{self._name}: with {baseline}, {_describe(plain)}")
         self._say(f"{self._name}: decent-opt is {speedup:.2f} times as fast{caveat}; continuing with {winner}")
         self._say_flag()
-        if speedup > _BANDWIDTH_GAIN:
-            attachment.monitor.report.advise_if_mostly_waiting()
 
     def _say_flag(self) -> None:
         if self.is_automatic:
