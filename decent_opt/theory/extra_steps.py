@@ -10,9 +10,9 @@ import math
 
 import numpy as np
 
+from decent_opt.theory.job import Job
 from decent_opt.theory.message_sizes import relative_rate
 from decent_opt.theory.methods import Method
-from decent_opt.theory.time import Job
 
 USUAL_RATE, HIGH_RATE = 2e-4, 1e-2  # of the fine-tuning runs, relative to the weights' RMS
 

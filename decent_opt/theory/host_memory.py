@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from decent_opt.theory import memory
-from decent_opt.theory.time import BFLOAT16, Job
+from decent_opt.theory.job import BFLOAT16, Job
 
 MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `collectives/sharded/held.py`
 AVERAGE_MESSAGES = 1.5  # bytes per parameter that a compressed average holds at once

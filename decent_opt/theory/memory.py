@@ -6,7 +6,7 @@ If the model is sharded inside a host, each GPU holds only its share of all per-
 from __future__ import annotations
 
 from decent_opt.communication.groups import HOST_CHANNELS, NCCL_CHANNELS
-from decent_opt.theory.time import BFLOAT16, BUCKET, FLOAT32, Job
+from decent_opt.theory.job import BFLOAT16, BUCKET, FLOAT32, Job
 
 MOMENTS = {"adamw": 2, "sgd": 1, "muon": 1}  # optimizer state tensors per parameter; SGD is assumed to use momentum
 LAYERS = 32  # assumed for every model; FSDP2 holds two unsharded layers at a time

@@ -13,7 +13,7 @@ import math
 from bisect import bisect
 
 from decent_opt.compression.tiles import TILE, Matrix
-from decent_opt.theory.time import BFLOAT16, Job
+from decent_opt.theory.job import BFLOAT16, Job
 
 SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
 MEAN_ROWS = 1.4  # in hidden sizes: the harmonic mean over the parameters of a layer with a gated MLP of 8/3

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Literal
 
-from decent_opt.theory.time import Job
+from decent_opt.theory.job import Job
 
 Algorithm = Literal["plain", "allreduce", "cpd", "sparse"]
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from decent_opt.theory import host_memory, memory, step_time
 from decent_opt.theory.extra_steps import steps_factor
 from decent_opt.theory.hardware import Link, Processor
+from decent_opt.theory.job import Job
 from decent_opt.theory.methods import Layout, Method, methods
-from decent_opt.theory.time import Job
 from decent_opt.theory.whole_job import OutsideSteps, outside_steps
 
 ERROR = 0.3

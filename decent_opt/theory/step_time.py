@@ -24,8 +24,8 @@ from decent_opt.config.values import LONGEST_AUTO_PERIOD, share_of_pace
 from decent_opt.theory import host_memory, memory, message_sizes
 from decent_opt.theory.collectives import Group, all_reduce
 from decent_opt.theory.hardware import CPU_COPIES, HEADROOM, Link, Processor
+from decent_opt.theory.job import BFLOAT16, BUCKET, FORWARD, Job
 from decent_opt.theory.methods import Layout, Method
-from decent_opt.theory.time import BFLOAT16, BUCKET, FORWARD, Job
 
 # The time to encode, decode and apply one exchange, in float32 copies of the parameters that a GPU handles. It was
 # measured on CPUs (`benchmarks/codec.py`). GPUs move no more memory than that (`benchmarks/gpu_cost`).

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from decent_opt.theory import memory
 from decent_opt.theory.hardware import Link
+from decent_opt.theory.job import Job
 from decent_opt.theory.methods import Method
-from decent_opt.theory.time import Job
 
 COMPRESSED_AVERAGE_BITS = 4.7  # per parameter, of `worker/compressed_average.py` on two hosts
 

@@ -13,7 +13,7 @@ from benchmarks.sft.job import DEFAULT, HOSTS, PLAIN, SLOW_MBIT, Job, measure
 from benchmarks.sft.studies import RESULTS, STUDIES
 from benchmarks.sft.tables import table
 from benchmarks.speed import ROOT
-from decent_opt.theory import time
+from decent_opt.theory.job import Job as PlannedJob
 from decent_opt.theory.plan import row_of
 from tests.theory.estimates import ALLREDUCE_SHARDED, FSDP, GPU, HSDP, network
 
@@ -32,7 +32,7 @@ def test_the_manual_shows_the_stored_results(study: str) -> None:
 @pytest.mark.parametrize("job", JOBS, ids=lambda job: f"{job.layout}-{job.method}-r{job.lora_rank}-{job.steps}")
 def test_the_planner_predicts_the_bytes_within_15_percent(job: Job) -> None:
     stored = jsonl.find(jsonl.read(RESULTS), asdict(job))
-    described = time.Job(
+    described = PlannedJob(
         workers=HOSTS * job.ranks_per_host,
         gpus_per_host=job.ranks_per_host,
         parameters=stored["parameters"],

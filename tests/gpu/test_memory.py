@@ -5,9 +5,9 @@ from unittest import mock
 import pytest
 
 from decent_opt.theory import memory
+from decent_opt.theory.job import Job
 from decent_opt.theory.methods import Layout, Method
 from decent_opt.theory.plan import memory_per_gpu, memory_per_host
-from decent_opt.theory.time import Job
 from tests.helpers.differential import launch
 
 pytestmark = pytest.mark.emulated

@@ -8,8 +8,8 @@ import pytest
 from benchmarks import jsonl
 from benchmarks.whole_job import LONG_LINK_RANKS, LONG_LINK_RESULTS, LONG_LINK_ROUND_TRIP
 from decent_opt.theory.hardware import Link
+from decent_opt.theory.job import Job
 from decent_opt.theory.methods import Method
-from decent_opt.theory.time import Job
 from decent_opt.theory.whole_job import outside_steps
 from tests.theory.estimates import ALLREDUCE, ALLREDUCE_SHARDED, CPD, DDP, FSDP
 

@@ -12,7 +12,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from decent_opt.theory.time import Job
+from decent_opt.theory.job import Job
 from tests.integrations.deepspeed import small_deepspeed as small
 
 deepspeed = pytest.importorskip("deepspeed")

@@ -11,8 +11,8 @@ import pytest
 from benchmarks import studies
 from decent_opt.theory import extra_steps
 from decent_opt.theory.extra_steps import steps_factor
+from decent_opt.theory.job import Job
 from decent_opt.theory.plan import WORTH_IT, on_hosts, plan
-from decent_opt.theory.time import Job
 from tests.theory.estimates import ALLREDUCE, CPD, GPU, SPARSE, network
 
 TUNING = {"precision": "bf16-mixed", "pretrained": True, "accumulation": 8}

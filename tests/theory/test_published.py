@@ -10,8 +10,8 @@ from typing import NamedTuple
 import pytest
 
 from decent_opt.theory.hardware import Link
+from decent_opt.theory.job import Job
 from decent_opt.theory.step_time import step
-from decent_opt.theory.time import Job
 from tests.theory.estimates import DDP, GPU
 
 NVLINK = 130e9  # bytes per second, of V100

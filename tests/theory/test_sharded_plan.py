@@ -11,9 +11,9 @@ import pytest
 from decent_opt.collectives.sharded.held import MAX_MICRO_BATCHES
 from decent_opt.theory import host_memory, memory
 from decent_opt.theory.hardware import Link
+from decent_opt.theory.job import FORWARD, Job
 from decent_opt.theory.methods import Method, methods
 from decent_opt.theory.plan import Row, row_of
-from decent_opt.theory.time import FORWARD, Job
 from tests.theory.estimates import ALLREDUCE_HOST_SHARDS, ALLREDUCE_SHARDED, FSDP, GPU, HSDP, SPARSE, network
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"

@@ -11,10 +11,10 @@ from typing import Any
 from decent_opt.cli.plan.job import Scenario
 from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.theory.host_memory import SLAB, cache_budget
+from decent_opt.theory.job import Job
 from decent_opt.theory.message_sizes import learning_rate
 from decent_opt.theory.methods import Layout
 from decent_opt.theory.plan import ERROR, WORTH_IT, Row, cache_per_gpu, on_hosts, rows_of
-from decent_opt.theory.time import Job
 from decent_opt.theory.workload import ModelShape
 
 ENGINES = {None: "FSDP2", "fsdp2": "FSDP2", "zero3": "ZeRO-3", "zero2": "ZeRO-2", "megatron": "Megatron"}

@@ -24,7 +24,7 @@ from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.theory.hardware import CPU_COPIES, GPU_COPIES, LINK_SHARE, Link, Processor
-from decent_opt.theory.time import Job
+from decent_opt.theory.job import Job
 from decent_opt.theory.workload import UTILIZATION, Gpu, ModelShape
 
 # Bytes per second of an all-reduce inside a host. Eight A100 with NVLink 3: github.com/stas00/ml-engineering, network.

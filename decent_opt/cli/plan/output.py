@@ -19,9 +19,9 @@ from decent_opt.cli.plan.job import Scenario
 from decent_opt.cli.tables import in_bytes, parameter_count, rounded
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
+from decent_opt.theory.job import Job
 from decent_opt.theory.message_sizes import learning_rate
 from decent_opt.theory.plan import ERROR, Row
-from decent_opt.theory.time import Job
 
 WIDTH = 100  # columns of everything that `decent-opt plan` prints
 

@@ -14,10 +14,10 @@ from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.config import DecentConfig
 from decent_opt.state.period_fit import Fit
 from decent_opt.theory.hardware import CPU_COPIES, Link, Processor
+from decent_opt.theory.job import FORWARD, Job
 from decent_opt.theory.methods import methods
 from decent_opt.theory.plan import row_of
 from decent_opt.theory.step_time import CODEC_COPIES, step
-from decent_opt.theory.time import FORWARD, Job
 from decent_opt.topology import make_topology
 from decent_opt.worker.auto_period import Times, fit_period
 from tests.theory.estimates import ALLREDUCE, ALLREDUCE_HOST_SHARDS, CPD, DDP, GPU, SPARSE, network
