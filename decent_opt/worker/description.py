@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from torch import Tensor
 
 from decent_opt.algorithms.base import Algorithm
+from decent_opt.communication.transport import world_of
 from decent_opt.compression.base import Layout
 from decent_opt.monitoring.description import Method, Network
 from decent_opt.state.param_groups import period_now
@@ -30,6 +31,8 @@ def adapted(network: Network, algorithm: Algorithm) -> Network:
     # A rank whose neighbors are all on its own host says nothing about the links between hosts.
     if network.hosts not in (1, network.workers):
         network = replace(network, interfaces=())
+    if world_of(algorithm.transport) is not None:  # The hosts have no common number of ranks.
+        network = replace(network, ranks_per_worker=1)
     return replace(network, turns=turns, is_timed=not on_device)
 
 

@@ -66,6 +66,6 @@ class NoReducer:
         return SimpleNamespace(strs_map={}, ints_map={})
 
 
-def _no_join(**_: Any) -> Any:
+def _no_join(*_: Any, **__: Any) -> Any:
     """Raise a `ConfigError` in place of DDP's `join_hook`, whose collectives no other rank would match."""
     raise ConfigError("DDP's join() is not supported after decentralize(). Use `with optimizer.join(): ...` instead.")

@@ -120,6 +120,23 @@ def test_cpd_converges_to_the_optimum_of_plain_ddp(ranks):
     assert ranks.run(fitted_constant, 3, ("aab",)) == [(pytest.approx(1.0, abs=1e-3), 2)] * 3
 
 
+def ratio_of_noise(rank, names):
+    model, optimizer = start(names, nn.Linear(1, 2**20, bias=False), lr=1e-6, algorithm="cpd", period=8)
+    noise = torch.Generator().manual_seed(rank)
+    for _ in range(16):
+        optimizer.zero_grad()
+        model(torch.ones(1)).backward(torch.randn(2**20, generator=noise))
+        optimizer.step()
+    optimizer.close()
+    return optimizer.rounds.algorithm.step_scale.measured.ratio
+
+
+@pytest.mark.long
+def test_scaled_steps_count_the_effective_number_of_workers(ranks):
+    """Shares of 3/4 and 1/4 leave 10/16 of the variance. Equal ones would give r = 1.41, and sampling adds 1 %."""
+    assert ranks.run(ratio_of_noise, 4, ("aaab",)) == pytest.approx([1.6**0.5] * 4, rel=0.03)
+
+
 def averages_and_checkpoints(rank, names, folder):
     model, optimizer = start(names, net(2048), lr=0.001, algorithm="cpd", period=4)
     train(model, optimizer, range(STEPS))

@@ -76,7 +76,7 @@ def accelerated(
     network[0].requires_grad_(does != "unfreezes")
     config = config[rank] if isinstance(config, list) else config
     kind = {"LBFGS": torch.optim.LBFGS, "ours": partial(PDSGDM, config=config)}.get(does, torch.optim.AdamW)
-    options = config if load or does == "ours" else named(config)
+    options = None if does == "ours" else config if load else named(config)
     model, optimizer = prepare(accelerator, network, kind(network.parameters(), lr=0.01), config=options)
     inner = decentralized(optimizer)
     copy.deepcopy(model)

@@ -89,6 +89,7 @@ def regrouped(rank, before, after, workers):
 
 
 REGROUPINGS = [("0000", "0011", 2), ("0101", "0011", 2), ("0123", "0011", 2), ("0011", "0123", 4), ("0011", "0000", 4)]
+REGROUPINGS += [("0011", "0001", 2), ("0111", "0011", 2)]
 
 
 @pytest.mark.parametrize(("before", "after", "workers"), quick(REGROUPINGS[:1], REGROUPINGS))
