@@ -19,16 +19,14 @@ import torch.distributed as dist
 
 from benchmarks.cluster import Cluster, raise_on_termination, shell, wait_for, why_not
 from decent_opt import Decentralized
-from decent_opt.buckets.collectives import average_
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.transport import send_and_receive
 
 RATE = 10**9
 ROUND_TRIP = 0.1
 MEGABYTES = 200  # about a round of cpd with 1.7B parameters
-BUCKET_BYTES = 25 * 10**6
 WIDTH = 128  # of the layers to average: small, so that neither their bytes nor the CPU count
-PAUSE = 0.5  # seconds, after which TCP counts a connection as idle
+PAUSE = 3.0  # seconds, after which slow start begins from scratch
 LIMIT = 200.0
 
 
@@ -62,12 +60,17 @@ def timed(transport: Transport, call: Callable[[], object]) -> float:
     return max(transport.gather(time.perf_counter() - began))
 
 
+def show(line: str) -> None:
+    if dist.get_rank() == 0:
+        print(line, flush=True)
+
+
 def run_rank() -> None:
     dist.init_process_group("gloo")
     dist.barrier()
     began = time.perf_counter()
     transport = connect()
-    lines = [f"connecting: {time.perf_counter() - began:.2f} s"]
+    show(f"connecting: {time.perf_counter() - began:.2f} s")
     peer = 1 - transport.rank
     outgoing = torch.zeros(MEGABYTES * 10**6, dtype=torch.uint8)
     incoming = outgoing.clone()
@@ -75,16 +78,14 @@ def run_rank() -> None:
         "a round": partial(exchange_round, transport, outgoing, incoming),
         "the next round": partial(exchange_round, transport, outgoing, incoming),
         "one message": partial(send_and_receive, transport, {peer: outgoing}, {peer: incoming}),
-        "an exact average": partial(average_, transport, [outgoing.view(torch.float32)], BUCKET_BYTES),
     }
-    lines += [f"{name}: {8 * MEGABYTES / timed(transport, call):.0f} Mbit/s" for name, call in transfers.items()]
+    for name, call in transfers.items():
+        show(f"{name}: {8 * MEGABYTES / timed(transport, call):.0f} Mbit/s")
     for layers in (2, 32):
         optimizer = trained(layers)
         with optimizer.rounds.compressed_averages():
-            lines.append(f"a compressed average of {layers} layers: {timed(transport, optimizer.consensus_):.2f} s")
+            show(f"a compressed average of {layers} layers: {timed(transport, optimizer.consensus_):.2f} s")
         optimizer.close()
-    if transport.rank == 0:
-        print("\n".join(lines))
     transport.close()
     dist.destroy_process_group()
 
