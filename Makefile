@@ -15,7 +15,7 @@ export PYTHONDONTWRITEBYTECODE :=
 .DEFAULT_GOAL := help
 .PHONY: help help-all venv demo bench test test-rest test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
 .PHONY: test-gpu-emulated test-installs test-short test-docs test-long-cpu test-long-docs test-long-emulated test-long-horovod venv-oldest venv-newest
-.PHONY: venv-torch kernels budget test-quantized
+.PHONY: bench-hosts venv-torch kernels budget test-quantized
 
 MAIN := demo test test-short lint docs bench test-gpu help-all
 
@@ -53,17 +53,19 @@ $(DEMO): pyproject.toml $(TORCH)
 demo: $(DEMO)  ## train small models on one and on two local hosts, with and without decent-opt
 	$(BIN)/python -m decent_opt.recipes.demo
 
-# Stored results are printed, not measured again. `make bench RESULTS=runs/bench` measures everything on this machine,
-# which needs root, an idle machine and an estimated ten hours. torchft cannot be imported with OpenTelemetry 1.46.
+# Stored results are printed, not measured again. `make bench RESULTS=runs/bench` measures them on this machine.
 RESULTS ?= benchmarks/results
 
-bench: $(STAMP)  ## print the main benchmarks and draw the README's chart; with RESULTS=FOLDER, measure them (needs root)
-	$(PIP) install -c $(CONSTRAINTS) torchft==0.2.0 'opentelemetry-sdk==1.43.*'
-	$(BIN)/python -m benchmarks.second_host all --output $(RESULTS)/second_host.jsonl
-	$(BIN)/python -m benchmarks.second_host report --output $(RESULTS)/second_host.jsonl
+bench: $(STAMP)  ## print the benchmarks of quality; with RESULTS=FOLDER, measure them
 	$(BIN)/python -m benchmarks.time_to_quality train --output $(RESULTS)/time_to_quality.jsonl
 	$(BIN)/python -m benchmarks.time_to_quality report --output $(RESULTS)/time_to_quality.jsonl
 	$(BIN)/python -m benchmarks.sft --output $(RESULTS)/sft.jsonl
+
+# torchft cannot be imported with OpenTelemetry 1.46.
+bench-hosts: $(STAMP)  ## time two and four hosts against one; needs root, an idle machine and an estimated nine hours
+	$(PIP) install -c $(CONSTRAINTS) torchft==0.2.0 'opentelemetry-sdk==1.43.*'
+	$(BIN)/python -m benchmarks.second_host all --output $(RESULTS)/second_host.jsonl
+	$(BIN)/python -m benchmarks.second_host report --output $(RESULTS)/second_host.jsonl
 
 # $(call shard,FILES) keeps every third file, beginning with the second, if SHARD is 2/3.
 SHARD := 1/1
