@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import ref
@@ -25,7 +24,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
-from torch.utils.weak import TensorWeakRef, WeakIdKeyDictionary
+from torch.utils.weak import TensorWeakRef
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import END_OF_BACKWARD, HOST_GRADIENTS
@@ -34,6 +33,7 @@ from decent_opt.communication import DistributedTransport
 from decent_opt.communication.host_transports import GradientTransport
 from decent_opt.monitoring.optimizer_events import scaled_step
 from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.state.next_pass import next_pass_of
 from decent_opt.worker.backward_hooks import add_hook, after_backward, hook_of, remove_hooks
 from decent_opt.worker.local_step import Scaling
 
@@ -44,16 +44,6 @@ BUCKET_BYTES = 25 * 2**20  # as in DDP
 # script. If they have indeed run another number of passes, no pass waits during the following steps.
 PATIENCE = 20.0
 PAUSED_STEPS = 1000
-
-
-@dataclass
-class NextPass:
-    """Whether the next backward pass of a model should average its gradients. Its DDP wrapper sets this."""
-
-    averages: bool = False
-
-
-next_pass_of: WeakIdKeyDictionary = WeakIdKeyDictionary()  # by parameter
 
 
 class _Vote(NamedTuple):

@@ -194,6 +194,8 @@ def _record(
 class _View:
     """An object that has some attributes of its own, and reads and writes all others on the target."""
 
+    _target: Any
+
     def __init__(self, target: Any, **own: Any) -> None:
         vars(self).update(own, _target=target)
 
