@@ -83,10 +83,6 @@ nav:
           - docs/compare.md
           - docs/plan.md
           - docs/benchmarks.md
-          - benchmarks/results/second_host_0.6.0.md
-          - benchmarks/second_host/PROTOCOL.md
-          - benchmarks/results/time_to_quality.md
-          - benchmarks/time_to_quality/PROTOCOL.md
       - Advanced:
           - docs/python-api.md
           - docs/replicas.md
@@ -96,5 +92,14 @@ nav:
   - Development:
       - docs/architecture.md
       - CONTRIBUTING.md
-      - benchmarks/README.md
       - CHANGELOG.md
+  - Measurements:
+      - benchmarks/README.md
+      - benchmarks/results/second_host_0.6.0.md
+      - benchmarks/second_host/PROTOCOL.md
+      - benchmarks/results/time_to_quality.md
+      - benchmarks/time_to_quality/PROTOCOL.md
+      - benchmarks/results/usual_rate.md
+      - benchmarks/sft/README.md
+      - benchmarks/gpu_cost/README.md
+      - benchmarks/MEASUREMENTS.md

@@ -1,6 +1,6 @@
 """Bits per parameter that leave a host in a call of Muon, clipping or a moving average, with and without decent-opt.
 
-    python -m benchmarks.optimizer_traffic    print the table of docs/benchmarks.md; needs root and iproute2
+    python -m benchmarks.optimizer_traffic    print the table of MEASUREMENTS.md; needs root and iproute2
 
 The model is an MLP with 0.5M parameters, on two emulated hosts with two ranks each. The traffic of torch's own Muon
 depends on the shapes, by which DTensor chooses its collectives.

@@ -1,4 +1,4 @@
-"""MkDocs hooks that build the site of `make docs` from README.md, the pages in docs/ and an API reference.
+"""MkDocs hooks that build the site of `make docs` from README.md, docs/, benchmarks/ and an API reference.
 
 Every page keeps its path in the repository, so relative links work in both places. The reference has a page for each
 public module, which documents the names in its `__all__`. docs/support.md lists these modules.
@@ -66,7 +66,7 @@ def on_files(files: Files, config: Any) -> None:
     """Add the pages and the files that they link to, under their paths in the repository, and the reference pages."""
     for file in [file for file in files if file.src_dir == config.docs_dir]:
         files.remove(file)
-    pages = [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/*.md"))]
+    pages = [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/*.md")), *sorted(ROOT.glob("benchmarks/**/*.md"))]
     linked = {(page.parent / link).resolve() for page in pages for link in LOCAL_LINK.findall(page.read_text("utf-8"))}
     for path in [*pages, *sorted(path for path in linked - set(pages) if path.is_file())]:
         files.append(File(str(path.relative_to(ROOT)), str(ROOT), config.site_dir, config.use_directory_urls))

@@ -4,7 +4,7 @@
     python -m benchmarks.sft lora --output runs/sft.jsonl    measure one study on this machine
 
 Each job appends a row to the output, and jobs that are there are not measured again. Measuring needs root, iproute2,
-the model from Hugging Face, and a machine that does nothing else. docs/benchmarks.md explains the tables.
+the model from Hugging Face, and a machine that does nothing else. README.md explains the tables.
 """
 
 from __future__ import annotations

@@ -29,8 +29,8 @@ BETA1 = 0.9
 FINE_TUNING_RATE = 2e-5
 PRETRAINING_RATE = 3e-4  # also assumed for LoRA
 
-# What leaves a host per parameter when torch's Muon multiplies DTensors: the smaller figure in docs/support.md. It
-# depends on the shapes, and grows with the mesh.
+# What leaves a host per parameter when torch's Muon multiplies DTensors: the smaller figure in
+# benchmarks/MEASUREMENTS.md. It depends on the shapes, and grows with the mesh.
 PLAIN_MUON_BITS = 73
 
 

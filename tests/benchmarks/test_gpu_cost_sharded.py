@@ -17,7 +17,7 @@ from benchmarks.gpu_cost.sharded import HOSTS, MODELS, count
 from benchmarks.gpu_cost.sharded_device import HOST_SIZE
 from decent_opt.theory.memory import nccl_buffers
 
-BENCHMARKS = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"
+BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks" / "gpu_cost" / "README.md"
 WIDTH = 4096
 ROOT = [(WIDTH, WIDTH), (WIDTH, WIDTH), (WIDTH,)]
 LAYER = [(WIDTH // 2, WIDTH), (WIDTH // 2, WIDTH), (WIDTH,)]

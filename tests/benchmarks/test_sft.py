@@ -25,7 +25,7 @@ JOBS = [job for study in ("headline", "lora", "loss") for job in STUDIES[study]]
 
 @pytest.mark.parametrize("study", STUDIES)
 def test_the_manual_shows_the_stored_results(study: str) -> None:
-    page = ROOT / "docs/benchmarks.md"
+    page = ROOT / ("docs/benchmarks.md" if study == "headline" else "benchmarks/sft/README.md")
     assert table(study, jsonl.read(RESULTS)) in page.read_text("utf-8")
 
 

@@ -5,4 +5,5 @@ from benchmarks.speed import ROOT
 
 
 def test_the_manual_shows_the_stored_results() -> None:
-    assert sparse_shares.table(jsonl.read(sparse_shares.RESULTS)) in (ROOT / "docs/benchmarks.md").read_text("utf-8")
+    page = (ROOT / "benchmarks/MEASUREMENTS.md").read_text("utf-8")
+    assert sparse_shares.table(jsonl.read(sparse_shares.RESULTS)) in page

@@ -13,9 +13,6 @@ from tests.docs.blocks import BLOCKS, ROOT
 from tests.helpers.own_layout import launcher
 from tests.integrations.hugging_face.environment import section
 
-TITLES = {"4-bit all-reduce": "allreduce", "Sparse": "sparse", "m/n blocks": "blocks"}
-TITLES |= {"PD-SGDM": "pd", "CPD-SGDM": "cpd"}
-
 
 class Example(NamedTuple):
     files: dict[str, str]
@@ -41,7 +38,7 @@ class Example(NamedTuple):
 def examples_of(engine):
     """Return a page's example for each method of its table."""
     introduction = (ROOT / f"docs/{engine}.md").read_text("utf-8").partition("\n## ")[0]
-    lines = {TITLES[title]: line for title, line in re.findall(r"^\| \[(.+?)\]\S+ \| `(.+)` \|$", introduction, re.M)}
+    lines = dict(re.findall(r"^\| \[`(\w+)`\]\S+ \| `(.+)` \|$", introduction, re.MULTILINE))
     *files, command = (block.text for block in BLOCKS if block.page == f"{engine}.md" and block.text in introduction)
     shown = next(iter(lines.values()))
     assert "".join(files).count(shown) == 1

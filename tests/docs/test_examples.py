@@ -8,12 +8,12 @@ import torch
 import yaml
 
 from decent_opt.testing import RankPool
-from tests.docs.examples import TITLES, examples_of, outcome_of, printed_losses
+from tests.docs.examples import examples_of, outcome_of, printed_losses
 from tests.integrations.deepspeed import small_deepspeed
 from tests.integrations.hugging_face.environment import launched
 from tests.recipes.launching import run
 
-METHODS = list(TITLES.values())
+METHODS = ["allreduce", "cpd", "sparse", "pd", "blocks"]
 
 
 def example_of(engine, method):

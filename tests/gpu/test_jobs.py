@@ -150,7 +150,8 @@ def test_the_readmes_deepspeed_file_trains_and_exports(tmp_path):
     copy_small_job("sft_8b_zero3", tmp_path)
     job = tmp_path / JOBS["sft_8b_zero3"].file
     job.write_text(job.read_text("utf-8").replace("  algorithm: allreduce\n", ""), "utf-8")
-    (tmp_path / "readme.json").write_text(readme_block("json"), "utf-8")
+    # The default method would also train if the file's key were ignored.
+    (tmp_path / "readme.json").write_text(readme_block("json").replace('"allreduce"', '"sparse"'), "utf-8")
     ranks = run_job("sft_8b_zero3", tmp_path, "--deepspeed=readme.json")
     assert all(rank["options"]["estimator"] == "cyclic" for rank in ranks)
     check_learned(tmp_path / "host0")

@@ -150,6 +150,7 @@ def test_mistakes_raise_and_the_class_itself_works_too(worlds):
 
 def test_the_readmes_lines_give_the_weights_of_the_ddp_hook(worlds, ranks):
     (lines,) = (block.text for block in PROGRAMS if block.page == "README.md" and "hvd." in block.text)
-    script, count = re.subn(r"compression = .*\noptimizer = hvd.*\n", lines, EXAMPLES["sparse"].script)
+    lines = lines.replace("(model)", "(model, period=4)")  # A fitted period would depend on timing.
+    script, count = re.subn(r"compression = .*\noptimizer = hvd.*\n", lines, EXAMPLES["cpd"].script)
     assert count == 1
-    torch.testing.assert_close(worlds[2].run(outcome_of, script, None), with_hook(ranks, "sparse"), atol=1e-5, rtol=0)
+    torch.testing.assert_close(worlds[2].run(outcome_of, script, None), with_hook(ranks, "cpd"), atol=1e-5, rtol=0)

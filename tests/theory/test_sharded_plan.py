@@ -16,7 +16,7 @@ from decent_opt.theory.methods import Method, methods
 from decent_opt.theory.plan import Row, row_of
 from tests.theory.estimates import ALLREDUCE_HOST_SHARDS, ALLREDUCE_SHARDED, FSDP, GPU, HSDP, SPARSE, network
 
-BENCHMARKS = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"
+BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks" / "gpu_cost" / "README.md"
 JOB = Job(16, 7e9, 5.5, 8, precision="bf16-mixed", engine="fsdp2")
 LINK = network(10)
 
