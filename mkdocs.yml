@@ -55,40 +55,31 @@ nav:
       - docs/choose.md
       - docs/fine-tune.md
       - docs/checkpoint.md
-  - Reference:
-      - Running a job:
-          - docs/configuration.md
-          - docs/recipes.md
-          - docs/multi-node.md
-          - docs/rented-hosts.md
-          - docs/recovery.md
-          - docs/troubleshooting.md
-          - SECURITY.md
-      - Frameworks:
-          - docs/support.md
-          - FSDP and ZeRO: docs/sharding.md
-          - DDP: docs/ddp.md
-          - docs/deepspeed.md
-          - docs/accelerate.md
-          - Trainer and TRL: docs/trainer.md
-          - docs/programs.md
-          - docs/megatron.md
-          - verl and Ray: docs/rl.md
-          - docs/horovod.md
-      - Methods:
-          - The default method: docs/how-it-works.md
-          - Sparse: docs/sparse.md
-          - PD-SGDM, CPD-SGDM, m/n blocks: docs/papers.md
-      - Speed and quality:
-          - docs/compare.md
-          - docs/plan.md
-          - docs/benchmarks.md
-      - Advanced:
-          - docs/python-api.md
-          - docs/replicas.md
-          - docs/local-steps.md
-          - docs/local-checkpoints.md
-          - docs/elastic.md
+  - Methods:
+      - allreduce: docs/how-it-works.md
+      - cpd: docs/local-steps.md
+      - sparse: docs/sparse.md
+      - docs/papers.md
+      - docs/benchmarks.md
+  - Frameworks:
+      - docs/support.md
+      - DDP: docs/ddp.md
+      - docs/sharding.md
+      - docs/deepspeed.md
+      - docs/accelerate.md
+      - Trainer and TRL: docs/trainer.md
+      - docs/horovod.md
+      - docs/programs.md
+      - docs/python-api.md
+  - Running a job:
+      - docs/configuration.md
+      - docs/plan.md
+      - docs/recipes.md
+      - docs/multi-node.md
+      - docs/recovery.md
+      - docs/elastic.md
+      - docs/troubleshooting.md
+      - SECURITY.md
   - Development:
       - docs/architecture.md
       - CONTRIBUTING.md

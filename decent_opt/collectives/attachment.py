@@ -8,7 +8,7 @@
     close        also restores everything that the adapter has replaced
 
 An adapter keeps what differs between engines: the layout of their buffers, the places where scripts can access
-gradients, and how held parts are added to them. `docs/architecture.md` shows how to write one.
+gradients, and how held parts are added to them. `tests/integrations/toy_adapter.py` shows how to write one.
 """
 
 from __future__ import annotations

@@ -57,7 +57,6 @@ ELSEWHERE = {
 # What stands in a block -> what stands there in the test.
 HERE_IT_IS = {
     "host_groups(8)": "host_groups(1)",
-    "# later": "torch.distributed.barrier()  #",
     "[[0.5, 0.5, 0.0], [0.5, 0.0, 0.5], [0.0, 0.5, 0.5]]": "[[0.5, 0.5], [0.5, 0.5]]",
     "wheel_graph(3)": "path_graph(2)",
     "torch.distributed.destroy_process_group()": "",  # other tests use the group
@@ -153,7 +152,7 @@ def test_config_block_is_valid(block: Block) -> None:
 
 
 def test_every_option_is_documented() -> None:
-    pages = ("configuration.md", "replicas.md", "local-steps.md", "papers.md")
+    pages = ("configuration.md", "local-steps.md", "papers.md")
     text = "".join((ROOT / "docs" / page).read_text("utf-8") for page in pages)
     assert [name for name in DecentConfig.model_fields if f"`{name}`" not in text] == []
 

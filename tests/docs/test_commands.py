@@ -52,10 +52,11 @@ def test_the_probe_recommends_a_method(tmp_path: Path) -> None:
 def test_the_saved_checkpoint_is_shown_and_exported(
     ranks: RankPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    saves = next(block.text for block in PROGRAMS if block.page == "local-checkpoints.md" and "# later" in block.text)
-    ranks.run(blocks.run, 2, (saves.partition("# later")[0], str(tmp_path)))
+    (example,) = (block.text for block in PROGRAMS if block.text.startswith("# checkpoint_example.py"))
+    (save,) = re.findall(r"^checkpoint\.save.*", example, re.MULTILINE)
+    ranks.run(blocks.run, 2, (save, str(tmp_path)))
     monkeypatch.chdir(tmp_path)
-    for line in commands("local-checkpoints.md", "decent-opt checkpoint"):
+    for line in commands("local-steps.md", "decent-opt checkpoint"):
         result = CliRunner().invoke(app, shlex.split(line)[1:])
         assert result.exit_code == 0, result.output
     assert (tmp_path / "model" / "model.safetensors").exists()

@@ -32,7 +32,7 @@ def test_an_example_trains_with_decent_opt(place, tmp_path):
 
 
 def test_the_checkpoint_example_resumes(tmp_path):
-    (place,) = (place for place in LINES if place.startswith("local-checkpoints.md"))
+    (place,) = (place for place in LINES if place.startswith("local-steps.md"))
     first, second = (output_of(place, tmp_path) for _ in range(2))
     assert "step 40: loss" in second
     assert max(printed_losses(second)) < min(printed_losses(first))

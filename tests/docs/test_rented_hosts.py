@@ -1,4 +1,4 @@
-"""Run the commands of the page for two rented hosts, with a tiny model, behind firewalls with one open UDP port."""
+"""Run the commands of the manual for two rented hosts, with a tiny model, behind firewalls with one open UDP port."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.recipes.small_jobs import SAVED_STEP, STEPS, copy_small_job
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-PAGE = (ROOT / "docs" / "rented-hosts.md").read_text("utf-8")
+PAGE = (ROOT / "docs" / "multi-node.md").read_text("utf-8")
 OUTPUT = "runs/sft_8b_lora"
 # `ip netns exec` gives each script its own mounts.
 PREAMBLE = """
@@ -46,7 +46,7 @@ class Reader:
 
     def follow(self, heading: str, only: int | None = None) -> None:
         """Run the blocks of a section, on all hosts that they name or only on one."""
-        section = PAGE.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+        section = PAGE.split(f"\n### {heading}\n")[1].partition("\n##")[0]
         places = {"both hosts": (0, 1), "the survivor": (0, 1), "host 0": (0,), "host 1": (1,)}
         for place, script in re.findall(r"```bash\n(.*?)\n(.*?)```", section, re.DOTALL):
             if place.endswith("(not tested)"):

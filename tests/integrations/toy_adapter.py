@@ -1,4 +1,26 @@
-"""The adapter of `toy_engine.py`, and an example for the adapters of real engines."""
+"""The adapter of `toy_engine.py`, and an example for the adapters of real engines. To add one:
+
+1. Subclass `EngineAdapter` (`collectives/attachment.py`). An instance serves one attachment. `layout` names the model's
+   shard groups and replicas, and `info` describes the engine to the run report.
+2. In `install`, replace the engine's collectives through `attachment.replacements`, so that pausing and closing undo
+   them. `attachment.sharded.over(group)` returns a group's all-gather and reduce-scatter, or None if it is inside one
+   host, and `attachment.allreduce` averages over the replicas. Describe each gradient buffer once, as a `BufferLayout`
+   (`collectives/sharded/layout.py`).
+3. In `follow_exchanges`, make the engine call `begin_exchange` and `end_exchange`. Report the passes with
+   `follow_forward_passes` (`integrations/_internal/forward_passes.py`) and the attachment's `begin_backward` and
+   `end_backward`, and call `end_step` after a step's last collective. All-gathers outside a reported pass are correct,
+   but block the host.
+4. To send gradients once per step, pass `should_hold(...)` to the reduce-scatter, and implement `complete_gradients`,
+   which must have run by the end of the last backward pass. Call `on_gradient_access` wherever a script can see a
+   gradient, and `drop_gradients` exactly when the engine drops its own. For `sparse`, implement `prepare_sparse`.
+5. Add a row to the launcher's `ENGINES` (`install.py`). Its patch calls `attach` and `announce` inside
+   `plain_if_unsupported`, as in `megatron_scripts.py`; raise `Unsupported` for settings that must train uncompressed.
+   List the patches in `_patching.py`, and private APIs in `_private_api.py`.
+6. Add the engine's folder to the layers in `tests/test_architecture.py`, and a driver to
+   `tests/integrations/engines.py`. `test_engine_contract.py` then compares the engine with its plain run.
+
+No fact that only one rank knows may select a collective. Whatever is cached or held must be freed with the model.
+"""
 
 from itertools import accumulate
 

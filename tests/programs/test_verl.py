@@ -16,7 +16,7 @@ OPTIONS = {"host_size": 1, "micro_batches": 64}
 
 
 def train(folders: pytest.TempPathFactory, name: str, options: dict[str, object] | None) -> Output:
-    """Run the script with the overrides of docs/rl.md, or without any."""
+    """Run the script with the overrides of docs/programs.md, or without any."""
     overrides = [
         "+ray_kwargs.ray_init.runtime_env.worker_process_setup_hook=decent_opt.enable",
         f"+ray_kwargs.ray_init.runtime_env.env_vars.DECENT_OPT_CONFIG='{json.dumps(options)}'",
