@@ -194,7 +194,14 @@ GOSSIP_HOOK = PrivateApi("gossip_hook", {"torch.optim": ("Optimizer()._optimizer
 HOST_GRADIENTS = PrivateApi(
     "hosts as workers",
     {
-        "torch": ("_foreach_div_", "Tensor._version", "amp.GradScaler()._per_optimizer_states"),
+        "torch": (
+            "_C._storage_Use_Count",
+            "_foreach_div_",
+            "amp.GradScaler()._per_optimizer_states",
+            "Tensor._base",
+            "Tensor._version",
+            "UntypedStorage._cdata",
+        ),
         "torch._C._distributed_c10d": ("Backend._get_sequence_number_for_group", "Reducer._rebuild_buckets"),
     },
 )

@@ -28,10 +28,10 @@ from torch.utils.weak import TensorWeakRef
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import END_OF_BACKWARD, HOST_GRADIENTS
-from decent_opt.buckets.bucket import flatten
+from decent_opt.buckets.bucket import flatten, not_finite
 from decent_opt.communication import DistributedTransport
 from decent_opt.communication.host_transports import GradientTransport
-from decent_opt.monitoring.optimizer_events import scaled_step
+from decent_opt.monitoring.optimizer_events import follow_scalers, scaled_step
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.next_pass import next_pass_of
 from decent_opt.worker.backward_hooks import add_hook, after_backward, hook_of, remove_hooks
@@ -57,14 +57,21 @@ class _Vote(NamedTuple):
     minus_passes: int = 0
     has_local_gradients: int = 0
     has_lost_patience: int = 0
+    is_skipping: int = 0
+    has_scaler: int = 0
 
 
 class HostGradients:
-    """Keeps the gradients of a host's ranks equal. Construction is collective among them."""
+    """Keeps the gradients of a host's ranks equal. Construction is collective among them.
+
+    Attributes:
+        scales_may_differ: Whether the next step compares the ranks' GradScalers, which waits for the accelerator.
+    """
 
     def __init__(self, inside: DistributedTransport, model: torch.nn.Module | None, device: torch.device) -> None:
         END_OF_BACKWARD.check()
         HOST_GRADIENTS.check()
+        follow_scalers()
         self.transport = GradientTransport(inside)
         self.transport.average_([torch.zeros(1, device=device)])  # NCCL would otherwise connect at the memory peak.
         self._inside = inside
@@ -76,6 +83,7 @@ class HostGradients:
         self._sum: _Sum | None = None
         self._backward_id = -1
         self._paused_steps = 0
+        self.scales_may_differ = True
         self._begin_step()
 
     def watch(self, optimized: Iterable[Tensor]) -> None:
@@ -99,7 +107,8 @@ class HostGradients:
         self._averaged.pop(parameter, None)
         if self._sum is None and (next_pass := next_pass_of.get(parameter)) and next_pass.averages:
             next_pass.averages = False
-            if not torch.is_grad_enabled():  # With `create_graph`, autograd needs the local values.
+            is_captured = parameter.is_cuda and torch.cuda.is_current_stream_capturing()  # Replays would not vote.
+            if not (is_captured or torch.is_grad_enabled()):  # With `create_graph`, autograd needs the local values.
                 self._begin_pass()
         if self._sum is not None:
             if (backward_id := torch._C._current_graph_task_id()) != self._backward_id:
@@ -117,20 +126,21 @@ class HostGradients:
     def complete_(self, parameters: list[Tensor], scaling: Scaling) -> None:
         """Make the gradients that a step is about to use equal on all ranks, and share an overflow. Collective."""
         self._end_pass()  # It may have raised.
-        if self.transport.timeout != self._inside.timeout:
-            self.transport.wait_up_to(self._inside.timeout)
 
         # Clipping edits the gradients on all ranks alike, but a single rank may also have zeroed them.
         edits = [self._count_edits(p) for p in parameters]
         digest = sum(filter(None, edits))
-        own = _Vote(0, 1, digest, -digest, self._passes, -self._passes, None in edits, self._has_lost_patience)
-        while (values := self.transport.vote(own)) is None or (vote := _Vote(*values)).is_in_pass:
+        is_skipping = all(p.grad is None for p in parameters)
+        flags = None in edits, self._has_lost_patience, is_skipping, scaled_step() is not None
+        own = _Vote(0, 1, digest, -digest, self._passes, -self._passes, *flags)
+        while (vote := self._vote(own)) is None or vote.is_in_pass:
             pass
         self._paused_steps = max(0, self._paused_steps - 1)
         if vote.has_lost_patience and vote.passes != -vote.minus_passes:
             self._pause()
-        if vote.has_local_gradients or vote.digest != -vote.minus_digest:
-            self._average_in_step(parameters, scaling)
+        had_other_scales = vote.has_scaler and self._equalize_scales(parameters, scaling, vote)
+        if had_other_scales or vote.has_local_gradients or vote.digest != -vote.minus_digest:
+            self._average_in_step(parameters, scaling, vote)
         for parameter in parameters:
             self._averaged.pop(parameter, None)
         self._begin_step()
@@ -141,18 +151,26 @@ class HostGradients:
         self._has_lost_patience = False
         self._collectives = self._count_collectives()
 
+    def _vote(self, own: _Vote, patience: float | None = None) -> _Vote | None:
+        if self.transport.timeout != self._inside.timeout:
+            self.transport.wait_up_to(self._inside.timeout)
+        values = self.transport.vote(own, patience)
+        return None if values is None else _Vote(*values)
+
     def _begin_pass(self) -> None:
         """Start the sum of this pass if all ranks are in one, with the same trainable parameters."""
         self._passes += 1
+        watched = self._watched()
+        for next_pass in filter(None, map(next_pass_of.get, watched)):  # This pass serves all wrappers.
+            next_pass.averages = False
         if not self._votes_in_passes:
             return
-        watched = self._watched()
         trainable = [index for index, p in enumerate(watched) if p.requires_grad]
         # With NCCL, the sum must also have the same place among the script's collectives on all ranks.
         digest = hash((*trainable, self._count_collectives() - self._collectives)) >> 1
-        values = self.transport.vote(_Vote(1, 0, digest, -digest), min(PATIENCE, self._inside.timeout / 2))
-        self._has_lost_patience = values is None
-        if values is None or (vote := _Vote(*values)).is_in_step or vote.digest != -vote.minus_digest:
+        vote = self._vote(_Vote(1, 0, digest, -digest), min(PATIENCE, self._inside.timeout / 2))
+        self._has_lost_patience = vote is None
+        if vote is None or vote.is_in_step or vote.digest != -vote.minus_digest:
             self._votes_in_passes = False
             return
         buckets = _buckets([watched[index] for index in trainable])
@@ -169,8 +187,24 @@ class HostGradients:
             gradients = ((p, p.grad) for p in self._arrivals)
             self._averaged = {p: (TensorWeakRef(one), one._version) for p, one in gradients if one is not None}
 
-    def _average_in_step(self, parameters: list[Tensor], scaling: Scaling) -> None:
-        is_skipping = all(p.grad is None for p in parameters)
+    def _equalize_scales(self, parameters: list[Tensor], scaling: Scaling, vote: _Vote) -> bool:
+        """Give all GradScalers the first one's state, since passes average scaled gradients. Return if any differed."""
+        if vote.is_skipping:  # That rank's GradScaler misses this step.
+            self.scales_may_differ = True
+            return False
+        if not self.scales_may_differ:
+            return False
+        self.scales_may_differ = False
+        step = scaled_step()
+        first, *others = filter(None, self.transport.gather(step and step.scaler.state_dict()))
+        if all(other == first for other in others):
+            return False
+        scaling.unscale_(parameters)
+        if step is not None:
+            step.scaler.load_state_dict(first)
+        return True
+
+    def _average_in_step(self, parameters: list[Tensor], scaling: Scaling, vote: _Vote) -> None:
         scaling.unscale_(parameters)
         _Sum(self.transport, _buckets(parameters)).finish()
         overflow = torch.zeros(1, device=self._device)
@@ -182,7 +216,8 @@ class HostGradients:
             if (step := scaled_step()) is not None:  # Later passes average scaled gradients, so the scales must agree.
                 for flag in step.scaler._per_optimizer_states[id(step.optimizer)]["found_inf_per_device"].values():
                     flag.copy_(scaling.found_inf)
-        elif is_skipping and overflow:  # A skipped step has no GradScaler.
+        # A skipped step has no GradScaler. And the pass has already spread the NaN for which a rank skips its step.
+        elif vote.is_skipping and (overflow or _has_non_finite_gradient(parameters)):
             for parameter in parameters:
                 parameter.grad = None
 
@@ -275,6 +310,7 @@ class _Sum:
     @torch.no_grad()
     def _launch(self, bucket: list[Tensor]) -> Callable[[], None]:
         flat = []
+        shared = []  # gradients with their copies, which are summed instead
         for p in bucket:
             if p.grad is None:
                 self._missing.add(p)
@@ -284,9 +320,33 @@ class _Sum:
                 p.grad = torch.zeros_like(p).add_(p.grad)
             elif p.grad.stride() != p.stride() or flatten(p.grad)[1]:  # All ranks need one order in memory.
                 p.grad = torch.empty_like(p).copy_(p.grad)
-            flat.append(flatten(p.grad)[0])
+            is_shared = _shares_memory(p.grad)
+            flat.append(flatten(p.grad.clone() if is_shared else p.grad)[0])
+            if is_shared:
+                shared.append((flatten(p.grad)[0], flat[-1]))
         torch._foreach_div_(flat, self._transport.size)  # first, as in DDP, so that float16 does not overflow
-        return self._transport.start_sum_(flat)
+        wait_for_sum = self._transport.start_sum_(flat)
+
+        def wait() -> None:
+            wait_for_sum()
+            while shared:
+                Tensor.copy_(*shared.pop())
+
+        return wait
+
+
+def _shares_memory(gradient: Tensor) -> bool:
+    """Return whether another gradient may be the same memory, or the rest of the backward pass may still read it.
+
+    Autograd does not copy the gradient of `a` in `x + a.view(shape)`. A view is a place that the script has assigned.
+    """
+    tensors = torch._C._storage_Use_Count(gradient.untyped_storage()._cdata) - 1  # without Python's own reference
+    return tensors > 1 and gradient._base is None
+
+
+def _has_non_finite_gradient(parameters: list[Tensor]) -> bool:
+    gradients = [p.grad.to_dense() for p in parameters if p.grad is not None]
+    return any(not_finite([flatten(gradient)[0]]).any() for gradient in gradients)
 
 
 def _buckets(parameters: list[Tensor]) -> list[list[Tensor]]:

@@ -138,6 +138,7 @@ class HostWorkers:
         elif isinstance(self._inside, DistributedTransport) and self._inside.size > 1:
             self.gradients = self.gradients or HostGradients(self._inside, self._model, self._replica.device)
             self.gradients.watch(parameters_of(self._replica.optimizer))
+            self.gradients.scales_may_differ = True  # The script may load its own with this state.
         return self.transports
 
     def release(self) -> None:

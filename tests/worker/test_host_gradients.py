@@ -27,6 +27,8 @@ class Net(nn.Module):
         self.embedding = nn.Embedding(9, 4, sparse=kind == "sparse")
         self.layers = nn.ModuleList(nn.Linear(4, 4, bias=False) for _ in range(5))
         self.never_used = nn.Linear(4, 4, bias=False)
+        if kind == "aliases":
+            self.offsets = nn.ParameterList(torch.randn(8) for _ in range(2))
         self.layers[0].requires_grad_(kind != "unfreezes")
 
     def forward(self, rank, step, micro):
@@ -35,6 +37,8 @@ class Net(nn.Module):
         for index, layer in enumerate(layers):
             if (self.kind, rank, index) != ("unused", 1, 3):
                 x = x + (checkpoint(layer, x, use_reentrant=True) if self.kind == "shares" else layer(x)).tanh()
+        if self.kind == "aliases":  # Both gradients are one tensor, which the earlier layers read too.
+            x = x + self.offsets[0].view(2, 4) + self.offsets[1].view(2, 4)
         return x.square().mean()
 
 
@@ -59,6 +63,8 @@ def mean_of_host(kind, rank, step):
     for other in (rank // 2 * 2, rank // 2 * 2 + 1):
         for micro in range(passes_of(kind, other, step) if (kind, other) != ("zeroes", 1) else 0):
             (network(other, step, micro) / 2).backward()
+            for p in network.parameters():  # torch would add the next pass twice to gradients that are aliases.
+                p.grad = None if p.grad is None else p.grad.clone()
     return gradients_of(network)
 
 
@@ -100,7 +106,9 @@ def gather_of_rank(item, source):
     return items[source]
 
 
-@pytest.mark.parametrize("kind", ["unused", "unfreezes", "shares", "sparse", "uneven", "waits elsewhere", "zeroes"])
+@pytest.mark.parametrize(
+    "kind", ["unused", "unfreezes", "shares", "aliases", "sparse", "uneven", "waits elsewhere", "zeroes"]
+)
 def test_step_uses_the_mean_gradient_of_the_host(ranks, kind):
     ranks.run(train, 4, (kind,))
 
@@ -134,6 +142,46 @@ def sent_before_last_gradient(rank):
 def test_sum_overlaps_with_the_backward_pass_in_the_dtype_of_the_gradients(ranks):
     """The unused layer is first in line until one pass has shown that. Each bucket waits for the next gradient."""
     assert ranks.run(sent_before_last_gradient, 4) == [[torch.bfloat16] * 4] * 4
+
+
+def sums_are_in_place(rank):
+    model, optimizer = start(Net("plain"))
+    with mock.patch.object(
+        GradientTransport, "start_sum_", autospec=True, side_effect=GradientTransport.start_sum_
+    ) as sums:
+        model(rank, 0, 0).backward()
+    optimizer.close()
+    summed = {tensor.data_ptr() for call in sums.mock_calls for tensor in call.args[1]}
+    return all(p.grad.data_ptr() in summed for p in model.parameters() if p.grad is not None)
+
+
+def test_ordinary_gradients_are_not_copied(ranks):
+    assert all(ranks.run(sums_are_in_place, 4))
+
+
+def weights_after_skip(rank, scales, skips):
+    """Rank 1 finds that its loss is NaN only after the backward pass."""
+    model = DistributedDataParallel(Net("plain"))
+    optimizer = decentralize(model, torch.optim.SGD(model.parameters(), 0.1), algorithm="pd", host_size=2, timeout=60)
+    scaler = torch.amp.GradScaler("cpu", init_scale=scales[rank % 2] or 1.0, growth_interval=2, enabled=all(scales))
+    for step in range(6):
+        loss = model(rank, step, 0) * (torch.nan if skips and (rank, step) == (1, 1) else 1)
+        scaler.scale(loss).backward()
+        if loss.isfinite():
+            scaler.step(optimizer)
+            scaler.update()
+        else:
+            optimizer.skip_step()
+        optimizer.zero_grad()
+    weights = nn.utils.parameters_to_vector(model.parameters()).detach()
+    optimizer.close()
+    return weights
+
+
+@pytest.mark.parametrize(("scales", "skips"), [((0, 0), True), ((8.0, 8.0), True), ((8.0, 2.0), False)], ids=str)
+def test_ranks_of_a_host_stay_equal_and_finite_if_one_skips_a_step_or_has_another_scale(ranks, scales, skips):
+    first, second, *_ = ranks.run(weights_after_skip, 4, (scales, skips))
+    assert torch.equal(first, second)
 
 
 def scale_after_late_overflow(rank):
