@@ -65,7 +65,7 @@ def sample(tensors: Iterable[Tensor]) -> Tensor:
     rows = [_spaced(tensor) for tensor in tensors]
     if len({row.device for row in rows}) > 1:
         rows = [row.to(rows[0].device) for row in rows]
-    return torch.stack(rows).real if rows else torch.zeros(0, _ELEMENTS)
+    return torch.stack(rows).real.contiguous() if rows else torch.zeros(0, _ELEMENTS)
 
 
 class Edits:

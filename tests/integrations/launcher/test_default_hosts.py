@@ -2,6 +2,7 @@
 
 import copy
 import os
+from unittest import mock
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import AdamW
 from torch.testing import assert_close
 
+from decent_opt.communication.host_transports import GradientTransport
 from decent_opt.integrations._internal.launcher.averaging import registered
 from decent_opt.integrations.ddp import decentralize, host_groups
 from tests.helpers.combinations import quick
@@ -61,6 +63,45 @@ def against_explicit_hosts(rank):
 
 def test_cpd_trains_and_resumes_like_ddp_within_hosts(ranks):
     ranks.run(against_explicit_hosts, 4)
+
+
+def sums_in_passes_of_warm_up(rank):
+    with (
+        launched("bare cpd", warmup_steps=3),
+        mock.patch.object(
+            GradientTransport, "start_sum_", autospec=True, side_effect=GradientTransport.start_sum_
+        ) as sums,
+    ):
+        model, optimizer = pair(gradient_as_bucket_view=True)
+        counts = []
+        for step in range(4):
+            sums.reset_mock()
+            loss_of(model, step).backward()
+            counts.append(sums.call_count)
+            optimizer.step()
+            optimizer.zero_grad()
+    return counts
+
+
+def test_hosts_leave_the_gradients_alone_while_ddp_averages_them(ranks):
+    assert ranks.run(sums_in_passes_of_warm_up, 4) == [[0, 0, 0, 1]] * 4
+
+
+def complex_weights(rank):
+    with launched("bare cpd"):
+        model = DistributedDataParallel(nn.Linear(4, 4, dtype=torch.complex64))
+        optimizer = AdamW(model.parameters())
+        for _ in range(6):
+            model(torch.full((4,), rank + 1j)).abs().sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        dist.barrier()
+        return weights(model)
+
+
+def test_complex_parameters_train(ranks):
+    first, *others = ranks.run(complex_weights, 4)
+    assert all(torch.equal(first, other) for other in others)
 
 
 def regrouped(rank, before, after, workers):
