@@ -27,7 +27,8 @@ class Staging:
         parameters = [getattr(p, "whole", p) for group in groups for p in group["params"]]
         self._parameters = _ordinary("/optimizer/state", enumerate(parameters))
         self._weights = _ordinary("/model", () if model is None else model.state_dict().items())
-        self._trained = {parameter.data_ptr() for parameter in self._parameters.values()}
+        trained = _ordinary("", enumerate(p for p in parameters if p.requires_grad))
+        self._trained = {parameter.data_ptr() for parameter in trained.values()}
 
     def place(self, name: str, tensor: Tensor) -> Tensor:
         """Return a tensor with the values of one that has just been read."""

@@ -23,7 +23,7 @@ def build(dtype):
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, False, "cuda", dtype) for _ in range(2 * LAYERS)))
     model[:LAYERS].requires_grad_(False)
-    base = torch.optim.AdamW(model[LAYERS:].parameters())
+    base = torch.optim.AdamW(model[LAYERS // 2 :].parameters())  # Scripts often pass frozen parameters too.
     return model, Decentralized(base, model=model, algorithm="cpd", period=1, host_size=1)
 
 
