@@ -9,6 +9,7 @@ import math
 from typing import Any, NamedTuple
 
 from accelerate.data_loader import DataLoaderDispatcher
+from transformers.trainer_utils import has_length
 
 from decent_opt.communication import control
 from decent_opt.errors import Disagreement
@@ -95,7 +96,4 @@ def _argument(trainer: Any, name: str) -> object:
 
 
 def _length(data: Any) -> int | None:
-    try:
-        return len(data)
-    except TypeError:  # A loader of an iterable dataset has the method too.
-        return None
+    return len(data) if has_length(data) else None

@@ -50,6 +50,9 @@ class Stream(IterableDataset[Any]):
     def __iter__(self) -> Any:
         return iter(Texts(64))
 
+    def __len__(self) -> int:
+        raise AttributeError("Ray's datasets say in this way that they have no length.")
+
 
 def outcomes(rank: int, folder: Path, method: str, cases: list[Any]) -> list[Any]:
     results: list[Any] = []
