@@ -14,6 +14,7 @@ from decent_opt.buckets.bucket import flatten, make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.buckets.host_copy import copying, return_freed_memory
 from decent_opt.communication import Transport
+from decent_opt.communication.transport import world_of
 from decent_opt.state import outer_momentum
 from decent_opt.state.checksums import checksums
 from decent_opt.state.extremes import finite_masks
@@ -136,7 +137,7 @@ class Consensus:
         remainders = [remainders[index] for index in exact]
         with algorithm.finite_masks():
             sent = CompressedAverage(transport, host).run_(hinted) if hinted else 0
-            sent += average_(transport, tensors, algorithm.bucket_bytes, remainders, shows_progress=True).sent
+            sent += _average_exactly_(transport, host, tensors, remainders, algorithm.bucket_bytes)
         if host is not None:
             sent = sum(host.gather(sent)) // host.size
         algorithm.monitor.report.add_average(sent, time.perf_counter() - began)
@@ -197,6 +198,24 @@ def average_copies_(transport: Transport, algorithm: Algorithm, copies: Mapping[
     with finite_masks([copies[parameter] for parameter in algorithm.masked if parameter in copies]):
         sent = CompressedAverage(transport, hints_move=True).run_(hinted) if hinted else 0
         return sent + average_(transport, exact, algorithm.bucket_bytes).sent
+
+
+def _average_exactly_(
+    transport: Transport, host: Transport | None, tensors: list[Tensor], remainders: Remainders, bucket_bytes: int
+) -> int:
+    """Return the bytes sent. The ranks of a host divide the tensors, so that each crosses the link only once."""
+    if host is None or world_of(transport):  # Unequal hosts use one all-reduce of all ranks.
+        return average_(transport, tensors, bucket_bytes, remainders, shows_progress=True).sent
+    by_size = sorted(range(len(tensors)), key=lambda index: -tensors[index].numel())
+    shares = [by_size[rank :: host.size] for rank in range(host.size)]
+    own = shares[host.rank]
+    averaged = average_(
+        transport, [tensors[i] for i in own], bucket_bytes, [remainders[i] for i in own], shows_progress=True
+    )
+    for rank, share in enumerate(shares):
+        values = [value for i in share for value in (tensors[i], remainders[i]) if value is not None]
+        broadcast_(host, values, bucket_bytes, rank)
+    return averaged.sent
 
 
 def _hint_terms(algorithm: Algorithm, parameter: Tensor) -> list[Tensor]:

@@ -137,6 +137,27 @@ def test_scaled_steps_count_the_effective_number_of_workers(ranks):
     assert ranks.run(ratio_of_noise, 4, ("aaab",)) == pytest.approx([1.6**0.5] * 4, rel=0.03)
 
 
+def bytes_of_exact_average(rank):
+    model, optimizer = start("aabb", nn.Sequential(net(), nn.Linear(4, 4)).bfloat16(), algorithm="cpd", period=4)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(torch.full((6,), rank, dtype=torch.bfloat16)).square().mean().backward()
+        optimizer.step()
+    across = optimizer.rounds.transport
+    mean = mean_of_ranks(flat(model).float())
+    with mock.patch.object(across, "average_", wraps=across.average_) as average:
+        optimizer.consensus_()
+    optimizer.close()
+    assert_close(flat(model), mean.bfloat16(), rtol=0.02, atol=2e-3)  # The replicas' remainders are not in `mean`.
+    return sum(call.args[0][0].numel() for call in average.mock_calls[1:]), flat(model)
+
+
+def test_an_exact_average_sends_each_weight_once_per_host(ranks):
+    sent, weights = zip(*ranks.run(bytes_of_exact_average, 4), strict=True)
+    assert sent[0] + sent[1] == len(weights[0])
+    assert all(torch.equal(one, weights[0]) for one in weights)
+
+
 def averages_and_checkpoints(rank, names, folder):
     model, optimizer = start(names, net(2048), lr=0.001, algorithm="cpd", period=4)
     train(model, optimizer, range(STEPS))
