@@ -38,11 +38,11 @@ def exchange_round(transport: Transport, outgoing: torch.Tensor, incoming: torch
         pending.wait()
 
 
-def trained(layers: int) -> Decentralized:
+def trained(layers: int, bucket_mb: float | None = None) -> Decentralized:
     """Return the optimizer of an MLP after a few steps of cpd."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
-    optimizer = Decentralized(torch.optim.Adam(model.parameters()), algorithm="cpd", report=False)
+    optimizer = Decentralized(torch.optim.Adam(model.parameters()), algorithm="cpd", bucket_mb=bucket_mb, report=False)
     torch.manual_seed(dist.get_rank())
     for _ in range(4):
         for parameter in model.parameters():
@@ -85,6 +85,10 @@ def run_rank() -> None:
         optimizer = trained(layers)
         with optimizer.rounds.compressed_averages():
             show(f"a compressed average of {layers} layers: {timed(transport, optimizer.consensus_):.2f} s")
+        optimizer.close()
+    for layers in (2, 32):
+        optimizer = trained(layers, bucket_mb=0.1)
+        show(f"an exact average of {layers} layers: {timed(transport, optimizer.consensus_):.2f} s")
         optimizer.close()
     transport.close()
     dist.destroy_process_group()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -11,7 +11,8 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import MIXABLE, Bucket, bytes_of, indices, make_buckets, not_finite
 from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.communication import Transport
+from decent_opt.communication import DistributedTransport, Transport, ring_all_reduce_bytes
+from decent_opt.communication.streamed_mean import streamed_means
 from decent_opt.monitoring.progress import Progress
 
 
@@ -44,7 +45,8 @@ def average_(
 
     Args:
         report: called at the end with the indices of this rank's non-finite tensors. This requires a host sync.
-        shows_progress: whether a long transfer prints its progress. That may sync too, so regular steps do not.
+        shows_progress: whether a long transfer prints its progress, and on a long link streams through host memory.
+            Both may sync too, so regular steps do neither.
     """
     buckets = make_buckets(tensors, bucket_bytes, remainders)
     if not buckets:
@@ -56,10 +58,11 @@ def average_(
     sent = transport.average_([used])
     memory = _scratch(buckets, [bucket.compute_dtype for bucket in buckets])
     progress = _progress("averaging the replicas", memory, shows_progress and transport.size > 1)
-    for bucket, flat, flag, share in zip(buckets, memory, left_out, used, strict=True):
-        bucket.read(flat)
-        flat.masked_fill_(flag, 0)
-        sent += transport.average_([flat])
+    means = _means(transport, _read(buckets, memory, left_out), may_stream=shows_progress)
+    for bucket, flat, share, (mean, nbytes) in zip(buckets, memory, used, means, strict=True):
+        sent += nbytes
+        if mean is not flat:
+            flat.copy_(mean)
         if share.device.type != "cpu" or share < 1:
             flat.div_(share)
         bucket.write(flat)
@@ -90,6 +93,22 @@ def broadcast_(
         for tensor, value in zip(batch, flat.view(batch[0].dtype).split([t.numel() for t in batch]), strict=True):
             tensor.copy_(value.view(tensor.shape))
         progress.advance(flat.nbytes, flat.device)
+
+
+def _read(buckets: Sequence[Bucket], memory: Sequence[Tensor], left_out: Sequence[Tensor]) -> Iterator[Tensor]:
+    for bucket, flat, flag in zip(buckets, memory, left_out, strict=True):
+        bucket.read(flat)
+        yield flat.masked_fill_(flag, 0)
+
+
+def _means(transport: Transport, flats: Iterator[Tensor], may_stream: bool) -> Iterator[tuple[Tensor, int]]:
+    """Yield the mean of each tensor, in place or in host memory, and the bytes that it took."""
+    if may_stream and isinstance(transport, DistributedTransport) and transport.is_long and transport.through_host:
+        for mean in streamed_means(transport, (flat.to("cpu", copy=True) for flat in flats)):
+            yield mean, ring_all_reduce_bytes(mean.nbytes, transport.size)
+    else:
+        for flat in flats:
+            yield flat, transport.average_([flat])
 
 
 def _batches(tensors: Sequence[Tensor], limit_bytes: int) -> Iterable[list[Tensor]]:

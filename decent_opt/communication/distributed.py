@@ -37,6 +37,7 @@ from decent_opt.communication.groups import (
 )
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.stalls import Wait, Watcher, follow, locate
+from decent_opt.communication.transfer_sizes import LONG_ROUND_TRIP
 from decent_opt.communication.transport import DEFAULT_TIMEOUT, Item, Traffic, ring_all_reduce_bytes
 from decent_opt.communication.watchdog import RankStatus, StatusBoard, alarm, set_alarm
 from decent_opt.errors import ConfigError, DecentError, PeerLost
@@ -47,6 +48,7 @@ _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_t
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 _CONTROL = "control messages, as at start-up or in a checkpoint"
 _GATHER_TAG = 1  # keeps a gather apart from posted messages that are still in flight
+_BESIDE_ROUNDS_TAG = 2
 _LEAST_PIECE = 2**16  # bytes
 _ALLOCATION_FAILURE = re.compile(r"^.*(out of memory|Failed to CUDA .*alloc|/dev/shm).*$", re.MULTILINE)
 
@@ -86,6 +88,7 @@ class DistributedTransport:
         advice: Replaces the remedy in warnings.
         through_host: Whether messages from an accelerator are staged in host memory instead of using its backend.
         message_thread: Exchanges messages while the main thread computes.
+        is_long: Whether each member has a host of its own, and a round trip between them takes long.
         has_failed: Whether a call has failed or was interrupted, so that the ranks may be out of step.
         session: A random id of this connection, equal on all of its ranks. Checkpoints store it as the run id.
     """
@@ -94,6 +97,7 @@ class DistributedTransport:
     in_world: Sequence[int]
     session: str
     through_host = True
+    is_long = False
     has_failed = False
     carries = "gradients"
     advice: str | None = None
@@ -129,8 +133,9 @@ class DistributedTransport:
             create = partial(new_group, process_group, timeout, self.in_world, cpu_only=cpu_only, channels=channels)
             self._group = self._guarded(create, None, -1)
         self.size = dist.get_world_size(self.group)
-        self._hosts, self._lanes, self.session = details_of[self.group]
-        self._posted: Counter[tuple[str, int]] = Counter()  # the pieces so far, by direction and peer
+        self._hosts, self._lanes, self.session, round_trip = details_of[self.group]
+        self.is_long = round_trip >= LONG_ROUND_TRIP and len(self._hosts) == self.size
+        self._posted: Counter[tuple[str, int, int]] = Counter()  # the pieces so far, by direction, peer and tag
         store = dist.PrefixStore(f"decent_opt {self.group.group_name}", dist.distributed_c10d._get_default_store())
         self._board = StatusBoard(store, self.rank)
         end_dropped_groups(self, self.group)
@@ -168,8 +173,6 @@ class DistributedTransport:
         set_time_limit(self.group, seconds)
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> DistributedPending:
-        # Post all receives before any send. Otherwise gloo serializes the two directions between a pair of ranks, which
-        # halves the throughput.
         began = time.perf_counter()
         works: list[tuple[int, dist.Work]] = []
         away = next((b.device for b in (*sends.values(), *receives.values()) if not b.is_cpu), None)
@@ -184,12 +187,13 @@ class DistributedTransport:
             if batch:
                 works = [(peer, w) for w in self._guarded(partial(dist.batch_isend_irecv, batch), peer, round)]
         else:
-            for peer, buffer in receives.items():
-                works += self._guarded(partial(self._start, "recv", buffer, peer, round), peer, round)
-            for peer, buffer in sends.items():
-                # A send to a dead peer fails here rather than in `wait`.
-                works += self._guarded(partial(self._start, "send", buffer, peer, round), peer, round)
+            works = self._start_all(sends, receives, round, tag=0)
         return DistributedPending(self, works, dict(sends), dict(receives), round, away is None, away, began)
+
+    def post_beside_rounds(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> DistributedPending:
+        """Post CPU tensors that cannot be confused with those of a round, which another thread may be posting."""
+        works = self._start_all(sends, receives, -1, _BESIDE_ROUNDS_TAG)
+        return DistributedPending(self, works, dict(sends), dict(receives), -1, limited=True)
 
     def _post_through_host(
         self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int
@@ -270,7 +274,17 @@ class DistributedTransport:
             for pair in pairs:
                 collective(*pair, group=self.group)
 
-    def _start(self, direction: str, buffer: Tensor, peer: int, round: int) -> list[tuple[int, dist.Work]]:
+    def _start_all(
+        self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int, tag: int
+    ) -> list[tuple[int, dist.Work]]:
+        """Start all receives before any send, or gloo would serialize the two directions and halve the throughput."""
+        works = []
+        for direction, buffers in (("recv", receives), ("send", sends)):
+            for peer, buffer in buffers.items():  # A send to a dead peer fails here rather than in `wait`.
+                works += self._guarded(partial(self._start, direction, buffer, peer, round, tag), peer, round)
+        return works
+
+    def _start(self, direction: str, buffer: Tensor, peer: int, round: int, tag: int) -> list[tuple[int, dist.Work]]:
         """Start a "send" or "recv", without the slow checks of `dist.isend`. Its pieces take the lanes in turn."""
         lanes = [self.group, *self._lanes]
         pieces: Sequence[Tensor] = [buffer]
@@ -278,9 +292,9 @@ class DistributedTransport:
             pieces = buffer.view(-1).split(max(_LEAST_PIECE, -(-buffer.numel() // len(lanes))))
         works = []
         for piece in pieces:
-            lane = lanes[self._posted[direction, peer] % len(lanes)]
-            self._posted[direction, peer] += 1
-            works.append((peer, getattr(lane, direction)([piece], peer, 0)))
+            lane = lanes[self._posted[direction, peer, tag] % len(lanes)]
+            self._posted[direction, peer, tag] += 1
+            works.append((peer, getattr(lane, direction)([piece], peer, tag)))
         return works
 
     def _exchange_bytes(self, sends: Mapping[int, bytearray], receives: Mapping[int, bytearray]) -> None:

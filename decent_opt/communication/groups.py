@@ -70,11 +70,12 @@ _MANY = 4  # collect garbage when more than this many groups were added since th
 
 
 class Details(NamedTuple):
-    """The ranks of each host in a group, its further gloo connections, and a random id that all members share."""
+    """The ranks of each host in a group, its further gloo connections, a shared random id, and its round trip."""
 
     hosts: list[list[int]]
     lanes: list[dist.ProcessGroup]
     session: str
+    round_trip: float
 
 
 def new_group(
@@ -140,7 +141,7 @@ def new_group(
         group, _ = make(len(members), place, members, backends, store, name, **arguments)
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
     keep_connections_alive(store)  # again, now that all members have announced their hosts
-    details_of[group] = Details(hosts, lanes, notes[0]["session"])
+    details_of[group] = Details(hosts, lanes, notes[0]["session"], round_trip)
     return group
 
 

@@ -52,6 +52,7 @@ class UnequalHostsTransport(DistributedTransport):
         super().__init__(None, world.timeout, members=counterparts if self._sends else [me])
         self.rank, self.size, self.in_world = host, len(hosts), counterparts
         self.all_ranks = world
+        self.is_long = False  # Its averages run on all ranks.
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> DistributedPending:
         return super().post(sends, receives, round) if self._sends else DistributedPending(self, [], {}, {}, round)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import closing
+from typing import Any
 from unittest import mock
 
 import psutil
@@ -13,10 +14,13 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.cluster import Cluster, wait_for, why_not
-from decent_opt.communication import DistributedTransport, groups
+from decent_opt.buckets.collectives import average_
+from decent_opt.communication import DistributedTransport, groups, streamed_mean
+from decent_opt.communication.distributed import DistributedPending
 from decent_opt.communication.transfer_sizes import connections
 from decent_opt.errors import PeerLost
 from decent_opt.testing import RankPool
+from decent_opt.worker import compressed_average
 from decent_opt.worker.compressed_average import CompressedAverage, Hinted
 
 pytestmark = pytest.mark.timeout(120)
@@ -74,6 +78,70 @@ def averages(rank: int) -> None:
 
 def test_lanes_change_neither_an_average_nor_its_bytes(ranks: RankPool) -> None:
     ranks.run(averages, 3)
+
+
+def replica(rank: int, buckets: int) -> list[torch.Tensor]:
+    values = torch.randn(buckets, 2**12, generator=torch.Generator().manual_seed(rank))
+    return [*values, torch.full((1,), rank, dtype=torch.float64), torch.full((3, 2), rank + 0.0).T]
+
+
+def round_trips(rank: int, buckets: int, is_exact: bool) -> int:
+    """Return the longest chain of exchanges in an average, of which each has started after the wait for the last."""
+    depths = [0]
+    create, wait = DistributedPending.__init__, DistributedPending.wait
+
+    def create_and_count(pending: Any, *args: Any, **kwargs: Any) -> None:
+        create(pending, *args, **kwargs)
+        pending.depth = max(depths) + 1
+
+    def wait_and_count(pending: Any) -> Any:
+        depths.append(pending.depth)
+        return wait(pending)
+
+    tensors = replica(rank, buckets)
+    with (
+        closing(connect_as_hosts(0.1)) as transport,
+        mock.patch.object(compressed_average, "_bucket_bytes", return_value=2**14),
+        mock.patch.multiple(DistributedPending, __init__=create_and_count, wait=wait_and_count),
+        mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce) as all_reduce,
+    ):
+        if is_exact:
+            average_(transport, tensors, 2**14, shows_progress=True)
+        else:
+            CompressedAverage(transport).run_([Hinted(tensor, None, []) for tensor in tensors[:buckets]])
+        transport.gather(None)
+    return max(depths) + all_reduce.call_count
+
+
+@pytest.mark.parametrize(("is_exact", "expected"), [(False, 20), (True, 3)], ids=["compressed", "exact"])
+@pytest.mark.parametrize("buckets", [3, 30])
+def test_round_trips_of_an_average_are_fixed(ranks: RankPool, buckets: int, is_exact: bool, expected: int) -> None:
+    assert max(ranks.run(round_trips, 3, (buckets, is_exact))) == expected
+
+
+def streamed_average(rank: int) -> list[torch.Tensor]:
+    """Rank 1 has diverged in one bucket, and rank 0 posts its part of a round only after the average."""
+    tensors = replica(rank, 9)
+    tensors[4][0] = torch.nan if rank == 1 else 0
+    late = torch.full((5,), 7 * (rank == 0), dtype=torch.uint8)
+    with closing(connect_as_hosts(0.1)) as transport, mock.patch.object(streamed_mean, "_WINDOW_BYTES", 2**15):
+        pending = transport.post({}, {0: late} if rank == 1 else {}, 0)
+        average_(transport, tensors, 2**14, shows_progress=True)
+        transport.post({1: late} if rank == 0 else {}, {}, 0).wait()
+        pending.wait()
+        assert rank == 2 or (late == 7).all()
+        transport.gather(None)
+    return tensors
+
+
+def test_exact_average_streams_beside_a_round(ranks: RankPool) -> None:
+    first, *others = ranks.run(streamed_average, 3)
+    torch.testing.assert_close(others, [first, first], rtol=0, atol=0)
+    replicas = [replica(rank, 9) for rank in range(3)]
+    expected = [sum(values) / 3 for values in zip(*replicas, strict=True)]
+    expected[4] = (replicas[0][4] + replicas[2][4]) / 2
+    expected[4][0] = 0
+    torch.testing.assert_close(first, expected)
 
 
 def added_sockets(rank: int) -> list[int]:
