@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
+from decent_opt.buckets.bucket import bytes_of
 from decent_opt.state.optimizer_state import hand_over
 
 
@@ -41,7 +42,7 @@ class Staging:
         if weight.data_ptr() in self._trained:
             return tensor.to(weight.device)
         is_alike = (weight.shape, weight.dtype) == (tensor.shape, tensor.dtype)
-        return weight if is_alike and torch.equal(_bytes(weight), _bytes(tensor)) else tensor
+        return weight if is_alike and torch.equal(bytes_of(weight.cpu()), bytes_of(tensor)) else tensor
 
 
 def _ordinary(path: str, values: Iterable[tuple[object, Any]]) -> dict[str, Tensor]:
@@ -52,7 +53,3 @@ def _ordinary(path: str, values: Iterable[tuple[object, Any]]) -> dict[str, Tens
         for name, value in local.items()
         if type(value) in (Tensor, nn.Parameter) and not (value.is_meta or value.is_sparse)
     }
-
-
-def _bytes(tensor: Tensor) -> Tensor:
-    return tensor.detach().cpu().contiguous().view(-1).view(torch.uint8)

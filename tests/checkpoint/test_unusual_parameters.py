@@ -43,3 +43,14 @@ def resumes(rank, kind, options, folder):
 @pytest.mark.parametrize(("kind", "options"), [*((kind, {}) for kind in KINDS), ("float64", {"period": 8})])
 def test_resume_bit_exact(kind, options, tmp_path):
     assert all(run_ranks(resumes, 3, "loopback", (kind, options, str(tmp_path / "saved")), timeout=100))
+
+
+@pytest.mark.parametrize("buffer", [torch.ones(()).expand(1), torch.ones(4)[::2], torch.ones(0, 3), torch.tensor(True)])
+def test_buffers_of_any_layout_are_loaded(tmp_path, buffer):
+    model = nn.Module()
+    model.register_buffer("buffer", buffer)
+    checkpoint.save(tmp_path, model=model)
+    expected = buffer.clone()
+    buffer.zero_()
+    checkpoint.load(tmp_path, model=model)
+    assert torch.equal(model.buffer, expected)
