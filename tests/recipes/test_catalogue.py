@@ -25,7 +25,7 @@ LAUNCHES = [(name, line) for name, recipe in RECIPES.items() for line in recipe.
 
 def test_catalog_lists_every_script() -> None:
     scripts = {file.stem for file in HERE.glob("*.py") if "__main__" in file.read_text("utf-8")}
-    assert scripts - {"demo", "demo_script"} == set(RECIPES)  # those are `make demo`
+    assert scripts - {"demo"} == set(RECIPES)  # that is `make demo`
     used = {file for name in RECIPES for file in files_of(name)}
     shipped = {
         str(file.relative_to(HERE))
