@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decent_opt.checkpoint.disk_full import is_full
-from decent_opt.communication import connect
 from decent_opt.config import DecentConfig, Source
-from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import resolve_method
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
 from decent_opt.integrations._internal.hugging_face.allreduce import AttachedModel, attach_allreduce, unwrap_optimizer
-from decent_opt.integrations._internal.hugging_face.layout import keeps_sharding, load_options
+from decent_opt.integrations._internal.hugging_face.layout import load_options
 from decent_opt.integrations._internal.hugging_face.other_models import compress_other_models
 from decent_opt.integrations._internal.hugging_face.resume_check import PARTS
 from decent_opt.integrations._internal.hugging_face.run_file import (
@@ -28,8 +26,6 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
 )
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
-from decent_opt.state.buffer_rules import persistent_buffers
-from decent_opt.state.initial_sync import broadcast_differing_
 
 if TYPE_CHECKING:
     from transformers import Trainer
@@ -91,15 +87,6 @@ class AllReduceHooks(TrainerHooks):
 
     def logs(self) -> dict[str, float]:
         return self.metrics.values() if self.connected and self.trainer.args.world_size > 1 else {}
-
-    def end(self) -> None:
-        """Send the best model to the machines that could not load it, because they share no folder with rank 0."""
-        args = self.trainer.args
-        is_split = self.is_sharded or keeps_sharding(self.trainer.accelerator)
-        if args.load_best_model_at_end and not (is_split or self.trainer.is_deepspeed_enabled):
-            tensors = {**dict(self.model.named_parameters()), **persistent_buffers(self.model)}
-            with closing(connect(None, args.ddp_timeout)) as transport:
-                broadcast_differing_(transport, tensors, bytes_of_buckets(self.options))
 
     @contextmanager
     def saving_checkpoint(self, folder: Path) -> Iterator[None]:

@@ -7,7 +7,7 @@ The mixin calls these hooks without knowing the method. Their defaults leave the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,8 +20,9 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt._patching import replaced
-from decent_opt.communication import control
+from decent_opt.communication import connect, control
 from decent_opt.config import Source
+from decent_opt.config.buckets import BUCKET_MB
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered, gathered_from_cache
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, is_sharded, keeps_sharding
@@ -34,6 +35,8 @@ from decent_opt.integrations._internal.hugging_face.sharding import preparing_by
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.usage import Usage
+from decent_opt.state.buffer_rules import persistent_buffers
+from decent_opt.state.initial_sync import broadcast_differing_
 from decent_opt.worker.worker import Worker
 
 if TYPE_CHECKING:
@@ -182,6 +185,18 @@ class TrainerHooks:
     def agree(self) -> None:
         """Make the replicas equal at the end of training, before other callbacks run. This is a collective call."""
 
+    def share_best_model(self) -> None:
+        """Give all ranks the best model as rank 0 has loaded it. This is a collective call.
+
+        Without a shared folder, the other hosts find no weights, or those of an earlier checkpoint or run.
+        """
+        args = self.trainer.args
+        is_split = self.is_sharded or keeps_sharding(self.trainer.accelerator)
+        if args.load_best_model_at_end and not (is_split or self.trainer.is_deepspeed_enabled):
+            tensors = {**dict(self.model.named_parameters()), **persistent_buffers(self.model)}
+            with closing(connect(None, args.ddp_timeout)) as transport:
+                broadcast_differing_(transport, tensors, BUCKET_MB * 10**6)
+
     def end(self) -> None:
         """Synchronize whatever was loaded or changed since `agree`, after all callbacks have run."""
 
@@ -255,4 +270,5 @@ class BeginAndEnd(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         self.trainer.decent.agree()
+        self.trainer.decent.share_best_model()
         self.trainer.decent.metrics.report.finish()

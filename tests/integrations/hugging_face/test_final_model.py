@@ -56,13 +56,17 @@ def test_weights_loaded_by_final_callback_reach_all_ranks(ranks: RankPool, tmp_p
             assert torch.equal(first[name], torch.full_like(first[name], expected)), name
 
 
-def without_the_file(rank: int, folder: str) -> tuple[Tensor, float, float]:
-    """The best checkpoint lies on the first machine only."""
+def with_other_files(rank: int, folder: str, method: str, found: str) -> tuple[Tensor, float, float]:
+    """The best checkpoint lies on the first machine only. The second one finds nothing, or other weights."""
     with launched():
         trainer = trainer_of(
-            folder, max_steps=6, learning_rate=0.5, eval_strategy="steps", eval_steps=2, save_strategy="steps",
-            save_steps=2, load_best_model_at_end=True, decent_opt={"period": 4}, per_device_eval_batch_size=3,
+            folder, max_steps=6, learning_rate=0.5 if found == "nothing" else 1e-3, eval_strategy="steps", eval_steps=2,
+            save_strategy="steps", save_steps=2, load_best_model_at_end=True, per_device_eval_batch_size=3,
+            decent_opt={"algorithm": method, "period": 4},
         )  # fmt: skip
+        if rank == 1 and found != "nothing":
+            Path(folder, "elsewhere").mkdir()
+            torch.save(trainer.model.state_dict(), f"{folder}/elsewhere/pytorch_model.bin")
         load = trainer._load_best_model
 
         def load_what_is_here() -> None:
@@ -76,7 +80,10 @@ def without_the_file(rank: int, folder: str) -> tuple[Tensor, float, float]:
         return flat(trainer.model), trainer.evaluate()["eval_loss"], trainer.state.best_metric
 
 
-def test_the_best_model_of_one_machine_reaches_the_others(ranks: RankPool, tmp_path: Path) -> None:
-    (first, loss, best), (second, *_) = ranks.run(without_the_file, 2, (str(tmp_path),))
+@pytest.mark.parametrize(("method", "found"), [("pd", "nothing"), ("cpd", "old weights")])
+def test_the_best_model_of_one_machine_reaches_the_others(
+    ranks: RankPool, tmp_path: Path, method: str, found: str
+) -> None:
+    (first, loss, best), (second, *_) = ranks.run(with_other_files, 2, (str(tmp_path), method, found))
     assert torch.equal(first, second)
     assert loss == pytest.approx(best, abs=1e-5)

@@ -191,7 +191,7 @@ def skip_alone(training):
 
 
 def skip_alone_and_reduce(training):
-    skip_alone(training)
+    training.steps(8 - 3 * training.rank)  # One more step would not wait, because its message overlaps.
     dist.all_reduce(torch.zeros(1))
 
 
