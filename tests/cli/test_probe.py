@@ -20,7 +20,7 @@ DIES = """
 import os, typer
 from decent_opt import probe
 from decent_opt.communication import DistributedTransport
-DistributedTransport.post = lambda *_: os._exit(9)
+DistributedTransport.post = lambda *_, **__: os._exit(9)
 typer.run(probe.main)
 """
 
