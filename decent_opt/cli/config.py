@@ -80,8 +80,6 @@ def check(
     typer.echo(json.dumps(_main_options(config), indent=2))
     for warning in job.warnings:
         typer.echo(f"Warning: {warning}", err=True)
-    if config.algorithm == "cpd" and config.host_size is None and not job.is_sharded:
-        typer.echo("The ranks of each host average their gradients, and act as one worker.", err=True)
     if job.is_sharded and not config.keeps_sharding and (size or job.workers) == 1:
         typer.echo("All ranks form one replica, so nothing is compressed. Add hosts or set shard_group_size.", err=True)
     if workers is None and config.has_rounds and "topology" in config.model_fields_set:
@@ -106,11 +104,16 @@ def _describe_layout(job: Job) -> str:
         sharded = f"one replica per shard group of {config.shard_group_size}"
     else:
         sharded = "one replica per host"
+    host_size = config.host_size or ("auto" if config.algorithm == "cpd" else 1)
+    unsharded = "one replica per rank"
+    if config.has_rounds and host_size != 1:
+        group = "host" if host_size == "auto" else f"group of {host_size}"
+        unsharded = f"one worker per {group}, whose ranks average their gradients"
     if job.engine is not None:
-        return f"{job.engine}, {sharded if job.is_sharded else 'one replica per rank'}"
+        return f"{job.engine}, {sharded if job.is_sharded else unsharded}"
     if config.keeps_sharding:
         return "the script's own"
-    return f"one replica per rank; with {'FSDP2' if config.has_random_blocks else 'ZeRO or FSDP2'}, {sharded}"
+    return f"{unsharded}; with {'FSDP2' if config.has_random_blocks else 'ZeRO or FSDP2'}, {sharded}"
 
 
 def _import(module: str) -> None:

@@ -185,6 +185,9 @@ FSDP2 = "FSDP\nfsdp_config: {fsdp_version: 2}"
     ("engine", "options", "status", "told"),
     [
         ("MULTI_GPU", "pd", 0, "Layout: DDP, one replica per rank"),
+        ("MULTI_GPU", "cpd", 0, "Layout: DDP, one worker per host,"),
+        ("MULTI_GPU", "{algorithm: pd, host_size: auto}", 0, "Layout: DDP, one worker per host,"),
+        ("MULTI_GPU", "{algorithm: cpd, host_size: 1}", 0, "Layout: DDP, one replica per rank"),
         ("MULTI_GPU", "off", 0, "Method: none"),
         ("MULTI_GPU", "{algorithm: pd, topology: hypercube}", 2, "topology hypercube must"),
         ("MULTI_GPU\nnum_proceses: 2", "pd", 2, "num_proceses"),
