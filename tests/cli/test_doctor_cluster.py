@@ -15,10 +15,12 @@ import pytest
 import torch
 
 from benchmarks.cluster import Cluster, wait_for, why_not
+from decent_opt.cli import quantities
 from decent_opt.cli.doctor import cluster_checks, host_checks
 from decent_opt.collectives.sharded import memory
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU, Bandwidth
 from decent_opt.testing import RankPool
+from decent_opt.theory.hardware import Link
 
 ROOT = Path(__file__).parents[2]
 
@@ -45,7 +47,11 @@ def test_rdma_comes_first_and_the_verdict_last(ranks: RankPool, nodes: str) -> N
     assert re.search(r"\ntorch +\S+ \(node 0\): \S+\n +\S+ \(node 1\): 2\.9\.1\n", output)
     for row in ("interface .* for gloo", "host memory .* the cache may take", "all-gather .*bit/s per host"):
         assert re.search(f"^{row}", output, re.MULTILINE)
-    assert ("\nlatency" in output) == (nodes == "0011")
+    for row in ("send and receive", "latency"):
+        assert re.search(f"^{row} +{'[0-9]' if nodes == '0011' else 'not measured, because'}", output, re.MULTILINE)
+    payload = quantities.BANDWIDTH.read(re.search(r"(\S+ \S+) per host", output)[1])
+    nominal = quantities.BANDWIDTH.read(re.search(r"`--bandwidth (\S+)`", output)[1])
+    assert Link.nominal(nominal, 0, rdma=True).all_reduce_rate == pytest.approx(payload / 8, rel=0.011)
     assert re.fullmatch(r"Verdict: .*--compare.* The hosts differ in torch; .*", output.splitlines()[-1])
 
 

@@ -34,7 +34,7 @@ from decent_opt.communication.rdma import nccl_may_use_rdma
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher.comparison import CLEAR_GAIN
 from decent_opt.theory.collectives import Group
-from decent_opt.theory.hardware import Link
+from decent_opt.theory.hardware import LINK_SHARE, Link
 from decent_opt.topology import make_topology
 
 # A rule of thumb: eight GPUs that share 10 Gbit/s are below it, and eight that share 25 Gbit/s are above.
@@ -93,6 +93,8 @@ def report(device: torch.device) -> bool:
         else:
             bandwidth, link_bits = _measure(transport, list(hosts.values()), device) if len(hosts) > 1 else (None, 0.0)
             text = verdict(bandwidth, has_nccl, any(unused_rdma.values()), different, link_bits)
+            if bandwidth is not None:
+                text += f" {_planner_flag(bandwidth, max(map(len, hosts.values())))}"
             _print(transport, f"\nVerdict: {text}")
         transport.gather(None)  # torchrun would end rank 0 as soon as another one fails.
     return not problems
@@ -148,6 +150,12 @@ def verdict(
     return text
 
 
+def _planner_flag(bandwidth: Bandwidth, ranks_per_host: int) -> str:
+    """Return how to describe the network to the planner, which takes a host's nominal rate instead of its payload."""
+    rate = _rate(bandwidth.bits_per_gpu * ranks_per_host / LINK_SHARE).replace(" ", "").lower().removesuffix("/s")
+    return f"For this network, pass `--bandwidth {rate}`{' or more' * bandwidth.is_lower_bound} to `decent-opt plan`."
+
+
 def _measure(transport: Transport, hosts: list[list[int]], device: torch.device) -> tuple[Bandwidth, float]:
     """Print the measurements, and return the bandwidth that the launcher would find and `verdict`'s `link_bits`."""
 
@@ -168,6 +176,8 @@ def _measure(transport: Transport, hosts: list[list[int]], device: torch.device)
         if size > 1:
             _row(transport, "inside a host", f"{_rate(8 * link.inside)} in an all-reduce")
         return bandwidth, 8 * link.rate / size
+    for name in ("send and receive", "latency"):
+        _row(transport, name, "not measured, because it needs the same number of consecutive ranks on each host")
     return bandwidth, 0.0
 
 
