@@ -36,8 +36,9 @@ def cache(job: Job) -> HostUse:
         holds = 0 if job.uses_megatron else job.reductions  # ZeRO-2 holds the last micro-batch too.
     else:
         own = job.gathered_bytes / job.workers
-        cached = job.hosts * own
-        changed = job.scattered_bytes / job.gpus_per_host if job.uses_zero else cached  # FSDP2 caches whole layers
+        model = job.hosts * own
+        cached = (1 + job.has_reference) * model
+        changed = job.scattered_bytes / job.gpus_per_host if job.uses_zero else model  # FSDP2 caches whole layers
         loaded = others * job.all_gather_bytes
         holds = job.reductions - 1
     # The rank's previous shard is read twice: to measure the difference, and to encode it.
@@ -72,7 +73,7 @@ def offloaded(job: Job, shards: int) -> HostUse:
     if job.uses_zero:  # float32 master weights and gradients
         total = HostUse(2 * job.nbytes + memory.moments(job), job.scattered_bytes, job.reductions * job.nbytes)
     else:
-        state = job.weight_bytes + job.gradient_bytes + memory.moments(job)
+        state = (1 + job.has_reference) * job.weight_bytes + job.gradient_bytes + memory.moments(job)
         gathers = job.all_gather_bytes / job.gathered_bytes
         total = HostUse(state, gathers * job.weight_bytes, job.reductions * job.gradient_bytes)
     return HostUse(*(nbytes / shards for nbytes in total))

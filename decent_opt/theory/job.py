@@ -131,6 +131,11 @@ class Job:
         return (FLOAT32 if self.precision == "fp32" else BFLOAT16) * (self.parameters + self.adapters)
 
     @property
+    def has_reference(self) -> bool:
+        """Whether there is a frozen copy of the model for DPO. With LoRA, the model without its adapters serves."""
+        return self.trl == "dpo" and not self.adapters
+
+    @property
     def scattered_bytes(self) -> float:
         """The bytes of the gradients in the compute dtype, in which FSDP and ZeRO-3 reduce them by default."""
         return (FLOAT32 if self.precision == "fp32" else BFLOAT16) * self.trained
@@ -158,6 +163,8 @@ class Job:
         if self.replicates_weights:
             return self.scattered_bytes
         per_micro_batch = 2 * self.gathered_bytes - self.reused_bytes
+        if self.trl == "dpo":  # the reference's forward pass
+            per_micro_batch += self.gathered_bytes
         if self.uses_zero and self.adapters and self.gradient_checkpointing:
             # DeepSpeed 0.20 releases frozen layers after recomputing them.
             per_micro_batch += (self.gathered_bytes - self.scattered_bytes) * (1 - self.embeddings / self.parameters)

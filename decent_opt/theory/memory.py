@@ -38,7 +38,7 @@ def training(job: Job, sharded: bool, scratch: float = 0.0) -> float:
     if job.accumulation > 1:  # A layer's new gradients and autocast's weights are added to the earlier gradients.
         in_pass += job.gradient_bytes / LAYERS + BFLOAT16 * job.trained * (job.precision == "bf16-mixed")
     temporary = max(in_pass, _square_roots(job), scratch)
-    return job.weight_bytes + job.gradient_bytes + moments(job) + temporary
+    return (1 + job.has_reference) * job.weight_bytes + job.gradient_bytes + moments(job) + temporary
 
 
 def moments(job: Job) -> float:
@@ -60,8 +60,10 @@ def _with_fsdp2(job: Job, scratch: float) -> float:
     if job.reductions < job.accumulation:  # The shards replace the whole gradients during the last backward pass.
         gradients = max(gradients, job.scattered_bytes)
     in_pass = gradients + unsharded_layers(job) + job.activations
+    if job.has_reference:  # TRL shards it as one unit, which FSDP2 gathers into a buffer and then copies out.
+        in_pass += min(job.gpus_per_host, 2) * job.gathered_bytes
     in_step = share * job.gradient_bytes + max(share * _square_roots(job), scratch)
-    return share * (job.weight_bytes + moments(job)) + max(in_pass, in_step)
+    return share * ((1 + job.has_reference) * job.weight_bytes + moments(job)) + max(in_pass, in_step)
 
 
 def _with_zero(job: Job) -> float:
@@ -69,11 +71,12 @@ def _with_zero(job: Job) -> float:
     state = share * (job.scattered_bytes + job.nbytes + moments(job))  # with float32 master weights
     # The step flattens the gradients and converts them to float32, after the activations have been freed.
     converted = job.scattered_bytes + job.nbytes
+    weights = (1 + job.has_reference) * job.gathered_bytes
     if job.engine == "zero2":
-        return job.gathered_bytes + state + max(job.activations, share * converted)
+        return weights + state + max(job.activations, share * converted)
     in_step = min(share, ZERO3_SUB_GROUP / job.trained) * converted
     in_pass = job.activations + max(unsharded_layers(job), job.reused_bytes)
-    return job.gathered_bytes / job.gpus_per_host + state + max(in_pass, in_step)
+    return weights / job.gpus_per_host + state + max(in_pass, in_step)
 
 
 def _with_megatron(job: Job) -> float:

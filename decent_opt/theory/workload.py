@@ -88,7 +88,10 @@ class ModelShape:
         per_hidden_unit = 2 * self.layers + 34 if gradient_checkpointing else 34 * self.layers
         return tokens * (per_hidden_unit * self.width + 10 * self.vocabulary)
 
-    def step_seconds(self, gpu: Gpu, tokens: float, frozen: bool) -> float:
-        """Return the time that one GPU computes on this many tokens. Frozen weights need no weight gradients."""
-        flops = (4 if frozen else 6) * self.active * tokens
+    def step_seconds(self, gpu: Gpu, tokens: float, frozen: bool, dpo: bool = False) -> float:
+        """Return the time that one GPU computes on this many tokens.
+
+        Frozen weights need no weight gradients, and DPO adds the reference's forward pass.
+        """
+        flops = ((4 if frozen else 6) + 2 * dpo) * self.active * tokens
         return flops / (UTILIZATION * gpu.tflops * 1e12)

@@ -10,8 +10,7 @@
 #     decent-opt plan --parameters 8.2B --pretrained --trl dpo --engine zero3 --tokens 524288 --micro-batch 8192 \
 #         --hosts 2 --gpus-per-host 8 --gpu a100 --host-memory 256gb --bandwidth 10gbit --learning-rate 5e-7
 #
-# The estimate assumes pairs of the maximum length. It omits the reference model, which adds a forward pass,
-# 1 GB per GPU and 16 GB per host.
+# The estimate assumes pairs of the maximum length.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
 decent_opt: {algorithm: allreduce, recovery: true}  # 4-bit gradients and cached weights

@@ -98,11 +98,11 @@ def test_the_header_plans_this_job_and_it_fits_and_beats_fewer_hosts(name: str) 
     assert by_hand.startswith(f"decent-opt run --config {job['decent_opt']['algorithm']} -- torchrun --nnodes {hosts} ")
     assert f"--nproc-per-node {gpus} " in by_hand
     assert f"--hosts {hosts} --gpus-per-host {gpus} " in plan and re.search(f"--bandwidth {rate}[gm]bit", plan)
-    copies = 2 if name.startswith("dpo") else 1  # of the sequences in a batch, and of the cached model
+    copies = 2 if name.startswith("dpo") else 1  # of the sequences in a batch
     assert planned["job"]["micro_batch_tokens"] == copies * job["per_device_train_batch_size"] * job["max_length"]
     assert planned["job"]["accumulation"] == job["gradient_accumulation_steps"]
     assert row["gpu_memory_bytes"] < 0.85 * gpu_gb * 1e9  # The rest is for CUDA, NCCL and fragmentation.
-    assert copies * row["host_memory_bytes"] < 0.4 * host_gb * 1e9  # The cache may take half of what is free.
+    assert row["host_memory_bytes"] < 0.4 * host_gb * 1e9  # The cache may take half of what is free.
 
 
 def test_flags_override_the_file_under_either_name() -> None:

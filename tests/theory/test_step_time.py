@@ -107,8 +107,11 @@ def test_gradients_overlap_only_with_the_last_backward_pass(accumulation: int) -
 
 
 @pytest.mark.parametrize(("trl", "gathers"), [("sft", 4 * 16), ("dpo", 15 * 16 - 1)])  # DPO has no labels to count.
-def test_only_plain_training_waits_for_the_metrics_of_each_micro_batch(trl: str, gathers: int) -> None:
+def test_only_plain_training_waits_for_the_metrics_of_each_micro_batch(
+    trl: str, gathers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     job = replace(JOB, accumulation=16, trainer=True)
+    monkeypatch.setattr(Job, "all_gather_bytes", job.all_gather_bytes)  # without those of DPO's reference
     link = network(1, latency=0.05)
     for method in methods(job):
         without, with_trl = (step(one, link, GPU, method).seconds for one in (job, replace(job, trl=trl)))
@@ -116,3 +119,9 @@ def test_only_plain_training_waits_for_the_metrics_of_each_micro_batch(trl: str,
             assert with_trl - without == pytest.approx(gathers * link.latency)
         else:
             assert with_trl <= without
+
+
+@pytest.mark.parametrize(("engine", "all_gathers"), [("fsdp2", 16), ("zero3", 16), ("zero2", 0)])
+def test_dpo_gathers_a_sharded_reference_in_every_micro_batch(engine: str, all_gathers: int) -> None:
+    sft = replace(JOB, accumulation=16, trainer=True, engine=engine, trl="sft")
+    assert replace(sft, trl="dpo").fsdp_bytes - sft.fsdp_bytes == pytest.approx(all_gathers * 2e9)

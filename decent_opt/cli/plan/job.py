@@ -69,15 +69,16 @@ def _job(options: Options, card: Gpu | None, ranks: int, per_host: int, on_gpu: 
     dtypes = _precision(options.precision, has_bf16, frozen=options.lora is not None)
     shape = _shape(options.model, options.parameters, options.active_parameters, with_lora=options.lora is not None)
     lora_rank = 0 if options.lora is None else int(ask.LORA.read(options.lora))
+    trl = None if options.trl is None else read_choice("trl", options.trl, Trl)
     job = Job(
         workers=ranks,
         parameters=shape.parameters,
-        step=_step(options.step, shape, card, tokens_per_gpu, dtypes, frozen=options.lora is not None),
+        step=_step(options, shape, card, tokens_per_gpu, dtypes, trl),
         gpus_per_host=per_host,
         steps=int(ask.STEPS.read(options.steps)),
         pretrained=options.pretrained or options.lora is not None,
         trainer=options.trainer or options.trl is not None,
-        trl=None if options.trl is None else read_choice("trl", options.trl, Trl).value,
+        trl=None if trl is None else trl.value,
         precision=dtypes.value,
         adapters=float(lora_rank * shape.lora_per_rank),
         accumulation=accumulation,
@@ -202,16 +203,16 @@ def _shape(model: str | None, parameters: str | None, active: str | None, with_l
 
 
 def _step(
-    step: str | None, shape: ModelShape, card: Gpu | None, tokens: float | None, precision: Precision, frozen: bool
+    options: Options, shape: ModelShape, card: Gpu | None, tokens: float | None, precision: Precision, trl: Trl | None
 ) -> float:
     """Return the compute time of a step: the measured one, or an estimate for this many tokens per GPU."""
-    if step is not None:
-        return ask.STEP.read(step)
+    if options.step is not None:
+        return ask.STEP.read(options.step)
     if card is None or tokens is None:
         raise ConfigError("either --step or both --gpu and --tokens must be given")
     if precision is Precision.fp32:
         raise ConfigError("--step must be given with --precision fp32, because --gpu assumes bf16 compute")
-    return shape.step_seconds(card, tokens, frozen)
+    return shape.step_seconds(card, tokens, frozen=options.lora is not None, dpo=trl is Trl.dpo)
 
 
 def _processor(card: Gpu | None, memory: str | None, on_gpu: bool) -> Processor:
