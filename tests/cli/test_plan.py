@@ -44,6 +44,14 @@ def data_of(line: str) -> dict[str, Any]:
     return json.loads(printed(f"{line} --json"), parse_constant=pytest.fail)  # JSON has no infinity.
 
 
+def changed_by(way: str, line: str) -> str:
+    """Return the flags after following one of the planner's ways to fit."""
+    if way == "half the micro-batch":
+        given = re.search(r"--micro-batch (\d+)", line)
+        way = f"--micro-batch {int(given[1]) // 2 if given else 1024}"
+    return re.sub(rf"{way.split()[0]} \w+", "", line) + f" {way}"
+
+
 ANSWERS = {
     f"{LLAMA} --bandwidth 25gbit": "Use `allreduce`: ",
     f"{LLAMA} --bandwidth 25gbit --engine Megatron-Core": "Use `allreduce`: ",
@@ -90,7 +98,8 @@ def test_the_answer_names_its_costs() -> None:
     factor = data_of(line)["rows"][0]["steps_factor"]
     assert f"includes {factor - 1:.0%} more steps and data at --learning-rate 0.0001" in text_of(line)
     assert "Multiply your gradient accumulation by 2" in text_of(f"{LLAMA} --bandwidth 1mbit")
-    assert "the GPUs would wait" in text_of(f"{LARGE} --hosts 3 --bandwidth 100mbit")
+    assert "of the time. More tokens per step reduce that." in text_of(f"{LARGE} --hosts 3 --bandwidth 100mbit")
+    assert "Larger micro-batches reduce that." in text_of(f"{LARGE} --hosts 4 --bandwidth 25gbit --host-memory 150gb")
     assert "every micro-batch, of which this assumes 15." in text_of(f"{LARGE} --hosts 4 --bandwidth 25gbit")
     assert "TCP's window limits" in text_of(f"{LLAMA} --bandwidth 10gbit --latency 50ms --explain")
 
@@ -138,6 +147,7 @@ def test_decimal_and_binary_sizes_give_the_same_micro_batches(tokens: str, micro
     ("job", "hosts", "changes"),
     [
         ("--parameters 8B --gpu 4090 --step 1", 2, {"--offload", "--precision bf16 --lora 16"}),
+        ("--parameters 8B --gpu 4090 --step 1 --offload --host-memory 32gb", 2, {"--host-memory 64gb"}),
         ("--parameters 70B --trainer --gpu h100 --tokens 1M --gpus-per-host 8", 4, {"--engine zero3"}),
     ],
 )
@@ -151,12 +161,60 @@ def test_each_way_to_fit_does(job: str, hosts: int, changes: set[str]) -> None:
             # With --tokens, another number of hosts also changes the size of the micro-batches.
             assert "--tokens" in job or not data_of(f"{line} {int(more[1]) - 1}")["answer"]
         else:
-            assert data_of(f"{line} {hosts} {way.replace('half the micro-batch', '--micro-batch 1024')}")["answer"]
+            assert data_of(changed_by(way, f"{line} {hosts}"))["answer"]
+
+
+@pytest.mark.parametrize(
+    ("job", "method", "way", "full"),
+    [
+        (
+            "--parameters 70B --lora 16 --gpu a6000 --gpus-per-host 2 --micro-batch 1024",
+            "allreduce",
+            "half the micro-batch",
+            "GPU",
+        ),
+        ("--parameters 8B --gpu rtx4090 --offload --host-memory 64gb", "allreduce", "--host-memory 88gb", "RAM"),
+        ("--parameters 3B --gpu a100 --trainer", "cpd", "--optimizer adamw8bit", "GPU"),
+    ],
+)
+def test_a_far_faster_row_that_nearly_fits_is_named(job: str, method: str, way: str, full: str) -> None:
+    line = f"{job} --pretrained --tokens 64K --hosts 2 --bandwidth 1gbit"
+    advice = rf"Row (\d+), `{method}`, could be (\S+) times as fast, but needs more {full}[^.]*\. It would fit with "
+    place, speedup = re.search(advice + way, text_of(line)).groups()
+    assert re.search(rf"^{place} +{method} .* {full} full ", printed(line), re.MULTILINE)
+    assert f"That does not fit the {full}." in text_of(f"{line} --row {place}")
+    before, after = (data_of(each)["rows"][0] for each in (line, changed_by(way, line)))
+    assert after["method"] == method and after["fits"]
+    assert before["seconds_to_loss"] / after["seconds_to_loss"] == pytest.approx(float(speedup), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("flags", "gpu_gb", "cache_gb"),
+    [
+        ("--engine zero3", 16 / 16, 16),
+        ("--engine zero2", 16, 0),
+        ("--engine fsdp2", 32 / 16 + 2 * 16, 16),  # float32 shards, the all-gather's buffer, and the whole model
+        ("--engine zero3 --lora 16", 0, 0),
+    ],
+)
+def test_dpo_counts_its_reference_model(flags: str, gpu_gb: float, cache_gb: float) -> None:
+    plans = [data_of(f"{LLAMA} --bandwidth 10gbit {flags} --trl {trl}") for trl in ("sft", "dpo")]
+    sft, dpo = (next(row for row in each["rows"] if row["config"] == {"algorithm": "allreduce"}) for each in plans)
+    assert dpo["gpu_memory_bytes"] - sft["gpu_memory_bytes"] == pytest.approx(1e9 * gpu_gb)
+    assert dpo["host_memory_bytes"] - sft["host_memory_bytes"] == pytest.approx(1e9 * cache_gb)
+    assert plans[1]["job"]["step"] / plans[0]["job"]["step"] == pytest.approx(6 / 4 if "lora" in flags else 8 / 6)
+
+
+@pytest.mark.parametrize(
+    ("free", "advice"), [("", "Unless twice that"), ("--host-memory 32gb", "Set the"), ("--host-memory 256gb", "#")]
+)
+def test_the_cache_limit_is_advised_only_if_ram_may_be_short(free: str, advice: str) -> None:
+    assert f"24 GB of each host's memory. {advice} " in text_of(f"{LLAMA} --bandwidth 25gbit --engine zero3 {free}")
 
 
 def test_a_method_that_lacks_only_ram_is_shown_with_the_plain_answer() -> None:
     text = printed(f"{LARGE} --hosts 4 --bandwidth 25gbit --host-memory 150gb")
-    assert text.startswith("Use plain FSDP2") and re.search(r"allreduce +fully sharded +4 .* too big", text)
+    assert text.startswith("Use plain FSDP2") and re.search(r"allreduce +fully sharded +4 .* RAM full", text)
 
 
 @pytest.mark.parametrize(("parameters", "hosts", "pinned_gb"), [("8B", 2, 3.2), ("70.55B", 4, 31.9)])

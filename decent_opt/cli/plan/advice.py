@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import json
 import math
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
 from decent_opt.cli.plan.job import Scenario
 from decent_opt.cli.tables import in_bytes, rounded
+from decent_opt.theory.hardware import Processor
 from decent_opt.theory.host_memory import SLAB, cache_budget
 from decent_opt.theory.job import Job
 from decent_opt.theory.message_sizes import learning_rate
 from decent_opt.theory.methods import Layout
-from decent_opt.theory.plan import ERROR, WORTH_IT, Row, cache_per_gpu, on_hosts, rows_of
+from decent_opt.theory.plan import ERROR, WORTH_IT, Row, cache_per_gpu, on_hosts, plan, row_of, rows_of
 from decent_opt.theory.workload import ModelShape
 
 ENGINES = {None: "FSDP2", "fsdp2": "FSDP2", "zero3": "ZeRO-3", "zero2": "ZeRO-2", "megatron": "Megatron"}
@@ -62,13 +64,27 @@ def answer(rows: Sequence[Row], job: Job) -> str:
         return f"Use {spoken(best, job)}: {reason}."
     plain = fastest(row for row in rows if row.method.is_plain)
     assert plain is not None  # It needs no more memory than the answer.
-    ratio = plain.seconds_to_loss / best.seconds_to_loss
-    speedup = f"{rounded(ratio) if ratio >= 10 else round(ratio, 1)} times as fast as {spoken(plain, job)}"
+    speedup = f"{_times_as_fast(best, plain)} as {spoken(plain, job)}"
     text = f"Use {spoken(best, job)}: an estimated {speedup}, the best plain choice."
     is_per_micro_batch = plain.method.layout is Layout.FULLY_SHARDED and not job.uses_megatron
     if is_per_micro_batch and plain.job.hosts > 1:
         text += f" That engine repeats its traffic in every micro-batch, of which this assumes {job.accumulation}."
     return text
+
+
+def _times_as_fast(row: Row, other: Row) -> str:
+    ratio = other.seconds_to_loss / row.seconds_to_loss
+    return f"{rounded(ratio) if ratio >= 10 else round(ratio, 1)} times as fast"
+
+
+def passed_over(rows: Sequence[Row], shown: Sequence[Row]) -> str:
+    """Return why the answer is not the fastest of the rows that are shown, or nothing if it is."""
+    rival = fastest(iter(shown))
+    if rival is None or (gain := 1 - rival.seconds_to_loss / rows[0].seconds_to_loss) < 0.01:
+        return ""
+    return (
+        f"Row {rows.index(rival) + 1} may finish {gain:.0%} sooner, but that is within the error, and row 1 is simpler."
+    )
 
 
 def options(row: Row) -> dict[str, Any]:
@@ -100,24 +116,35 @@ def command(row: Row, rows: Sequence[Row]) -> str:
     return f"decent-opt run {'--compare ' * is_close}--config {config} -- \\\n    {torchrun} {rest}"
 
 
-def notes(row: Row, job: Job) -> Iterator[str]:
+def notes(row: Row, scenario: Scenario) -> Iterator[str]:
     """Yield what a row requires of the script and the hosts, and what it costs."""
-    method = row.method
+    job, method = scenario.job, row.method
     if method.is_sharded:
         yield _sharding(row)
     if row.job.hosts < job.hosts:
         what = "tokens per GPU and step" if job.hosts % row.job.hosts else "gradient accumulation"
         yield f"Multiply your {what} by {rounded(job.hosts / row.job.hosts, 3)} to keep the batch."
-    if cache := cache_per_gpu(row.job, method):
-        budget = cache_budget(cache) + SLAB * (method.algorithm == "sparse")  # The carry has slabs of its own.
-        yield (
-            f"The cache takes {in_bytes(job.gpus_per_host * cache)} of each host's memory. Unless twice that "
-            f"is free, set the option cache_gb={math.ceil(budget / 1e9)} (GB per rank)."
-        )
+    if method.caches_weights:
+        yield _cache(row, scenario.processor.host_memory)
     if method.changes_training:
         yield _extra_steps(row)
     if (idle := 1 - row.job.step / row.seconds) > MOSTLY_IDLE:
-        yield f"Warning: the GPUs would wait {min(0.99, idle):.0%} of the time. More tokens per step reduce that."
+        doubled = replace(row.job, step=2 * row.job.step, accumulation=2 * row.job.accumulation)
+        is_per_step = WORTH_IT * row_of(doubled, scenario.link, scenario.processor, method).seconds < 2 * row.seconds
+        remedy = "More tokens per step" if is_per_step else "Larger micro-batches"
+        yield f"Warning: the GPUs would wait {min(0.99, idle):.0%} of the time. {remedy} reduce that."
+
+
+def _cache(row: Row, host_memory: float) -> str:
+    """Return the cache's size, and the option that it needs unless half of the free RAM is known to hold it."""
+    gpus, cache = row.job.gpus_per_host, cache_per_gpu(row.job, row.method)
+    budget = cache_budget(cache) + SLAB * (row.method.algorithm == "sparse")  # The carry has slabs of its own.
+    text = f"The cache takes {in_bytes(gpus * cache)} of each host's memory."
+    option = f"the option cache_gb={math.ceil(budget / 1e9)} (GB per rank)."
+    if math.isinf(host_memory):
+        return f"{text} Unless twice that is free, set {option}"
+    offloaded = row.host_bytes - gpus * cache
+    return text if 2 * gpus * budget <= host_memory - offloaded else f"{text} Set {option}"
 
 
 def _sharding(row: Row) -> str:
@@ -152,25 +179,73 @@ def memory_needs(row: Row) -> str:
     return f"{in_bytes(row.gpu_bytes)} per GPU{per_host}"
 
 
-def ways_to_fit(scenario: Scenario) -> str:
+def full_memories(row: Row, processor: Processor) -> list[str]:
+    """Return the memories that are too small for a row: "GPU", "RAM", both or none."""
+    is_full = {"GPU": row.gpu_bytes > processor.memory, "RAM": row.host_bytes > processor.host_memory}
+    return [memory for memory in is_full if is_full[memory]]
+
+
+def ways_to_fit(rows: Sequence[Row], scenario: Scenario) -> str:
     """Return the changes to a job that does not fit, with each of which it would."""
     job = scenario.job
 
-    def fits(changed: Job) -> bool:
-        return any(row.fits for row in rows_of(changed, scenario.link, scenario.processor))
+    def fits(changed: Job, processor: Processor = scenario.processor) -> bool:
+        return any(row.fits for row in rows_of(changed, scenario.link, processor))
 
     hosts = next((hosts for hosts in range(job.hosts + 1, MOST_HOSTS + 1) if fits(on_hosts(job, hosts))), None)
-    changes = {} if hosts is None else {f"{hosts} hosts at the same micro-batch size": on_hosts(job, hosts)}
-    changes["half the micro-batch"] = replace(job, accumulation=2 * job.accumulation, activations=job.activations / 2)
-    if job.optimizer != "muon":
-        changes["--engine zero3"] = replace(job, engine="zero3")
-    if not (job.eight_bit or job.uses_megatron):
-        changes["--offload"] = replace(job, offload=True)
+    ways = [] if hosts is None else [f"{hosts} hosts at the same micro-batch size"]
+    ways += [way for way, changed, processor in _ways_to_make_room(rows, scenario) if fits(changed, processor)]
     if not (job.adapters or job.active_parameters):  # The adapters of experts cannot be derived from their size.
         adapters = 16 * ModelShape.typical(job.parameters).lora_per_rank
-        changes["--precision bf16 --lora 16"] = replace(job, precision="bf16", adapters=adapters)
-    ways = [way for way, changed in changes.items() if fits(changed)]
-    return f"It would fit with {', or with '.join(ways)}." if ways else ""
+        if fits(replace(job, precision="bf16", adapters=adapters)):
+            ways.append("--precision bf16 --lora 16")
+    return _it_would_fit(ways) if ways else ""
+
+
+def near_misses(rows: Sequence[Row], scenario: Scenario) -> dict[Row, str]:
+    """Return the rows that do not fit, but would be a far better answer after one change, each with that advice."""
+
+    def is_far_better(row: Row) -> bool:
+        return (1 + ERROR) * row.seconds_to_loss < rows[0].seconds_to_loss
+
+    too_big = {_label(row): row for row in rows if not row.fits and is_far_better(row)}
+    answers = defaultdict[Row, dict[str, Row]](dict)
+    for way, job, processor in _ways_to_make_room(list(too_big.values()), scenario):
+        best = plan(job, scenario.link, processor)[0]
+        if best.fits and is_far_better(best) and _label(best) in too_big:
+            answers[too_big[_label(best)]][way] = best
+
+    advice = {}
+    for row, by_way in answers.items():
+        speedup = _times_as_fast(max(by_way.values(), key=lambda best: best.seconds_to_loss), rows[0])
+        lacks = " and ".join(full_memories(row, scenario.processor)).replace("GPU", "GPU memory")
+        text = f"Row {rows.index(row) + 1}, {spoken(row, scenario.job)}, could be {speedup}, but needs more {lacks}."
+        advice[row] = f"{text} {_it_would_fit(list(by_way))}"
+    return advice
+
+
+def _label(row: Row) -> tuple[str, Layout, int]:
+    return row.method.algorithm, row.method.layout, row.job.hosts
+
+
+def _ways_to_make_room(too_big: Sequence[Row], scenario: Scenario) -> Iterator[tuple[str, Job, Processor]]:
+    """Yield the changes that may let one of these rows fit, and still train the same parameters on the same GPUs."""
+    job, processor = scenario.job, scenario.processor
+    halved = replace(job, accumulation=2 * job.accumulation, activations=job.activations / 2)
+    yield "half the micro-batch", halved, processor
+    if job.optimizer != "muon":
+        yield "--engine zero3", replace(job, engine="zero3"), processor
+    if not (job.eight_bit or job.offload or job.uses_megatron):
+        yield "--offload", replace(job, offload=True), processor
+        if job.optimizer == "adamw":
+            yield "--optimizer adamw8bit", replace(job, eight_bit=True), processor
+    if needs := [row.host_bytes for row in too_big if full_memories(row, processor) == ["RAM"]]:
+        gigabytes = math.ceil(min(needs) / 1e9)
+        yield f"--host-memory {gigabytes}gb", job, replace(processor, host_memory=1e9 * gigabytes)
+
+
+def _it_would_fit(ways: Sequence[str]) -> str:
+    return f"It would fit with {', or with '.join(ways)}."
 
 
 def unit_warnings(scenario: Scenario) -> Iterator[str]:

@@ -7,6 +7,7 @@ import math
 import shlex
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,20 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from decent_opt.cli.plan.advice import answer, command, fastest, memory_needs, name, notes, options, spoken, ways_to_fit
+from decent_opt.cli.plan.advice import (
+    answer,
+    command,
+    fastest,
+    full_memories,
+    memory_needs,
+    name,
+    near_misses,
+    notes,
+    options,
+    passed_over,
+    spoken,
+    ways_to_fit,
+)
 from decent_opt.cli.plan.job import Scenario
 from decent_opt.cli.tables import in_bytes, parameter_count, rounded
 from decent_opt.config.sources import short_repr
@@ -31,18 +45,23 @@ def show(rows: Sequence[Row], scenario: Scenario, show_all: bool = False, explai
     job = scenario.job
     _say(answer(rows, job))
     if rows[0].fits:
-        _show_command(rows[0], rows, job)
+        _show_command(rows[0], rows, scenario)
     else:
-        _say(ways_to_fit(scenario))
+        _say(ways_to_fit(rows, scenario))
+    missed = near_misses(rows, scenario) if rows[0].fits else {}
+    for advice in missed.values():
+        _say(advice)
 
-    shown = rows if show_all else _shortlist(rows, job)
+    shown = rows if show_all else _shortlist(rows, job, missed)
+    cells = (_cells(row, scenario) for row in shown)
     typer.echo()
-    _show_table(rows, shown, ["s/step", "steps", "hours", "GPU memory", "host RAM", "sent/step"], map(_cells, shown))
+    _show_table(rows, shown, ["s/step", "steps", "hours", "GPU memory", "host RAM", "sent/step"], cells)
     typer.echo()
     _say(
         f"Nothing was timed on a GPU, and step times can be off by {ERROR:.0%} or more.",
         "" if job.activations else "Memory excludes activations (--activations).",
     )
+    _say(passed_over(rows, shown))
     if not explain:
         _say("--row N prints a row's command, --all lists all rows, and --explain adds the assumptions.")
         return
@@ -56,24 +75,25 @@ def show(rows: Sequence[Row], scenario: Scenario, show_all: bool = False, explai
 
 def show_row(row: Row, rows: Sequence[Row], scenario: Scenario) -> None:
     """Print one row's estimates, and how to start it."""
+    full = " or the ".join(full_memories(row, scenario.processor))
     _say(
         f"Row {rows.index(row) + 1} is {spoken(row, scenario.job)}, {row.method.layout.value}:",
         f"an estimated {rounded(row.seconds, 3)} s per step, with {memory_needs(row)}.",
-        "" if row.fits else "That does not fit.",
+        "" if row.fits else f"That does not fit the {full}.",
     )
-    _show_command(row, rows, scenario.job)
+    _show_command(row, rows, scenario)
 
 
-def _show_command(row: Row, rows: Sequence[Row], job: Job) -> None:
+def _show_command(row: Row, rows: Sequence[Row], scenario: Scenario) -> None:
     typer.echo(textwrap.indent(command(row, rows), "  "))
-    for note in notes(row, job):
+    for note in notes(row, scenario):
         _say(note)
 
 
-def _shortlist(rows: Sequence[Row], job: Job) -> list[Row]:
+def _shortlist(rows: Sequence[Row], job: Job, missed: Iterable[Row]) -> list[Row]:
     """Return the answer, the rows on all hosts, the best plain one, and the best one on the fewest hosts that fit.
 
-    Rows that do not fit are included only if they may explain why the answer is plain.
+    Rows that do not fit are included only if they may explain why the answer is plain, or are among the near misses.
     """
     fewest = min((row.job.hosts for row in rows if row.fits), default=0)
     rivals = [
@@ -81,16 +101,18 @@ def _shortlist(rows: Sequence[Row], job: Job) -> list[Row]:
         fastest(row for row in rows if row.method.is_plain),
     ]
     on_all_hosts = [row for row in rows if row.job.hosts == job.hosts and (row.fits or rows[0].method.is_plain)]
-    return [row for row in rows if row in (rows[0], *on_all_hosts, *rivals)]
+    return [row for row in rows if row in (rows[0], *missed, *on_all_hosts, *rivals)]
 
 
-def _cells(row: Row) -> list[str]:
+def _cells(row: Row, scenario: Scenario) -> list[str]:
     extra_steps = f"+{row.steps_factor - 1:.0%}" if row.method.changes_training else ""
-    hours = rounded(row.seconds_to_loss / 3600, 3)
+    hours = f"{Decimal(rounded(row.seconds_to_loss / 3600, 3)):,f}"
     if math.isinf(row.steps_factor):
         extra_steps = hours = "?"
+    if full := full_memories(row, scenario.processor):
+        hours = f"{'both' if len(full) > 1 else full[0]} full"
     sizes = (in_bytes(nbytes) if nbytes else "" for nbytes in (row.gpu_bytes, row.host_bytes, row.sent))
-    return [rounded(row.seconds, 3), extra_steps, hours if row.fits else "too big", *sizes]
+    return [rounded(row.seconds, 3), extra_steps, hours, *sizes]
 
 
 def _show_table(rows: Sequence[Row], shown: Sequence[Row], columns: Sequence[str], cells: Iterable[list[str]]) -> None:
