@@ -102,7 +102,8 @@ def horovod(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Tensor,
         server.init(slots)
     variables = {"hostname": f"host{rank}", "rank": rank, "controller": "gloo", "gloo_iface": "eth0"}
     variables |= {"gloo_rendezvous_addr": address, "gloo_rendezvous_port": store.get("port").decode()}
-    variables |= {name: getattr(slots[rank], name) for name in ("size", "local_rank", "local_size", "cross_rank")}
+    places = ("size", "local_rank", "local_size", "cross_rank", "cross_size")
+    variables |= {name: getattr(slots[rank], name) for name in places}
     os.environ.update({f"HOROVOD_{name.upper()}": str(value) for name, value in variables.items()})
     hvd.init()
     own_loop(model, decentralize(model, optimizer, algorithm="cpd") if size > 1 else optimizer, batches, tick)
