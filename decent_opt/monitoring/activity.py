@@ -9,7 +9,6 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -17,20 +16,17 @@ from urllib.parse import quote
 
 import torch.distributed as dist
 
+from decent_opt._marker import MARKER, create_marker
 from decent_opt.config.switches import why_off
 from decent_opt.monitoring.process import process
 
-MARKER = "PYTHON_DECENT_OPT_MARKER"  # The variable that holds the file's path.
 ENABLED = "PYTHON_DECENT_OPT_ENABLED"  # Set by `decent_opt.enable`.
 
 
-def create_marker() -> str:
-    """Create the marker file, name it in the environment, and return its path."""
-    descriptor, path = tempfile.mkstemp(prefix="decent-opt-")
-    os.close(descriptor)
-    os.environ[MARKER] = path
+def create_own_marker() -> str:
+    """Create the marker file in a process that may become a rank itself, and return its path."""
     process.marker_creator = os.getpid()
-    return path
+    return create_marker()
 
 
 def record_active() -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from decent_opt._marker import MARKER
 from decent_opt.communication import lost_hosts
 from decent_opt.integrations._internal.launcher.supervisor import report_if_inactive
-from decent_opt.monitoring.activity import MARKER
 
 LOST = "höst 1 (node 1)"
 

@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from decent_opt.cli.doctor import host_checks
 from decent_opt.communication import network_interface
-from decent_opt.integrations._internal.launcher import environment, start
+from decent_opt.integrations._internal.launcher import activation, start
 
 # Two interfaces of a cluster's host: eth0 leads everywhere, ib0 to 10.1.0.0/16.
 ROUTES = """Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT
@@ -168,8 +168,8 @@ def test_the_interface_reaches_the_hosts_of_deepspeeds_launcher(own: dict[str, s
     with mock.patch.dict(os.environ, local), mock.patch.object(os, "execvp"):
         start.run_command(None, [sys.executable])
         forwarded = {key: value for key, value in os.environ.items() if key.startswith(("NCCL", "PYTHON"))}
-    with mock.patch.dict(os.environ, forwarded | own, clear=True), mock.patch.object(environment, "apply_patches"):
-        environment.activate()
+    with mock.patch.dict(os.environ, forwarded | own, clear=True), mock.patch.object(activation, "apply_patches"):
+        activation.activate()
         assert os.environ["GLOO_SOCKET_IFNAME"] == name
 
 

@@ -21,7 +21,7 @@ from decent_opt.config.merge import merge
 from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.config.sources import VARIABLE
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
-from decent_opt.integrations._internal.launcher import environment, running_process
+from decent_opt.integrations._internal.launcher import activation, environment, running_process
 from decent_opt.monitoring.usage import Usage
 
 # The order of docs/configuration.md, and how a warning names each source if it sets bits=2.
@@ -48,7 +48,7 @@ def new_process() -> Iterator[None]:
     stubs = dict.fromkeys(["_require_no_wrapper", "_check_change", "_watch_activity", "join_ranks"], mock.DEFAULT)
     with (
         mock.patch.dict(os.environ),
-        mock.patch.object(environment, "apply_patches"),
+        mock.patch.object(activation, "apply_patches"),
         mock.patch.multiple(running_process, **stubs),
     ):
         for name in ("RANK", VARIABLE, INHERITED):
@@ -198,7 +198,7 @@ def test_another_host_inherits_all_sources_by_value(tmp_path: Path, caplog: pyte
     path.unlink()
     del os.environ[VARIABLE]
     merging._warn.cache_clear()
-    environment.activate()
+    activation.activate()
     assert merge() == DecentConfig(lossless=True, timeout=5)
     assert len(caplog.messages) == 1, "only the launcher reports the conflict"
 
@@ -206,7 +206,7 @@ def test_another_host_inherits_all_sources_by_value(tmp_path: Path, caplog: pyte
 def test_a_job_script_may_set_the_variable() -> None:
     environment.export_options("lossless")
     os.environ[VARIABLE] = '{"bits": 2, "timeout": 5}'
-    environment.activate()
+    activation.activate()
     assert merge() == DecentConfig(lossless=True, timeout=5)
 
 

@@ -22,10 +22,11 @@ pytest.importorskip("horovod.torch", reason="Horovod is not installed; run `make
 import horovod.torch as hvd
 
 from decent_opt import ConfigError, PeerLost, enable
+from decent_opt._marker import MARKER
 from decent_opt._patching import revert_patches
 from decent_opt.integrations._internal.launcher.decision import current_job
+from decent_opt.integrations._internal.launcher.environment import BOOTSTRAP
 from decent_opt.integrations._internal.launcher.install import apply_patches
-from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations.horovod import decentralize, gather_compressed, quantize_gradients
 from decent_opt.monitoring import activity, report
 from decent_opt.monitoring.process import process
@@ -275,7 +276,7 @@ def test_the_exchange_does_not_race_where_horovods_does_not(worlds: Worlds, scri
 
 
 def patched_after_init(rank: int) -> bool:
-    variables = {activity.MARKER: os.devnull, "PYTHONPATH": BOOTSTRAP}
+    variables = {MARKER: os.devnull, "PYTHONPATH": BOOTSTRAP}
     with mock.patch.dict(os.environ, variables), mock.patch.object(activity, "atexit") as atexit, under_launcher():
         assert BOOTSTRAP not in os.environ["PYTHONPATH"]
     return bool(atexit.register.called)

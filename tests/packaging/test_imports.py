@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+from pathlib import Path
+
+import pytest
 
 
 def test_import_loads_no_optional_packages() -> None:
@@ -41,3 +45,13 @@ def test_help_does_not_import_torch() -> None:
     code += "for command in ([], ['run'], ['plan'], ['doctor']): app([*command, '--help'], standalone_mode=False)\n"
     code += "assert 'torch' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=100)
+
+
+@pytest.mark.parametrize("options", [[], ["--config", "cpd"], ["--config", "sparse", "--compare"]])
+def test_the_launcher_starts_its_command_without_importing_torch(options: list[str], tmp_path: Path) -> None:
+    code = "import os, sys; from decent_opt.cli import app\n"
+    code += "os.execvp = lambda *_: sys.exit(f\"torch: {'torch' in sys.modules}\")\n"
+    code += f"app(['run', *{options}, '--', 'true'])"
+    variables = os.environ | {"TMPDIR": str(tmp_path)}
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=variables, timeout=100)
+    assert done.stderr.strip() == "torch: False"

@@ -2,6 +2,8 @@
 
 PYTHONPATH leads them to `bootstrap/sitecustomize.py`, which calls `activate`. The options travel by value, because a
 file may not exist on other hosts. All names start with PYTHON, because DeepSpeed forwards only such variables over ssh.
+
+Importing torch would delay every job by seconds, so only the options that need it for their validation do so here.
 """
 
 from __future__ import annotations
@@ -9,28 +11,20 @@ from __future__ import annotations
 import json
 import os
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NoReturn
 
-import torch.distributed as dist
-
-from decent_opt._patching import revert_patches
-from decent_opt.communication import network_interface
-from decent_opt.compression import make_compressor, names
-from decent_opt.config import VARIABLE, DecentConfig, short_repr
+from decent_opt.config import DecentConfig, short_repr
 from decent_opt.config.layers import Layer, Priority, export_layers, process_layers
 from decent_opt.config.merge import merge_layers, options_of, origin_of
-from decent_opt.config.switches import Switch, why_off
+from decent_opt.config.switches import Switch
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
-from decent_opt.integrations._internal.launcher.install import apply_patches, is_installed
-from decent_opt.integrations._internal.launcher.messages import tell_off
-from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
-from decent_opt.integrations._internal.launcher.slurm import offer_variables
-from decent_opt.monitoring.activity import is_ray_worker, mark_active
 
-INTERFACE = f"PYTHON_DECENT_OPT_{network_interface.VARIABLE}"
+BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
+INTERFACE = "PYTHON_DECENT_OPT_GLOO_SOCKET_IFNAME"
+WRAPS_SRUN = "PYTHON_DECENT_OPT_SRUN"  # Set if srun is part of the launcher's command.
 _LONGEST_OPTIONS = 64_000  # Characters. Linux limits a variable to 128 KiB, which large mixing matrices exceed.
 
 
@@ -76,9 +70,11 @@ def _check_names(options: dict[str, Any], layer: Layer) -> None:
             from decent_opt.topology.factory import check_names
 
             check_names(options["topology"])
-        # The script may still register other compressors.
-        if isinstance(compressor, str) and compressor.partition(":")[0].strip() in names():
-            make_compressor(compressor)
+        if isinstance(compressor, str):
+            from decent_opt.compression import make_compressor, names
+
+            if compressor.partition(":")[0].strip() in names():  # The script may still register others.
+                make_compressor(compressor)
     except ConfigError as error:
         raise ConfigError(f"{error} (in {origin_of(layer)})") from None
 
@@ -98,44 +94,20 @@ def _encode(options: dict[str, Any], source: object) -> str:
 
 def export_interface() -> None:
     """Pass gloo's network interface on to other hosts, as DeepSpeed does for NCCL's."""
-    if name := os.environ.get(network_interface.VARIABLE):
+    if name := os.environ.get("GLOO_SOCKET_IFNAME"):
         os.environ[INTERFACE] = name
+
+
+def export_srun(command: Sequence[str]) -> None:
+    """Tell the tasks if the launcher's command has started them with srun."""
+    if any(os.path.basename(word) == "srun" for word in command):
+        os.environ[WRAPS_SRUN] = "1"
 
 
 def export_bootstrap() -> None:
     """Put the folder of our sitecustomize first on the PYTHONPATH of child processes."""
     entries = os.environ["PYTHONPATH"].split(os.pathsep) if os.environ.get("PYTHONPATH") else []
     os.environ["PYTHONPATH"] = os.pathsep.join([BOOTSTRAP, *(entry for entry in entries if entry != BOOTSTRAP)])
-
-
-def activate() -> None:
-    """Apply the launcher's options in this process, and install the patches, unless decent-opt is turned off."""
-    if setting := why_off():  # A job script may have set it after the launcher started.
-        tell_off(setting)
-        mark_active()
-        return
-    if VARIABLE not in os.environ:  # DeepSpeed does not forward it to other hosts.
-        export_layers(process_layers())
-    if INTERFACE in os.environ:
-        os.environ.setdefault(network_interface.VARIABLE, os.environ[INTERFACE])  # A host's own setting wins.
-    if not (dist.is_initialized() or is_ray_worker()):  # Otherwise Slurm's tasks need not be the ranks.
-        offer_variables()
-    apply_patches()
-
-
-def turn_off(setting: str) -> None:
-    """Turn decent-opt off in this process and its children, and name the setting that asks for it."""
-    tell_off(setting)
-    Switch.DISABLE.export()
-    switch_off()
-
-
-def switch_off() -> None:
-    """Undo `activate`, if an enclosing launcher or an earlier `enable` has called it."""
-    mark_active()
-    if is_installed():
-        revert_patches()
-        refuse_unread_blocks()
 
 
 def _refuse_object(value: object) -> NoReturn:

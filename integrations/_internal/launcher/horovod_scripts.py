@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
+from decent_opt._marker import MARKER
 from decent_opt._patching import patch
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.collectives.attachment import EngineAdapter, attach
@@ -23,7 +24,7 @@ from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
 from decent_opt.integrations._internal.launcher.process_group import leave_children_alone
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.activity import MARKER, record_active, report_as_first_rank
+from decent_opt.monitoring.activity import record_active, report_as_first_rank
 from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.monitoring.engine_info import share_in_16_bits
 from decent_opt.monitoring.process import is_decentralized

@@ -13,12 +13,12 @@ import sys
 import time
 from contextlib import suppress
 from importlib import metadata
-from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
+from decent_opt._marker import MARKER
 from decent_opt._patching import patch, patch_everywhere
 from decent_opt._private_api import PROCESS_GROUPS, TESTED
 from decent_opt._version import __version__
@@ -29,12 +29,12 @@ from decent_opt.config.switches import Switch
 from decent_opt.errors import Disagreement, Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.decision import current_job
+from decent_opt.integrations._internal.launcher.environment import BOOTSTRAP
 from decent_opt.integrations._internal.launcher.slurm import complete_variables
 from decent_opt.integrations._internal.launcher_state import script
-from decent_opt.monitoring.activity import MARKER, record_missing_ranks, report_as_first_rank
+from decent_opt.monitoring.activity import record_missing_ranks, report_as_first_rank
 from decent_opt.monitoring.process import process
 
-BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
 PATIENCE = 30.0  # Seconds until missing ranks are reported.
 _VERSION = " of decent-opt "
 _ADVICE = (

@@ -21,6 +21,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from decent_opt._marker import MARKER
 from decent_opt._patching import TARGETS
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.layers import Layer, Priority, export_layers, process_layers, spell_source
@@ -28,12 +29,12 @@ from decent_opt.config.merge import merge, merge_layers
 from decent_opt.config.sources import OFF, is_off
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher import environment
+from decent_opt.integrations._internal.launcher import activation, environment
 from decent_opt.integrations._internal.launcher.environment import NO_FLAGS, export_flags
 from decent_opt.integrations._internal.launcher.install import is_installed
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_off
 from decent_opt.integrations._internal.launcher.process_group import join_ranks
-from decent_opt.monitoring.activity import ENABLED, MARKER, create_marker, is_ray_worker
+from decent_opt.monitoring.activity import ENABLED, create_own_marker, is_ray_worker
 from decent_opt.monitoring.announcements import say
 
 # The classes whose instances get their method when they are created, as (module, class) -> description.
@@ -77,7 +78,7 @@ def enable_here(config: Source) -> None:
     if not dist.is_initialized():  # This process may still start the ranks.
         environment.export_bootstrap()
     with updating_imported_names():
-        environment.activate()
+        activation.activate()
     if is_first and dist.is_initialized():
         join_ranks(is_new_group=False)
 
@@ -94,7 +95,7 @@ def _switch_off() -> None:
         _require_no_wrapper(f"{name} must be called")
     export_layers([*layers, Layer(Priority.ENABLE, name, OFF)])
     with updating_imported_names():
-        environment.switch_off()
+        activation.switch_off()
     tell_off(name)
 
 
@@ -144,7 +145,7 @@ def _watch_activity() -> None:
     if is_rank or is_ray_worker() or multiprocessing.parent_process() is not None:
         os.environ[MARKER] = os.devnull
     else:
-        atexit.register(_report_if_inactive, Path(create_marker()), os.getpid())
+        atexit.register(_report_if_inactive, Path(create_own_marker()), os.getpid())
 
 
 def _report_if_inactive(marker: Path, creator: int) -> None:

@@ -11,7 +11,7 @@ import multiprocessing
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
@@ -22,10 +22,10 @@ import torch.distributed as dist
 
 from decent_opt._patching import on_revert, once, patch
 from decent_opt.integrations._internal.launcher.callers import asking_module, handles_absence
+from decent_opt.integrations._internal.launcher.environment import WRAPS_SRUN
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.announcements import say_once
 
-WRAPS_SRUN = "PYTHON_DECENT_OPT_SRUN"  # Set if srun is part of the launcher's command.
 # The job ID selects MASTER_PORT from this range, so that jobs sharing a host are unlikely to collide.
 FIRST_PORT = 20_000
 PORTS = 10_000
@@ -58,12 +58,6 @@ class _Task:
 
 
 _task = _Task()
-
-
-def export_srun(command: Sequence[str]) -> None:
-    """Tell the tasks if the launcher's command has started them with srun."""
-    if any(os.path.basename(word) == "srun" for word in command):
-        os.environ[WRAPS_SRUN] = "1"
 
 
 @once

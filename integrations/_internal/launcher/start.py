@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from decent_opt._marker import MARKER, create_marker
 from decent_opt.config.merge import merge
 from decent_opt.config.sources import is_off
 from decent_opt.config.switches import Switch, why_off
@@ -19,15 +20,12 @@ from decent_opt.integrations._internal.launcher import supervisor
 from decent_opt.integrations._internal.launcher.environment import (
     NO_FLAGS,
     Flags,
-    activate,
     export_bootstrap,
     export_flags,
     export_interface,
     export_options,
-    turn_off,
+    export_srun,
 )
-from decent_opt.integrations._internal.launcher.slurm import export_srun
-from decent_opt.monitoring.activity import MARKER, create_marker, is_first_rank, mark_active
 
 
 def run_command(config: str | None, command: Sequence[str], flags: Flags = NO_FLAGS) -> NoReturn:
@@ -57,7 +55,7 @@ def run_command(config: str | None, command: Sequence[str], flags: Flags = NO_FL
             command = [sys.executable, "-S", supervisor.__file__, create_marker(), *command]
     else:  # The supervisor has nothing to report, but it keeps the switch from staying in DeepSpeed's file.
         marker = create_marker()
-        mark_active()
+        Path(marker).write_text("active\n", "ascii")
         del os.environ[MARKER]
         command = [sys.executable, "-S", supervisor.__file__, marker, *command]
     supervisor.execute(command)
@@ -71,6 +69,10 @@ def run_script(
     Raises:
         ConfigError: If the options are invalid or the script does not exist.
     """
+    # These import torch, which `run_command` leaves to its command.
+    from decent_opt.integrations._internal.launcher.activation import activate
+    from decent_opt.monitoring.activity import create_own_marker, is_first_rank
+
     is_on = _export_settings(config, flags)
     if not is_module and not Path(script).is_file():
         raise ConfigError(f"SCRIPT must be a file, got {script!r}, which does not exist.")
@@ -79,7 +81,7 @@ def run_script(
         activate()
     # An enclosing launcher reports at the end, and among the ranks of a job only the first does.
     reports = is_on and MARKER not in os.environ and is_first_rank()
-    marker = create_marker() if reports else None
+    marker = create_own_marker() if reports else None
     os.environ.setdefault(MARKER, os.devnull)
     sys.argv = [script, *arguments]
     pid = os.getpid()
@@ -132,5 +134,7 @@ def _export_settings(config: str | None, flags: Flags) -> bool:
         export_options(config)
         export_flags(flags, merge())
     else:
+        from decent_opt.integrations._internal.launcher.activation import turn_off
+
         turn_off(setting)
     return setting is None

@@ -13,7 +13,7 @@ import pytest
 from decent_opt.config.merge import merge
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
-from decent_opt.integrations._internal.launcher import environment
+from decent_opt.integrations._internal.launcher import activation
 from decent_opt.integrations._internal.launcher.accelerate_launch import load_for_launch
 from decent_opt.integrations._internal.launcher.environment import export_options
 from tests.helpers.ports import reserve_port
@@ -27,7 +27,7 @@ HEAD = "distributed_type: MULTI_GPU\nnum_processes: 2\n"
 @pytest.fixture(autouse=True)
 def own_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(environment, "switch_off", lambda: None)  # Other tests may rely on this process's patches.
+    monkeypatch.setattr(activation, "switch_off", lambda: None)  # Other tests may rely on this process's patches.
     with mock.patch.dict(os.environ):
         yield
 

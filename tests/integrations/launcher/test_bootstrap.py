@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
-from decent_opt.monitoring.activity import MARKER
+from decent_opt._marker import MARKER
+from decent_opt.integrations._internal.launcher.environment import BOOTSTRAP
 
-ENVIRONMENT = "decent_opt/integrations/_internal/launcher/environment.py"
+ACTIVATION = "decent_opt/integrations/_internal/launcher/activation.py"
 STAND_INS = {
     "torch/__init__.py": "import torch.nn\nprint('torch')",
     "torch/nn.py": "",
@@ -24,7 +24,7 @@ STAND_INS = {
     "transformers/__init__.py": "print('transformers')",
     "transformers/trainer.py": "import torch\nprint('trainer')",
     "decent_opt/__init__.py": "import torch\nprint('decent_opt')",
-    ENVIRONMENT: "def activate(): print('active')",
+    ACTIVATION: "def activate(): print('active')",
 }
 
 

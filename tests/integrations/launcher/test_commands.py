@@ -13,9 +13,9 @@ import torch.distributed as dist
 from typer.testing import CliRunner
 
 from decent_opt import Disagreement, __version__
+from decent_opt._marker import MARKER
 from decent_opt.cli import app
 from decent_opt.integrations._internal.launcher import supervisor
-from decent_opt.monitoring import activity
 from decent_opt.run import read_arguments
 from tests.helpers.ports import reserve_port
 from tests.helpers.reports import forget_reports
@@ -184,7 +184,7 @@ def test_a_rank_without_the_launcher_is_named(
 ) -> None:
     marker = tmp_path / "marker"
     marker.write_text("rank\n", "ascii")
-    monkeypatch.setenv(activity.MARKER, str(marker))
+    monkeypatch.setenv(MARKER, str(marker))
     forget_reports()
     with pytest.raises(Disagreement, match=r"ranks \[1\] do not\. Put `decent-opt run --` in front"):
         check_as_rank_0_of_2(dist.HashStore(), backend)

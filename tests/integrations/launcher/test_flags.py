@@ -12,11 +12,11 @@ import torch.distributed as dist
 from typer.testing import CliRunner
 
 from decent_opt import Disagreement, __version__, run
+from decent_opt._marker import MARKER
 from decent_opt.cli import app
 from decent_opt.config.switches import Switch, why_off
-from decent_opt.integrations._internal.launcher import environment
+from decent_opt.integrations._internal.launcher import activation
 from decent_opt.integrations._internal.launcher.environment import Flags
-from decent_opt.monitoring.activity import MARKER
 from tests.helpers.reports import forget_reports
 from tests.integrations.launcher.handshake import check_as_rank_0_of_2
 
@@ -26,7 +26,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     forget_reports()
-    monkeypatch.setattr(environment, "switch_off", lambda: None)  # Other tests may rely on this process's patches.
+    monkeypatch.setattr(activation, "switch_off", lambda: None)  # Other tests may rely on this process's patches.
     (tmp_path / "file").touch()
 
 

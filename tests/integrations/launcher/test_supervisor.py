@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from decent_opt._marker import MARKER
 from decent_opt.integrations._internal.launcher import supervisor
-from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
-from decent_opt.monitoring.activity import MARKER
+from decent_opt.integrations._internal.launcher.environment import BOOTSTRAP
 
 pytestmark = pytest.mark.timeout(60)
 

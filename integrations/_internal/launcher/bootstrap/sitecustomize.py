@@ -11,7 +11,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-_MARKER = "PYTHON_DECENT_OPT_MARKER"  # See decent_opt/monitoring/activity.py.
+_MARKER = "PYTHON_DECENT_OPT_MARKER"  # See decent_opt/_marker.py.
 _DISABLE = "PYTHON_DECENT_OPT_DISABLE"  # See decent_opt/config/switches.py.
 _RANK_VARIABLES = ("LOCAL_RANK", "SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "HOROVOD_RANK")
 
@@ -119,7 +119,7 @@ class _Loader:
 
 def _activate() -> None:
     try:
-        from decent_opt.integrations._internal.launcher.environment import activate
+        from decent_opt.integrations._internal.launcher.activation import activate
     except ImportError as error:
         if _is_rank() or _is_ray("default_worker.py"):
             sys.stderr.write(f"decent-opt: not active in {sys.executable}, which cannot import it: {error}\n")
