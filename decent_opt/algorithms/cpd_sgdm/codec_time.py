@@ -16,6 +16,8 @@ _ROW = 1024
 _FEW_ROWS = 8
 _MAX_ROWS_ON_CPU = 2**12
 _MAX_ROWS = 2**14  # An accelerator needs more before its kernels take longer than their launches.
+# On a CPU, a real round costs this many times the sample's: its memory is cold, and the sockets use the step's cores.
+_CPU_OVERHEAD = 3
 
 
 def seconds_per_element(compressor: Compressor, numel: int, neighbors: int, device: torch.device) -> float:
@@ -24,7 +26,8 @@ def seconds_per_element(compressor: Compressor, numel: int, neighbors: int, devi
     if rows < 2 * _FEW_ROWS:
         return 0.0
     few, many = (_time_round(compressor, count, neighbors, device) for count in (_FEW_ROWS, rows))
-    return max(0.0, many - few) / ((rows - _FEW_ROWS) * _ROW)
+    overhead = _CPU_OVERHEAD if device.type == "cpu" else 1
+    return overhead * max(0.0, many - few) / ((rows - _FEW_ROWS) * _ROW)
 
 
 @torch.no_grad()
