@@ -223,7 +223,7 @@ class Algorithm(ABC):
         if names := self.uninitialized(tensors):
             unfrozen = self.last_round.left_out()
             self.own.create([tensors[name] for name in names if id(tensors[name]) in unfrozen], bool(self.group[OUTER]))
-        self.last_round.record()
+        self.last_round.record(self.replica.mixed)
 
     def _run_exact_round(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
         stats = self.average_(tensors, round)

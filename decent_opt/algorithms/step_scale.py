@@ -115,7 +115,7 @@ class StepScale:
 
     def sample(self) -> Tensor:
         """Adopt the last result, and return s_k as bytes. Call this once per round."""
-        trainable = self._replica.trainable()
+        trainable = self._replica.mixed
         self._publish(len(trainable))
         self._choose_coordinates(trainable)
         count = sum(map(len, self._slices.values()))

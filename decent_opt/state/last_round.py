@@ -38,9 +38,8 @@ class LastRound:
         """Whether there is a record. A new optimizer and a state of an earlier release have none."""
         return self._parameters is not None
 
-    def record(self) -> None:
+    def record(self, trainable: dict[str, Tensor]) -> None:
         """Record that a round has exchanged the trainable parameters."""
-        trainable = self._replica.trainable()
         if trainable is self._parameters:
             return
         self._parameters = trainable
@@ -51,7 +50,7 @@ class LastRound:
     def after_step(self) -> None:
         """Complete the record after the first step of the run, or of a parameter group that was added."""
         if self._parameters is None:
-            self.record()
+            self.record(self._replica.trainable())
         for group in self._groups:
             if UNMIXED not in group:
                 group[UNMIXED] = _entry(range(len(group["params"])))

@@ -92,6 +92,7 @@ class CPDSGDMAlgorithm(Algorithm):
         self.compare_non_optimized(checksums)
         draws = self._copies.agree_on_codec(self.transport, self._buckets)
         self.initialize_unfrozen(tensors, round)
+        self._buckets.follow(self.replica.mixed)
         buckets = self._buckets.of(self.fragment_of(round))
         if self.step_scale is not None:
             self.gossip.trailer = self.step_scale.sample()

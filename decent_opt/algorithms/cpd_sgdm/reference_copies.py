@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import math
+import operator
 from collections.abc import Collection
 from fnmatch import fnmatchcase
 from itertools import product
@@ -188,11 +189,9 @@ class ModelBuckets:
         self._entries: list[Tensor | None] = []
         self._cache: dict[Fragment, list[BucketState]] = {}
 
-    def of(self, fragment: Fragment) -> list[BucketState]:
-        """Return the buckets of one fragment of the model."""
-        trainable = self._replica.trainable()
-        states = [self._replica.optimizer.state[p] for p in trainable.values()]
-        entries = [state.get(key) for state in states for key in _KEYS]
+    def follow(self, trainable: dict[str, Tensor]) -> None:
+        """Drop the buckets if these parameters or their state have changed. Call this once per round, before `of`."""
+        entries = self._entries_of(trainable)
         if trainable is not self._trainable:
             # A parameter that was frozen and unfrozen again since the last call leaves the buckets as they are.
             signature: list[object] = [
@@ -202,13 +201,17 @@ class ModelBuckets:
                 self._cache = {}
             self._trainable = trainable
             self._signature = signature
-        unchanged = list(map(id, entries)) == list(map(id, self._entries))
-        fragment = fragment._replace(graph=0)
-        if not unchanged or fragment.parts != next(iter(self._cache), fragment).parts:
+        if list(map(id, entries)) != list(map(id, self._entries)):
             self._entries = entries
             self._cache = {}
+
+    def of(self, fragment: Fragment) -> list[BucketState]:
+        """Return the buckets of one fragment of the model."""
+        fragment = fragment._replace(graph=0)
+        if fragment.parts != next(iter(self._cache), fragment).parts:
+            self._cache = {}
         if fragment not in self._cache:
-            self._cache[fragment] = cut(self.mixables(trainable), self._bucket_bytes, fragment)
+            self._cache[fragment] = cut(self.mixables(self._trainable), self._bucket_bytes, fragment)
         return self._cache[fragment]
 
     def leave_uncompressed(self, names: set[str]) -> None:
@@ -219,6 +222,8 @@ class ModelBuckets:
 
     def restore_entries(self) -> None:
         """Put the tensors that a round has just updated back into the state, if the script has offloaded it since."""
+        if all(map(operator.is_, self._entries_of(self._trainable), self._entries)):
+            return
         for (parameter, key), entry in zip(product(self._trainable.values(), _KEYS), self._entries, strict=True):
             state = self._replica.optimizer.state.get(parameter, {})
             copy = state.get(key)
@@ -234,6 +239,10 @@ class ModelBuckets:
             Mixable(p, state[p][COPY], state[p][CONSENSUS_TERM], self._compressor_of(name), state[p].get(REMAINDER))
             for name, p in parameters.items()
         ]
+
+    def _entries_of(self, parameters: dict[str, Tensor]) -> list[Tensor | None]:
+        states = self._replica.optimizer.state
+        return [entry for p in parameters.values() for entry in map(states.get(p, {}).get, _KEYS)]
 
     def _compressor_of(self, name: str) -> Compressor:
         is_dense = name in self._huge or any(fnmatchcase(name, pattern) for pattern in self._dense)

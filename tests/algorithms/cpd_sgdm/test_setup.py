@@ -40,12 +40,15 @@ def test_change_rebuilds_setup(change: Callable[[nn.Linear, torch.optim.Optimize
     replica = Replica(optimizer, model)
     OwnState(optimizer, (COPY, CONSENSUS_TERM)).create(model.parameters(), with_outer_momentum=False)
     cuts, turn = ModelBuckets(replica, make_compressor("sign"), [], 10**6), Fragment(0)
+    cuts.follow(replica.trainable())
     before = cuts.of(turn)
     assert cuts.of(turn._replace(graph=3)) is before
 
     change(model, optimizer)
+    cuts.follow(replica.trainable())
     after = cuts.of(turn)
     assert after is not before
+    cuts.follow(replica.trainable())
     assert cuts.of(turn) is after
     stepped = [p for p in (model.weight, model.bias) if p.requires_grad]
     assert addresses(after[0].bucket.pieces) == addresses(stepped)
