@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from decent_opt.buckets.bucket import MIXABLE
-from decent_opt.checkpoint.files import as_bytes, emptied, entries_of, filled, is_complete, part_of
+from decent_opt.checkpoint.files import as_bytes, check_extra, emptied, filled, is_complete, part_of
 from decent_opt.checkpoint.layout import PartMetadata, RankLayout, bare
 from decent_opt.checkpoint.origin import run_ids
 from decent_opt.checkpoint.rank_local import OF_ONE_WORKER, without
@@ -96,7 +96,7 @@ class SaveRequest(NamedTuple):
                 f"hook must have a state_dict() method, got {type(self.hook).__name__}. Omit hook for a GossipState, "
                 "whose state is stored in the optimizer."
             )
-        entries_of({"extra": self.extra})
+        check_extra(self.extra)
         return path, rank, ranks
 
 

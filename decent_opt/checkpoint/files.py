@@ -12,7 +12,7 @@ import io
 import logging
 import os
 import re
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,9 @@ logger = logging.getLogger(__name__)
 _REST = "the rest"
 _TENSOR = "\0tensor:"
 _NAME = re.compile(r"rank-(\d+)-of-(\d+)")
+# The containers that `torch.load(weights_only=True)` restores. It does not accept their subclasses.
+_MAPPINGS: tuple[type, ...] = (dict, OrderedDict, Counter)
+_SEQUENCES: tuple[type, ...] = (list, tuple, torch.Size)
 
 
 def part_of(folder: Path, rank: int, ranks: int) -> Path:
@@ -213,7 +216,7 @@ def filled(value: Any, entries: Mapping[str, Any]) -> Any:
     if isinstance(value, str) and value.startswith(_TENSOR):
         return entries[value.removeprefix(_TENSOR)]
     if isinstance(value, dict):
-        return {key: filled(item, entries) for key, item in value.items()}
+        return _same_type(value, {key: filled(item, entries) for key, item in value.items()})
     if isinstance(value, (list, tuple)):
         return type(value)([filled(item, entries) for item in value])
     return value
@@ -222,14 +225,15 @@ def filled(value: Any, entries: Mapping[str, Any]) -> Any:
 # -- writing ---------------------------------------------------------------------------------------------------------
 
 
-def entries_of(state: dict[str, Any]) -> dict[str, Tensor]:
-    """Convert a state to the entries that `write` takes: one per tensor, and one of bytes for everything else.
+def check_extra(extra: Any) -> None:
+    """Verify that `load` can return the extra state as it was given.
 
     Raises:
-        ConfigError: If the state has a value that cannot be loaded without running code.
+        ConfigError: If it has a container that would lose its type, or a value that needs code to load.
     """
-    rest, entries = emptied(state)
-    return {**entries, **as_bytes(rest)}
+    _check_containers(extra, "extra")
+    rest, _ = emptied({"extra": extra})
+    as_bytes(rest)
 
 
 def emptied(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Tensor]]:
@@ -245,8 +249,8 @@ def as_bytes(rest: dict[str, Any]) -> dict[str, Tensor]:
         ConfigError: If the state has a value that cannot be loaded without running code.
     """
     buffer = io.BytesIO()
-    torch.save(rest, buffer)
     try:
+        torch.save(rest, buffer)
         torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
     except Exception as error:
         raise ConfigError(
@@ -268,7 +272,27 @@ def _emptied(value: Any, path: str, entries: dict[str, Tensor]) -> Any:
         entries[path] = tensor.to_local() if isinstance(tensor, DTensor) else tensor
         return _TENSOR + path
     if isinstance(value, Mapping):
-        return {key: _emptied(item, f"{path}/{key}", entries) for key, item in value.items()}
+        return _same_type(value, {key: _emptied(item, f"{path}/{key}", entries) for key, item in value.items()})
     if isinstance(value, (list, tuple)):
         return type(value)([_emptied(item, f"{path}/{index}", entries) for index, item in enumerate(value)])
     return value
+
+
+def _same_type(original: object, items: dict[Any, Any]) -> Any:
+    """Return the items in the type of the original mapping, or as a dict if that type cannot be loaded."""
+    kind: Any = type(original)
+    return kind(items) if kind in _MAPPINGS else items
+
+
+def _check_containers(value: Any, path: str) -> None:
+    """Raise `ConfigError` for a mapping, list or tuple of a type that cannot be loaded, such as a defaultdict."""
+    if not isinstance(value, (Mapping, list, tuple)):
+        return
+    if type(value) not in (*_MAPPINGS, *_SEQUENCES):
+        raise ConfigError(
+            f"{path} must be a plain dict, list or tuple, an OrderedDict or a Counter, got {type(value).__name__}, "
+            "which cannot be loaded without running code. Convert it before saving."
+        )
+    items: Iterable[tuple[Any, Any]] = value.items() if isinstance(value, Mapping) else enumerate(value)
+    for key, item in items:
+        _check_containers(item, f"{path}[{key!r}]")

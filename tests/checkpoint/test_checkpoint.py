@@ -5,9 +5,10 @@ from __future__ import annotations
 import itertools
 import logging
 import shutil
+from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 import torch
@@ -324,6 +325,40 @@ def test_invalid_save_raises_before_writing(tmp_path: Path) -> None:
         checkpoint.save(tmp_path / "b", extra={})
     with pytest.raises(ConfigError, match=r"Cannot load model, because the checkpoint .* has none"):
         checkpoint.load(tmp_path / "b", model=net())
+
+
+@pytest.mark.parametrize(
+    "value",
+    [Counter({3: 2}), OrderedDict(b=1, a=2), {1: 2}, [1], (1, 2), {1, 2}, torch.Size([2, 3])],
+    ids=lambda value: type(value).__name__,
+)
+def test_containers_in_extra_keep_their_type(value: Any, tmp_path: Path) -> None:
+    checkpoint.save(tmp_path / "run", extra=OrderedDict(nested=[value], tensor=torch.ones(2)))
+    extra = checkpoint.load(tmp_path / "run")
+    assert type(extra) is OrderedDict and extra["tensor"].tolist() == [1, 1]
+    assert type(extra["nested"][0]) is type(value) and extra["nested"] == [value]
+
+
+class Position(NamedTuple):
+    epoch: int
+    batch: int
+
+
+@pytest.mark.parametrize(
+    ("value", "sentence"),
+    [
+        (defaultdict(int), r"^extra\['data'\]\[0\] must be a plain dict, .* got defaultdict"),
+        (UserDict(), "got UserDict"),
+        (Position(1, 2), "got Position"),
+        (deque([1]), "^extra must contain only"),
+        (lambda: None, "^extra must contain only"),
+    ],
+    ids=["defaultdict", "UserDict", "NamedTuple", "deque", "lambda"],
+)
+def test_extra_that_cannot_be_restored_is_rejected(value: Any, sentence: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=sentence):
+        checkpoint.save(tmp_path / "run", extra={"data": [value]})
+    assert not (tmp_path / "run").exists()
 
 
 def with_gossip_state(rank: int, folder: str) -> bool:
