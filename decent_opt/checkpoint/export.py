@@ -18,7 +18,6 @@ from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.summary import parts_of
 from decent_opt.errors import ConfigError
 
-_WEIGHTS = "model*.safetensors"
 # Files that a framework needs to resume training, but not to use the model.
 _OF_TRAINING = (
     "optimizer", "scheduler", "scaler", "rng_state", "random_states", "sampler", "trainer_state", "training_args",
@@ -55,9 +54,9 @@ def export(folder: str | os.PathLike[str], out: str | os.PathLike[str]) -> Path:
 
 
 def _export(source: Path, target: Path) -> Path:
-    if list(target.glob(_WEIGHTS)):
+    if _weights_in(target):
         raise ConfigError(f"out must be a folder without a model, got {os.fspath(target)!r}, which has one")
-    if not list(source.glob(_WEIGHTS)):
+    if not _weights_in(source):
         return _average(parts_of(source), target)
     # A framework's checkpoint already holds the average, in the framework's own format.
     target.mkdir(parents=True, exist_ok=True)
@@ -66,10 +65,15 @@ def _export(source: Path, target: Path) -> Path:
         for file in files:
             shutil.copy2(file, target / file.name)
     except OSError:
-        for weights in list(target.glob(_WEIGHTS)):  # an incomplete model must not look like an exported one
+        for weights in _weights_in(target):  # an incomplete model must not look like an exported one
             weights.unlink()
         raise
-    return min(target.glob(_WEIGHTS))
+    return _weights_in(target)[0]
+
+
+def _weights_in(folder: Path) -> list[Path]:
+    """Return the weights files of a model, followed by those of a PEFT adapter."""
+    return [*sorted(folder.glob("model*.safetensors")), *sorted(folder.glob("adapter_model*.safetensors"))]
 
 
 def _average(folder: Path, target: Path) -> Path:

@@ -68,3 +68,16 @@ def test_framework_files_are_accepted(tmp_path: Path) -> None:
         "config.json",
         "tokenizer.json",
     }
+
+
+def test_lora_checkpoint_is_exported_as_its_adapter(tmp_path: Path) -> None:
+    folder, out = tmp_path / "checkpoint-3", tmp_path / "out"
+    folder.mkdir()
+    for name in ("adapter_model.safetensors", "adapter_config.json", "optimizer.pt"):
+        (folder / name).write_text("{}")
+    answer = CliRunner().invoke(app, ["checkpoint", "export", str(folder), str(out)])
+    assert answer.exit_code == 0, answer.output
+    assert answer.output.strip() == str(out / "adapter_model.safetensors")
+    assert {file.name for file in out.iterdir()} == {"adapter_model.safetensors", "adapter_config.json"}
+    again = CliRunner().invoke(app, ["checkpoint", "export", str(folder), str(out)])
+    assert again.exit_code == 2 and "out must be a folder without a model" in again.output
