@@ -1,8 +1,8 @@
-"""Locate, read and write the per-rank parts of a checkpoint.
+"""Locate and read the per-rank parts of a checkpoint, and convert a state to the entries of a part.
 
 Each part is a separate torch.distributed.checkpoint, with one entry per tensor and one entry of bytes for everything
 else. For a sharded tensor, it holds this rank's shard. A tensor that is identical on several ranks can be stored in one
-part, which the others refer to (`layout.About`). `storage.py` writes and verifies the files.
+part, which the others refer to (`layout.PartMetadata`). `storage.py` writes and verifies the files.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt.checkpoint.layout import PartMetadata
 from decent_opt.checkpoint.origin import Origin, check_same_save, step_of
-from decent_opt.checkpoint.storage import MANIFEST, Storage, readable, store
+from decent_opt.checkpoint.storage import MANIFEST, Storage, readable
 from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.errors import ConfigError
 
@@ -190,19 +190,6 @@ class Part:
         return self._storages[rank]
 
 
-def read(folder: Path, rank: int, ranks: int) -> dict[str, Any]:
-    """Read one rank's part of a checkpoint.
-
-    Returns:
-        A dict with the saved "model", "optimizer", "hook" and "extra", and the optimizer's class name as "kind".
-
-    Raises:
-        ConfigError: If the part cannot be read.
-    """
-    part = Part(Path(folder), rank, ranks)
-    return filled(part.rest, part.read(names_in(part.rest)))
-
-
 def names_in(rest: Any) -> list[str]:
     """Return the tensor names in a state that `emptied` returned."""
     if isinstance(rest, str) and rest.startswith(_TENSOR):
@@ -258,11 +245,6 @@ def as_bytes(rest: dict[str, Any]) -> dict[str, Tensor]:
             f"cannot be loaded without running code: {str(error).splitlines()[0]}"
         ) from error
     return {_REST: torch.frombuffer(bytearray(buffer.getvalue()), dtype=torch.uint8)}
-
-
-def write(part: Path, entries: dict[str, Tensor]) -> None:
-    """Write a part."""
-    store(part, entries)
 
 
 def _emptied(value: Any, path: str, entries: dict[str, Tensor]) -> Any:

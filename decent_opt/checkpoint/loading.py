@@ -1,10 +1,10 @@
 """Load a checkpoint, resharding its tensors and averaging its replicas if the layout has changed.
 
-Choose the saved replicas that a rank reads.
+What a rank reads depends on the checkpoint:
 
-same number of ranks             its own state, bit-exact
-only the average was saved       the average
-different number of replicas     the mean of all replicas, of which each rank reads some (`resized`)
+    same number of ranks             its own state, bit-exact
+    only the average was saved       the average
+    different number of replicas     the mean of all replicas, of which each rank reads some (`resized`)
 """
 
 from __future__ import annotations

@@ -29,8 +29,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 from decent_opt.buckets.host_copy import release_pinned_memory, return_freed_memory
 from decent_opt.checkpoint.collect import HasState, SaveRequest, collect, collect_together, saving_ranks
 from decent_opt.checkpoint.disk_full import DiskFullError, is_full, write_together
-from decent_opt.checkpoint.files import write
 from decent_opt.checkpoint.mixture import own_is_wanted
+from decent_opt.checkpoint.storage import store
 
 _threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="decent_opt checkpoint")
 
@@ -134,7 +134,7 @@ def _write_together(
 def _write(part: Path, entries: dict[str, Tensor]) -> bool:
     """Write a part. If the disk is full, remove what was written. This frees `entries`."""
     try:
-        write(part, entries)
+        store(part, entries)
     except (Exception, CheckpointException) as error:  # The latter does not derive from Exception.
         if is_full(error, part):
             shutil.rmtree(part, ignore_errors=True)

@@ -12,7 +12,7 @@ from decent_opt import ConfigError
 from tests.integrations.hugging_face.environment import flat, launched, net
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
-PART = "decent_opt.checkpoint.parts.write"
+PART = "decent_opt.checkpoint.parts.store"
 RUN_FILE = "decent_opt.integrations._internal.hugging_face.accelerate_allreduce.write_run_file"
 
 

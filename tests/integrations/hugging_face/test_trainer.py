@@ -17,7 +17,7 @@ from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from decent_opt import ConfigError, Decentralized
-from decent_opt.checkpoint.files import read
+from decent_opt.checkpoint.files import Part, filled
 from decent_opt.testing import RankPool, run_ranks, seeded
 from tests.helpers.combinations import quick
 from tests.integrations.hugging_face.environment import diff_of, flat, launched, side, table, wait_for
@@ -409,14 +409,15 @@ def lora(rank: int, folder: str) -> dict[str, Any]:
         logged = next(e["eval_loss"] for e in trainer.state.log_history if "eval_loss" in e)
         saved = PeftModel.from_pretrained(gpt2(), Path(folder) / "checkpoint-5")
         loaded = trainer_of(folder, model=saved, per_device_eval_batch_size=3).evaluate()["eval_loss"]
-        part = read(Path(folder) / "checkpoint-5" / "decent_opt", rank, 2)
+        part = Part(Path(folder) / "checkpoint-5" / "decent_opt", rank, 2)
+        state = filled(part.rest, part.read(part.names))
     return {
         "frozen": frozen,
         "sent": [sum(record.bytes_sent.values()) for record in records],
         "adapters": sum(p.nbytes for p in model.parameters() if p.requires_grad),
         "base": sum(p.nbytes for p in before.values()),
         "losses": (logged, loaded),
-        "part": sum(value.nbytes for name, value in part["model"].items() if name in dict(model.named_parameters())),
+        "part": sum(value.nbytes for name, value in state["model"].items() if name in dict(model.named_parameters())),
     }
 
 
