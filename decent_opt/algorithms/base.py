@@ -33,17 +33,17 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.identical_workers import IdenticalWorkersCheck
-from decent_opt.algorithms.records import exact_average_stats, record_of
+from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.algorithms.step_scale import StepScale
 from decent_opt.buckets.bucket import Fragment
 from decent_opt.buckets.collectives import average_
 from decent_opt.buckets.stats import RoundStats
-from decent_opt.communication import Transport
+from decent_opt.communication import Transport, ring_all_reduce_bytes
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.values import parts_for
-from decent_opt.monitoring import Monitor
+from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
@@ -400,4 +400,23 @@ class Algorithm(ABC):
 
     def record(self, kind: str, round: int, stats: RoundStats, mixed: Iterable[Tensor]) -> None:
         """Emit the record of an exchange of these parameters or gradients."""
-        self.monitor.emit(record_of(kind, self.group, round, stats, mixed, self.transport.size, self.codec, self.gamma))
+        is_gossip = kind == "gossip"
+        record = RoundRecord(
+            kind=kind,
+            step=self.group[STEP] + (kind == "gradient"),  # gradients are averaged before their step is counted
+            round=round,
+            bytes_sent=stats.sent,
+            bytes_received=stats.received,
+            allreduce_bytes=ring_all_reduce_bytes(sum(t.nbytes for t in mixed), self.transport.size),
+            encode_seconds=stats.encode_seconds,
+            wait_seconds=stats.wait_seconds,
+            decode_seconds=stats.decode_seconds,
+            distance=stats.spread if is_gossip else None,
+            compressor=self.codec if is_gossip else None,
+            gamma=self.gamma if is_gossip else None,
+            error=stats.error,
+            not_finite=stats.reported,
+            workers=self.transport.size,
+            overlapped_seconds=stats.overlapped_seconds,
+        )
+        self.monitor.emit(record)
