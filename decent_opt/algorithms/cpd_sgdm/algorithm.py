@@ -53,7 +53,7 @@ from decent_opt.topology import Peers, Topology
 
 
 class CPDSGDMAlgorithm(Algorithm):
-    """Runs the rounds of `algorithm="cpd"` on a graph of neighbors."""
+    """Runs the rounds of "cpd", "onebit" and "cpd-paper" on a graph of neighbors."""
 
     state_keys = (COPY, CONSENSUS_TERM)
     compressor: Compressor
@@ -125,7 +125,9 @@ class CPDSGDMAlgorithm(Algorithm):
 
     def _send(self, buckets: list[BucketState], round: int, draws: str, gamma: float = 0.0) -> None:
         stats = self.gossip.send(buckets, round, gamma, draws)
-        self._observe_norms(stats, round)
+        norms = self._errors.observe(stats, self.fragment_of(round))
+        if norms is not None:
+            self._tuner.observe(norms)
         if self.replica.device.type == "cpu":  # on an accelerator this would synchronize, so `finish_round` does it
             self._recover(stats, round)
 
@@ -141,17 +143,11 @@ class CPDSGDMAlgorithm(Algorithm):
             self.step_scale.compare(self.gossip.trailers, self.transports.effective_workers, self._steps_per_round)
         self._buckets.restore_entries()
         stats.spread = stats.spread * self.parts**0.5  # extrapolate from one fragment to the whole model
-        self._observe_norms(stats, round)
         self._recover(stats, round)
         self.warn_if_identical(stats)
         if self.fragment_of(round).ends_pass:
             self._errors.warn_if_growing(round, self.transport)
         self.record("gossip", round, stats, self.last_mixed.tensors.values())
-
-    def _observe_norms(self, stats: RoundStats, round: int) -> None:
-        norms = self._errors.observe(stats, self.fragment_of(round))
-        if norms is not None:
-            self._tuner.observe(norms)
 
     def _recover(self, stats: RoundStats, round: int) -> None:
         """Replace non-finite parameters by the weighted mean of the neighbors' public copies."""

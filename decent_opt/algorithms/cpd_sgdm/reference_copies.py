@@ -259,13 +259,9 @@ class ErrorMonitor:
         self._quiet_until = 0
         self._norms: Tensor | None = None  # ||x - xhat||^2 and ||x||^2, summed over the current pass so far
         self._last_pass: tuple[HostCopy, HostCopy] | None = None  # its norms and learning rate, read a round later
-        self._last_stats: RoundStats | None = None
 
     def observe(self, stats: RoundStats, fragment: Fragment) -> Tensor | None:
-        """Add the norms of a round, once. Return their sum over the model if this completes a pass, else None."""
-        if stats is self._last_stats:
-            return None
-        self._last_stats = stats
+        """Add the norms of a round. Return their sum over the model if this completes a pass, else None."""
         if stats.error is None or stats.scale is None:
             return None
         norms = torch.stack([stats.error, stats.scale]).nan_to_num(nan=0.0, posinf=0.0)
