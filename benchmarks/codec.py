@@ -25,7 +25,7 @@ from torch import Tensor
 
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
 from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
-from decent_opt.buckets.compressed import Mixable
+from decent_opt.buckets.compressed import Mixable, cut
 from decent_opt.communication import LoopbackTransport, Traffic
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import hadamard, make_compressor
@@ -61,9 +61,9 @@ class Echo(LoopbackTransport):
 
 def signs(x: list[Tensor], transport: Echo) -> Callable[[int], None]:
     """Return a function that runs one round of CPD-SGDM with sign compression and `order="paper"`."""
-    gossip = CompressedGossip(transport, make_topology("ring", WORKERS), BUCKET_BYTES)
+    gossip = CompressedGossip(transport, make_topology("ring", WORKERS))
     state = [Mixable(p, p + 0.01 * torch.randn_like(p), torch.zeros_like(p), make_compressor("sign")) for p in x]
-    parts = gossip.cut(state)
+    parts = cut(state, BUCKET_BYTES)
 
     def run(round: int) -> None:
         gossip.receive()

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
 from decent_opt.algorithms.pd_sgdm.gossip import OverlappedGossip, PeriodicGossip
-from decent_opt.buckets.compressed import Mixable
+from decent_opt.buckets.compressed import Mixable, cut
 from decent_opt.buckets.message import payload
 from decent_opt.communication import connect
 from decent_opt.compression import make_compressor
@@ -77,12 +77,12 @@ def signs(rank: int, chunk: int, limit: int, sick: float, rounds: int = 3) -> di
     """Rounds in the paper's order; what is in the messages and in the state after each."""
     x, transport = tensors(rank), connect()
     state = [Mixable(p, torch.zeros_like(p), torch.zeros_like(p), make_compressor(f"sign:chunk={chunk}")) for p in x]
-    gossip = CompressedGossip(transport, make_topology("ring", N), limit)
+    gossip = CompressedGossip(transport, make_topology("ring", N))
     found: dict[str, list[Any]] = {"bits": [], "scales": [], "copies": [], "pulls": [], "x": [], "norms": []}
     for round in range(rounds):
         if rank == 1 and round == 1:
             x[5][7] = sick
-        parts = gossip.cut(state)
+        parts = cut(state, limit)
         mixing = gossip.send(parts, round, gamma=0.4)
         assert mixing.error is not None and mixing.scale is not None
         for posted in gossip._posted:

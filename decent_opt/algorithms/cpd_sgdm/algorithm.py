@@ -83,7 +83,7 @@ class CPDSGDMAlgorithm(Algorithm):
 
     def connect(self, topology: Topology) -> None:
         transport = transport_for_deltas(self.transports)
-        self.gossip = CompressedGossip(transport, topology, self.bucket_bytes, self.config.seed)
+        self.gossip = CompressedGossip(transport, topology, self.config.seed)
         self._stale_gamma = stale_gamma(getattr(topology, "unweighted", topology))
 
     # -- one round -----------------------------------------------------------------------------------------------

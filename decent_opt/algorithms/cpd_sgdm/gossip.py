@@ -19,8 +19,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import ALL, Fragment
-from decent_opt.buckets.compressed import BucketState, Mixable, cut
+from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.delta import DeltaCodec, Norms, Term, record_norms
 from decent_opt.buckets.fused_ops import CpuSignOps, TritonOps
 from decent_opt.buckets.message import is_empty, say_the_same, seal, stamp
@@ -49,7 +48,6 @@ class CompressedGossip:
     Args:
         transport: the transport to the other workers.
         topology: must have one symmetric mixing matrix for all rounds.
-        bucket_bytes: the maximum size of the parameters in one bucket.
         seed: the seed of random compressors, the same on all ranks.
 
     Attributes:
@@ -57,9 +55,8 @@ class CompressedGossip:
         trailers: after `receive`, those of this worker and its neighbors, in rank order, until the next round.
     """
 
-    def __init__(self, transport: Transport, topology: Topology, bucket_bytes: int, seed: int = 0) -> None:
+    def __init__(self, transport: Transport, topology: Topology, seed: int = 0) -> None:
         self.transport = transport
-        self.bucket_bytes = bucket_bytes
         self.peers = topology.peers(transport.rank, 0)
         self.trailer = torch.zeros(0, dtype=torch.uint8)
         self.trailers: list[Tensor] = []
@@ -74,10 +71,6 @@ class CompressedGossip:
     def in_flight(self) -> int | None:
         """The number of the round that was sent and not yet received, or None."""
         return self._round if self._posted else None
-
-    def cut(self, mixables: Sequence[Mixable], fragment: Fragment = ALL) -> list[BucketState]:
-        """Split the parameters, or one fragment of them, into buckets."""
-        return cut(mixables, self.bucket_bytes, fragment)
 
     def mix(self, states: Sequence[BucketState], gamma: float) -> None:
         """Apply x <- x + gamma z."""

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from decent_opt import Decentralized
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
-from decent_opt.buckets.compressed import Mixable
+from decent_opt.buckets.compressed import Mixable, cut
 from decent_opt.communication import Traffic
 from decent_opt.compression import Layout, make_compressor
 from decent_opt.testing import RankPool
@@ -111,8 +111,8 @@ MAX_BYTES_PER_ELEMENT = {
 def test_message_bytes_for_transformer(spec: str) -> None:
     # `empty` takes no memory before it is written to, and here it never is.
     state = [Mixable(*(torch.empty(shape) for _ in range(3)), make_compressor(spec)) for shape in transformer()]
-    gossip = CompressedGossip(Echo(2), make_topology("ring", 2), BUCKET_MB * 10**6)
-    parts = gossip.cut(state)
+    gossip = CompressedGossip(Echo(2), make_topology("ring", 2))
+    parts = cut(state, BUCKET_MB * 10**6)
     numel = sum(part.bucket.numel for part in parts)
     assert 25e6 < numel < 26e6
     messages = [gossip._codec.buffers(part, 1)[0] for part in parts]
