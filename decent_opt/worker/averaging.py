@@ -227,22 +227,11 @@ def _hint_terms(algorithm: Algorithm, parameter: Tensor) -> list[Tensor]:
 
 
 @contextmanager
-def averaged(
-    transport: Transport,
-    tensors: Sequence[Tensor],
-    remainders: Remainders,
-    bucket_bytes: int,
-    broadcast: Sequence[Tensor] = (),
-) -> Iterator[None]:
-    """Hold the workers' average of these tensors inside the block, and restore the local values after it. Collective.
-
-    Args:
-        broadcast: tensors that hold rank 0's values inside the block.
-    """
-    with restored([*tensors, *broadcast, *(r for r in remainders if r is not None)]):
+def averaged(transport: Transport, tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[None]:
+    """Hold the workers' average of these tensors inside the block, and restore the local values after. Collective."""
+    with restored(tensors):
         with torch.no_grad():
-            average_(transport, tensors, bucket_bytes, remainders, shows_progress=True)
-            broadcast_(transport, broadcast, bucket_bytes)
+            average_(transport, tensors, bucket_bytes, shows_progress=True)
         yield
 
 

@@ -591,11 +591,6 @@ class Worker:
         return list(dict.fromkeys([*self.transports, *self.hosts.connections]))
 
     @property
-    def shards(self) -> Transport | None:
-        """The transport to the ranks that update the other shards of this replica; None if there are none."""
-        return self.algorithm.transports.shards
-
-    @property
     def copies(self) -> Transport | None:
         """The transport to the ranks of this host if they hold copies of this replica, else None."""
         transports = self.algorithm.transports

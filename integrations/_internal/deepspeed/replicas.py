@@ -30,7 +30,7 @@ def average_of_all(decent: DecentEngine) -> Iterator[None]:
     """Temporarily replace each replica's model and moments with the workers' average."""
     rounds = decent.rounds
     moments = _moments(decent)
-    with decent.averaged(), averaged(rounds.transport, moments, [None] * len(moments), rounds.bucket_bytes):
+    with decent.averaged(), averaged(rounds.transport, moments, rounds.bucket_bytes):
         yield
 
 
