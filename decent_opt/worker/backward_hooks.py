@@ -6,7 +6,9 @@ A parameter has at most one such hook, so that two optimizers of a model never b
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from functools import partial
+from typing import Any, Protocol
+from weakref import ref
 
 import torch
 from torch import Tensor
@@ -14,6 +16,17 @@ from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
 _handles = WeakIdKeyDictionary()
+
+
+class GradientListener(Protocol):
+    """An object that is told of each parameter's new gradient."""
+
+    def note_gradient(self, parameter: Tensor) -> None: ...
+
+
+def weak_hook(listener: GradientListener) -> Callable[[Tensor], None]:
+    """Return a hook that holds the listener weakly. The garbage collector cannot free a cycle through a hook."""
+    return partial(_note_gradient, ref(listener))
 
 
 def add_hook(parameter: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandle | None:
@@ -64,3 +77,8 @@ def after_backward(callback: Callable[[], None]) -> None:
         handle = node.register_hook(leave_node)
 
     queue(end_pass)
+
+
+def _note_gradient(reference: ref[GradientListener], parameter: Tensor) -> None:
+    if (listener := reference()) is not None:
+        listener.note_gradient(parameter)

@@ -14,9 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Container, Iterable, Sequence
-from functools import partial
 from typing import NamedTuple
-from weakref import ref
 
 import torch
 from torch import Tensor
@@ -30,7 +28,7 @@ from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.optimizer_events import scaled_step
 from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.worker.backward_hooks import add_hook, after_backward, hook_of, remove_hooks
+from decent_opt.worker.backward_hooks import add_hook, after_backward, hook_of, remove_hooks, weak_hook
 
 logger = logging.getLogger(__name__)
 
@@ -89,7 +87,7 @@ class GradientExchange:
             if not (p in self._reduced or is_ddp_ignored(p) or hook_of(p)):
                 if not self._hooks:
                     END_OF_BACKWARD.check()
-                self._hooks[p] = add_hook(p, partial(_note_gradient, ref(self)))
+                self._hooks[p] = add_hook(p, weak_hook(self))
 
     @property
     def is_needed(self) -> bool:
@@ -209,12 +207,6 @@ class GradientExchange:
             self._attachment.end_step()
             self._attachment.end_exchange()
         return status
-
-
-def _note_gradient(reference: ref[GradientExchange], parameter: Tensor) -> None:
-    """The reference is weak, because the garbage collector cannot free a cycle through a tensor's hook."""
-    if (exchange := reference()) is not None:
-        exchange.note_gradient(parameter)
 
 
 def _is_dense(gradient: Tensor | None) -> bool:

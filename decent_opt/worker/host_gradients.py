@@ -16,9 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any, NamedTuple
-from weakref import ref
 
 import torch
 import torch.distributed as dist
@@ -34,7 +32,7 @@ from decent_opt.communication.host_transports import GradientTransport
 from decent_opt.monitoring.optimizer_events import follow_scalers, scaled_step
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.next_pass import next_pass_of
-from decent_opt.worker.backward_hooks import add_hook, after_backward, hook_of, remove_hooks
+from decent_opt.worker.backward_hooks import add_hook, after_backward, hook_of, remove_hooks, weak_hook
 from decent_opt.worker.local_step import Scaling
 
 logger = logging.getLogger(__name__)
@@ -94,7 +92,7 @@ class HostGradients:
         self.release()
         for p in dict.fromkeys([*(() if self._model is None else self._model.parameters()), *own]):
             if p in own or not (hook_of(p) or is_ddp_ignored(p)):
-                self._hooks[p] = add_hook(p, partial(_note_gradient, ref(self)))
+                self._hooks[p] = add_hook(p, weak_hook(self))
 
     def release(self) -> None:
         """Leave all gradients local until the next call of `watch`."""
@@ -361,9 +359,3 @@ def _buckets(parameters: list[Tensor]) -> list[list[Tensor]]:
         bucket.append(p)
         last[p.dtype, p.device] = bucket, nbytes + p.nbytes
     return buckets
-
-
-def _note_gradient(reference: ref[HostGradients], parameter: Tensor) -> None:
-    """The reference is weak, because the garbage collector cannot free a cycle through a tensor's hook."""
-    if (gradients := reference()) is not None:
-        gradients.note_gradient(parameter)
