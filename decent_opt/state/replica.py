@@ -86,10 +86,6 @@ class Mixer:
                 _mixers[parameter] = ref(self)
         self._last_turn = next(_turns)
 
-    def shares(self, parameter: Tensor) -> bool:
-        """Return whether another optimizer also has a parameter."""
-        return id(parameter) in self._shared
-
     def mixes(self, parameter: Tensor) -> bool:
         """Return whether this optimizer's rounds exchange a parameter."""
         return id(parameter) not in self._shared or mixer_of(parameter) is self

@@ -14,7 +14,7 @@ still list all parameters, for schedulers, `zero_grad` and `GradScaler`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence, Sized
+from collections.abc import Iterator, Sequence, Sized
 from contextlib import contextmanager
 from inspect import signature
 from typing import Any, NamedTuple
@@ -28,6 +28,7 @@ from decent_opt.communication import Transport
 from decent_opt.communication.transport import senders_of, weights_of, world_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.param_groups import KEEPERS, SHARD
 from decent_opt.state.replica import Replica
 
@@ -161,7 +162,8 @@ class ShardedState:
         groups = self._replica.optimizer.param_groups
         keepers = {id(g): list(map(int, g.get(KEEPERS, "").split()))[: len(g["params"])] for g in groups}
         known = {id(p): rank for g in groups for p, rank in zip(g["params"], keepers[id(g)], strict=False)}
-        for parameter in sorted((p for p in self._all_parameters() if id(p) not in known), key=lambda p: -p.numel()):
+        new = [p for p in parameters_of(self._replica.optimizer) if id(p) not in known]
+        for parameter in sorted(new, key=lambda p: -p.numel()):
             known[id(parameter)] = len(known) % self._intra_node.size
         by_memory = dict[int, int]()  # parameters that share memory get the same owner
         for group in groups:
@@ -182,7 +184,9 @@ class ShardedState:
     @contextmanager
     def own_gradients(self) -> Iterator[None]:
         """Temporarily remove the gradients of parameters that other ranks own, so that the optimizer skips them."""
-        hidden = [(p, p.grad) for p in self._all_parameters() if p.grad is not None and not self.keeps(p)]
+        hidden = [
+            (p, p.grad) for p in parameters_of(self._replica.optimizer) if p.grad is not None and not self.keeps(p)
+        ]
         for parameter, _ in hidden:
             parameter.grad = None
         try:
@@ -210,9 +214,6 @@ class ShardedState:
                 group.pop(KEEPERS, None)
         self._assign_owners()
         state = self._replica.optimizer.state
-        foreign = [p for p in self._all_parameters() if p in state and not self.keeps(p)]
+        foreign = [p for p in parameters_of(self._replica.optimizer) if p in state and not self.keeps(p)]
         for parameter in foreign:
             del state[parameter]
-
-    def _all_parameters(self) -> Iterable[Tensor]:
-        return (p for group in self._replica.optimizer.param_groups for p in group["params"])
