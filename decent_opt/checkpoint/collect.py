@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -28,13 +28,7 @@ from decent_opt.communication import Transport, agreement, connect, control, pla
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import is_ddp_ignored
-
-
-class HasState(Protocol):
-    """An object with `state_dict` and `load_state_dict`, such as a DDP hook's state, `ISAGA` or a scheduler."""
-
-    def state_dict(self) -> dict[str, Any]: ...
-    def load_state_dict(self, state_dict: dict[str, Any], /) -> object: ...
+from decent_opt.state.optimizer_state import HasState
 
 
 class SaveRequest(NamedTuple):

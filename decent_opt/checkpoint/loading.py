@@ -24,7 +24,7 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt._upgrades import add_missing_options, stored_names
 from decent_opt.buckets.host_copy import return_freed_memory
-from decent_opt.checkpoint.collect import HasState, base_of, check_optimizer, to_all
+from decent_opt.checkpoint.collect import base_of, check_optimizer, to_all
 from decent_opt.checkpoint.files import Part, part_of, parts_in
 from decent_opt.checkpoint.layout import RankLayout, bare
 from decent_opt.checkpoint.mixture import own_is_wanted
@@ -40,6 +40,7 @@ from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
+from decent_opt.state.optimizer_state import HasState
 from decent_opt.state.param_groups import SHARD, STEP
 from decent_opt.state.saved_method import saved_method
 from decent_opt.worker.worker import Worker

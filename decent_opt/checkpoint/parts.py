@@ -27,10 +27,11 @@ from torch import Tensor, nn
 from torch.distributed.checkpoint.api import CheckpointException
 
 from decent_opt.buckets.host_copy import release_pinned_memory, return_freed_memory
-from decent_opt.checkpoint.collect import HasState, SaveRequest, collect, collect_together, saving_ranks
+from decent_opt.checkpoint.collect import SaveRequest, collect, collect_together, saving_ranks
 from decent_opt.checkpoint.disk_full import DiskFullError, is_full, write_together
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.checkpoint.storage import store
+from decent_opt.state.optimizer_state import HasState
 
 _threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="decent_opt checkpoint")
 

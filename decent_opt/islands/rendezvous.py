@@ -23,9 +23,10 @@ from decent_opt.islands.listener import check_own, open_link, own_address, read_
 from decent_opt.islands.ranks import CopiedModel, IslandRanks
 from decent_opt.islands.secret import read_secret
 from decent_opt.islands.sharded import GatheredModel, ShardedIslandRanks, ShardedOptimizer
-from decent_opt.islands.state import CHUNK, HasState
+from decent_opt.islands.state import CHUNK
 from decent_opt.islands.training import IslandTraining
 from decent_opt.optim import Decentralized
+from decent_opt.state.optimizer_state import HasState
 from decent_opt.state.replica import describe
 from decent_opt.worker.base import BaseWorker
 from decent_opt.worker.worker import Worker

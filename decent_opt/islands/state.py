@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as TooLate
 from functools import partial
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -25,7 +25,7 @@ from decent_opt.islands.island import Island, StateRequest
 from decent_opt.islands.link import STATE
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.views import View
-from decent_opt.state.optimizer_state import OF_ROUNDS
+from decent_opt.state.optimizer_state import OF_ROUNDS, HasState
 
 CHUNK = 4_000_000  # bytes per frame, so that other messages can be sent in between
 State: TypeAlias = dict[str, dict[Any, Any]]
@@ -104,13 +104,6 @@ def _receive(frame: Callable[[], bytearray]) -> State:
         tensors.append(tensor)
     state: State = deserialize(text, tensors)
     return state
-
-
-class HasState(Protocol):
-    """An object with `state_dict` and `load_state_dict`, such as a scheduler, a stateful sampler or a counter."""
-
-    def state_dict(self) -> dict[str, Any]: ...
-    def load_state_dict(self, state_dict: dict[str, Any], /) -> object: ...
 
 
 class SmallState:

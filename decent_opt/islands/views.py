@@ -21,10 +21,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import NamedTuple
 
-Message: TypeAlias = dict[str, Any]
-"""A JSON-serializable dict."""
+from decent_opt.islands.serialization import Message
 
 
 class Member(NamedTuple):

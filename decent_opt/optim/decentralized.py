@@ -29,9 +29,7 @@ from decent_opt.optim.integration import Integration
 from decent_opt.state.initial_sync import check_steps_alone
 from decent_opt.state.optimizer_state import BLOCKS, for_base, restore_own_entries, without_own_entries
 from decent_opt.state.saved_method import saved_method
-from decent_opt.worker.local_step import Scaling
-
-Closure = Callable[[], Any]
+from decent_opt.worker.local_step import Closure, Scaling
 
 
 class Decentralized(ConnectedOptimizer):

@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -49,6 +49,13 @@ BLOCKS = OWN_PREFIX + "blocks"  # beside "state" and "param_groups": `BlockAllRe
 OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, CONSENSUS_TERM, outer_momentum.X_PREV, outer_momentum.VELOCITY])
 _NOTHING = nullcontext()
 _handed_over: WeakIdKeyDictionary = WeakIdKeyDictionary()
+
+
+class HasState(Protocol):
+    """An object with `state_dict` and `load_state_dict`, such as a scheduler, a sampler or a DDP hook's state."""
+
+    def state_dict(self) -> dict[str, Any]: ...
+    def load_state_dict(self, state_dict: dict[str, Any], /) -> object: ...
 
 
 class OwnState:
