@@ -39,6 +39,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
+from decent_opt.compression.base import wide
 from decent_opt.config import DecentConfig, Source, drop_none
 from decent_opt.errors import ConfigError
 from decent_opt.optim.decentralized import Decentralized
@@ -168,7 +169,7 @@ class WarmupMomentAdamW(torch.optim.AdamW):
                     continue
                 V.div_(1 - group["betas"][1] ** steps)
                 share = torch.where(state[OWN_LEVEL] > 0, state[MEAN_LEVEL] / state[OWN_LEVEL], 1.0)
-                state[MEAN_LEVEL].copy_(share / V.sum(dtype=_compute_dtype(V)).clamp(min=_MIN_MOMENT_SUM))
+                state[MEAN_LEVEL].copy_(share / V.sum(dtype=wide(V.dtype)).clamp(min=_MIN_MOMENT_SUM))
                 state[OWN_LEVEL].div_(1 - _LEVEL_MEMORY**steps)
                 state[FLOOR] = _FLOOR / workers
         for group in self.param_groups:
@@ -240,7 +241,7 @@ class WarmupMomentAdamW(torch.optim.AdamW):
                 state[FLOOR] = 1.0
             for name in (OWN_LEVEL, MEAN_LEVEL):
                 if name not in state:
-                    state[name] = torch.zeros((), dtype=_compute_dtype(parameter), device=parameter.device)
+                    state[name] = torch.zeros((), dtype=wide(parameter.dtype), device=parameter.device)
         return [self.state[p] for p in parameters], parameters, [p.grad for p in parameters]
 
 
@@ -327,10 +328,5 @@ def _update_squares(squares: list[Tensor], gradients: list[Tensor], memory: floa
 
 def _update_levels(levels: list[Tensor], gradients: list[Tensor]) -> None:
     """Update moving averages of squared gradient norms, one per tensor: level <- b level + (1 - b) ||g||^2."""
-    norms = torch._foreach_norm(gradients, 2, _compute_dtype(gradients[0]))
+    norms = torch._foreach_norm(gradients, 2, wide(gradients[0].dtype))
     torch._foreach_lerp_(levels, torch._foreach_mul(norms, norms), 1 - _LEVEL_MEMORY)
-
-
-def _compute_dtype(tensor: Tensor) -> torch.dtype:
-    """Return the dtype for sums over a whole tensor, which need at least float32."""
-    return torch.promote_types(tensor.dtype, torch.float32)
