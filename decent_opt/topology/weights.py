@@ -23,19 +23,14 @@ if TYPE_CHECKING:
     import networkx as nx
 
 
-def metropolis_hastings(graph: nx.Graph | np.ndarray) -> np.ndarray:
-    """Return the Metropolis-Hastings matrix of an undirected graph. Worker k is the k-th node in sorted order.
-
-    The graph may also be a boolean adjacency matrix of shape (n, n) without self-loops.
-    """
-    edges = _edges(graph)
+def metropolis_hastings(edges: np.ndarray) -> np.ndarray:
+    """Return the Metropolis-Hastings matrix for a symmetric boolean adjacency matrix without self-loops."""
     degree = edges.sum(axis=1)
     return _with_self_weights(edges / (1.0 + np.maximum.outer(degree, degree)))
 
 
-def uniform_weights(graph: nx.Graph | np.ndarray) -> np.ndarray:
-    """Return the mixing matrix with the weight 1 / (1 + maximum degree) on every edge of an undirected graph."""
-    edges = _edges(graph)
+def uniform_weights(edges: np.ndarray) -> np.ndarray:
+    """Return the mixing matrix with the weight 1 / (1 + maximum degree) on every edge of an adjacency matrix."""
     return _with_self_weights(edges / (1.0 + edges.sum(axis=1).max()))
 
 
@@ -46,8 +41,14 @@ def graph_weights(graph: nx.Graph) -> np.ndarray:
     """
     import networkx as nx
 
-    _refuse_directed(graph)
+    if graph.is_directed():
+        raise ConfigError(
+            f"topology graph must be undirected, got a {type(graph).__name__}; "
+            "use graph.to_undirected(), or pass a weight matrix"
+        )
     size = graph.number_of_nodes()
+    if not size:
+        raise ConfigError("topology graph must have one node per worker, got no nodes")
     if set(graph) != set(range(size)):
         raise ConfigError(
             f"topology graph nodes must be the ranks 0 to {size - 1}, got {_few(list(graph))}; "
@@ -56,7 +57,9 @@ def graph_weights(graph: nx.Graph) -> np.ndarray:
     weights = [weight for k, j, weight in graph.edges(data="weight") if k != j]
     missing = sum(weight is None for weight in weights)
     if missing == len(weights):
-        return metropolis_hastings(graph)
+        adjacency = nx.to_numpy_array(graph, nodelist=range(size), weight=None) > 0
+        np.fill_diagonal(adjacency, False)
+        return metropolis_hastings(adjacency)
     if missing:
         raise ConfigError(
             f"topology graph must have weights on all edges or on none, got {missing} of {len(weights)} without one"
@@ -69,34 +72,12 @@ def graph_weights(graph: nx.Graph) -> np.ndarray:
     return _with_self_weights(edges)
 
 
-def _edges(graph: nx.Graph | np.ndarray) -> np.ndarray:
-    """Return the boolean adjacency matrix without self-loops."""
-    if isinstance(graph, np.ndarray):
-        return graph
-    import networkx as nx
-
-    _refuse_directed(graph)
-    if not len(graph):
-        raise ConfigError("topology graph must have one node per worker, got no nodes")
-    edges: np.ndarray = nx.to_numpy_array(graph, nodelist=sorted(graph), weight=None) > 0
-    np.fill_diagonal(edges, False)
-    return edges
-
-
 def _with_self_weights(weights: np.ndarray) -> np.ndarray:
     W = weights.copy()
     left = 1.0 - W.sum(axis=1)
     left[np.abs(left) < 1e-12] = 0.0  # twenty weights of 1/20 leave -2e-16, which is not a valid weight
     np.fill_diagonal(W, left)
     return W
-
-
-def _refuse_directed(graph: nx.Graph) -> None:
-    if graph.is_directed():
-        raise ConfigError(
-            f"topology graph must be undirected, got a {type(graph).__name__}; "
-            "use graph.to_undirected(), or pass a weight matrix"
-        )
 
 
 def _few(values: list[object]) -> str:

@@ -56,7 +56,10 @@ def topologies(draw: st.DrawFn) -> Topology:
         graph = nx.random_labeled_tree(size, seed=draw(st.integers(0, 2**16)))
         workers = st.integers(0, size - 1)
         graph.add_edges_from(draw(st.lists(st.tuples(workers, workers), max_size=2 * size)))
-        return make_topology(draw(st.sampled_from([metropolis_hastings, uniform_weights, lambda g: g]))(graph), size)
+        edges = nx.to_numpy_array(graph, nodelist=range(size)) > 0
+        np.fill_diagonal(edges, False)
+        rule = draw(st.sampled_from([metropolis_hastings, uniform_weights, None]))
+        return make_topology(graph if rule is None else rule(edges), size)
     if kind == "permutations":  # every doubly stochastic matrix is a mean of permutations (Birkhoff)
         orders = draw(st.lists(st.permutations(range(size)), min_size=1, max_size=4))
         shares = [np.eye(size), np.roll(np.eye(size), 1, axis=0), *(np.eye(size)[order] for order in orders)]

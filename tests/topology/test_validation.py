@@ -37,7 +37,8 @@ def test_a_matrix_may_be_a_list_an_array_or_a_tensor(spec):
 
 
 def test_any_graph_of_networkx_through_its_weights():
-    torus = make_topology(metropolis_hastings(nx.grid_2d_graph(4, 4, periodic=True)), 16)
+    edges = nx.to_numpy_array(nx.grid_2d_graph(4, 4, periodic=True)) > 0
+    torus = make_topology(metropolis_hastings(edges), 16)
     assert spectral_gap(torus) == pytest.approx(0.4)
 
 

@@ -13,28 +13,26 @@ from decent_opt.topology import make_topology, spectral_gap
 from decent_opt.topology.weights import metropolis_hastings, uniform_weights
 
 
+def edges_of(graph: nx.Graph) -> np.ndarray:
+    return np.asarray(nx.to_numpy_array(graph, nodelist=sorted(graph)) > 0)
+
+
 def test_metropolis_hastings_is_its_formula_on_an_irregular_graph():
     graph = nx.Graph([(0, 1), (1, 2), (1, 3)])  # degrees 1, 3, 1, 1
     expected = np.array([[3, 1, 0, 0], [1, 1, 1, 1], [0, 1, 3, 0], [0, 1, 0, 3]]) / 4
-    np.testing.assert_allclose(metropolis_hastings(graph), expected, atol=1e-16)
+    np.testing.assert_allclose(metropolis_hastings(edges_of(graph)), expected, atol=1e-16)
 
 
-def test_metropolis_hastings_ignores_self_loops_edge_weights_and_the_order_of_insertion():
+def test_a_graph_without_weights_ignores_self_loops_and_the_order_of_insertion():
     graph = nx.Graph([(1, 3), (3, 3), (2, 1), (1, 0)])
-    graph.add_edge(0, 1, weight=-7.0)
     plain = nx.Graph([(0, 1), (1, 2), (1, 3)])
-    np.testing.assert_array_equal(metropolis_hastings(graph), metropolis_hastings(plain))
-
-
-def test_metropolis_hastings_rejects_directed_graph():
-    with pytest.raises(ConfigError, match=r"must be undirected, got a DiGraph.*to_undirected"):
-        metropolis_hastings(nx.DiGraph([(0, 1)]))
+    np.testing.assert_array_equal(make_topology(graph, 4).matrix(0), metropolis_hastings(edges_of(plain)))
 
 
 def test_uniform_weights_are_those_of_the_busiest_worker():
     graph = nx.Graph([(0, 1), (1, 2), (1, 3), (3, 4)])
-    np.testing.assert_allclose(uniform_weights(graph)[3], [0, 1 / 4, 0, 1 / 2, 1 / 4], atol=1e-16)
-    assert metropolis_hastings(graph)[3, 4] == pytest.approx(1 / 3)
+    np.testing.assert_allclose(uniform_weights(edges_of(graph))[3], [0, 1 / 4, 0, 1 / 2, 1 / 4], atol=1e-16)
+    assert metropolis_hastings(edges_of(graph))[3, 4] == pytest.approx(1 / 3)
 
 
 @pytest.mark.parametrize("spec", ["ring", "torus", "random-regular", "hypercube"])
@@ -44,14 +42,14 @@ def test_on_a_regular_graph_uniform_and_metropolis_are_the_same(spec):
 
 
 def test_metropolis_is_faster_than_uniform_on_a_lollipop():
-    graph = nx.lollipop_graph(6, 4)
-    gaps = [spectral_gap(make_topology(weigh(graph), 10)) for weigh in (metropolis_hastings, uniform_weights)]
+    edges = edges_of(nx.lollipop_graph(6, 4))
+    gaps = [spectral_gap(make_topology(weigh(edges), 10)) for weigh in (metropolis_hastings, uniform_weights)]
     assert gaps[0] > 1.4 * gaps[1]
 
 
 def test_a_graph_without_weights_gets_those_of_metropolis():
     graph = nx.petersen_graph()
-    np.testing.assert_array_equal(make_topology(graph, 10).matrix(0), metropolis_hastings(graph))
+    np.testing.assert_array_equal(make_topology(graph, 10).matrix(0), metropolis_hastings(edges_of(graph)))
 
 
 def test_a_graph_goes_by_its_nodes_not_by_the_order_in_which_they_came():
