@@ -24,15 +24,10 @@ _ROUNDING = 1e-13
 
 def spectral_gap(topology: Topology) -> float:
     """Return the spectral gap rho, which is 1.0 if one period averages exactly and near 0 if mixing is slow."""
-    return 1.0 - consensus_factor(topology)
-
-
-def consensus_factor(topology: Topology) -> float:
-    """Return 1 - rho, the worst-case contraction per round of the distance to the average, taken over one period."""
     J = np.full((topology.size, topology.size), 1 / topology.size)
     deviations = (topology.matrix(round) - J for round in range(topology.period))
     over_a_period = float(np.linalg.norm(reduce(lambda product, D: D @ product, deviations), 2))
-    return over_a_period ** (1 / topology.period) if over_a_period > _ROUNDING else 0.0
+    return 1.0 - over_a_period ** (1 / topology.period) if over_a_period > _ROUNDING else 1.0
 
 
 def beta(topology: Topology) -> float:

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from decent_opt.errors import ConfigError
 from decent_opt.topology import Topology, make_topology, spectral_gap
 from decent_opt.topology.factory import NAMES
-from decent_opt.topology.spectrum import consensus_factor
 from decent_opt.topology.weights import metropolis_hastings, uniform_weights
 
 POWERS_OF_TWO = {"hypercube", "one-peer-hypercube"}
@@ -117,7 +116,7 @@ def test_gap_is_permutation_invariant(topology, generator):
     order = generator.sample(range(topology.size), topology.size)
     moved = make_topology([topology.matrix(r)[np.ix_(order, order)] for r in range(topology.period)], topology.size)
     # a rounding error of 1e-16 after a period of 11 rounds: its 11th root may differ by percents, its power may not
-    shrunk = [consensus_factor(t) ** t.period for t in (topology, moved)]
+    shrunk = [(1 - spectral_gap(t)) ** t.period for t in (topology, moved)]
     assert shrunk[0] == pytest.approx(shrunk[1], abs=1e-12)
 
 

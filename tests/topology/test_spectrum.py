@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from decent_opt.topology import beta, make_topology, spectral_gap
-from decent_opt.topology.spectrum import consensus_factor, rounds_to_reduce
+from decent_opt.topology.spectrum import rounds_to_reduce
 
 # name: {n: (gap, beta, degree)}, printed to 5 and 3 digits
 TABLE = {
@@ -97,7 +97,7 @@ def test_closed_form_of_the_static_exponential_graph_for_even_sizes(size):
 def test_a_schedule_is_judged_by_its_period():
     assert spectral_gap(make_topology("one-peer-exponential", 16)) == 1.0
     # seven rounds leave 0.192 of the distance: 0.790 a round
-    assert consensus_factor(make_topology("one-peer-exponential", 100)) == pytest.approx(0.790, abs=5e-4)
+    assert 1 - spectral_gap(make_topology("one-peer-exponential", 100)) == pytest.approx(0.790, abs=5e-4)
 
 
 def test_an_exact_period_with_inexact_weights_has_gap_one():
@@ -118,7 +118,7 @@ def test_beta_is_that_of_the_worst_round():
 @pytest.mark.parametrize("factor", [2.0, 100.0])
 def test_rounds_of_a_fixed_graph_follow_from_its_gap_where_it_is_normal(spec, factor):
     topology = make_topology(spec, 20)
-    assert rounds_to_reduce(topology, factor) == ceil(log(factor) / -log(consensus_factor(topology)))
+    assert rounds_to_reduce(topology, factor) == ceil(log(factor) / -log(1 - spectral_gap(topology)))
 
 
 @pytest.mark.parametrize(
