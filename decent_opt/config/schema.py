@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, WithJsonSchema, field_validator
 
 from decent_opt._upgrades import upgrade_config
 from decent_opt.config.values import (
@@ -19,7 +19,6 @@ from decent_opt.config.values import (
     plain_period,
     plain_scalar,
     plain_topology,
-    replace_schema,
 )
 
 _COUNT = "from {} to 10**15"
@@ -81,14 +80,14 @@ class OptionSchema(BaseModel):
         extra="forbid", frozen=True, arbitrary_types_allowed=True, strict=True, use_attribute_docstrings=True
     )
 
-    period: Period = Field(default=8, json_schema_extra=lambda schema: replace_schema(schema, PERIOD_SCHEMA))
+    period: Annotated[Period, WithJsonSchema(PERIOD_SCHEMA)] = 8
     """The number of local steps per round, p >= 1.
 
     A list of (from_step, p) pairs sets the period p for the steps after from_step. "auto", as in the preset of "cpd",
     fits it to the network, so that exchanges cost at most 5 % of the training time; "auto:share=0.1" allows 10 %.
     """
 
-    topology: Any = Field(default="ring", json_schema_extra=lambda schema: replace_schema(schema, TOPOLOGY_SCHEMA))
+    topology: Annotated[Any, WithJsonSchema(TOPOLOGY_SCHEMA)] = "ring"
     """The communication graph, which determines the workers that mix with each other.
 
     It is a name ("ring", "complete", ...), a doubly stochastic matrix of shape (n, n), a list of these (one per round),
@@ -181,7 +180,7 @@ class OptionSchema(BaseModel):
     preset "sparse" has "auto", which follows `tau`, or 0.1 if `tau` is a number.
     """
 
-    compressor: Any = Field(default="sign", json_schema_extra=lambda schema: replace_schema(schema, COMPRESSOR_SCHEMA))
+    compressor: Annotated[Any, WithJsonSchema(COMPRESSOR_SCHEMA)] = "sign"
     """For "cpd" and "onebit", the compressor that is applied to the differences.
 
     It is a name with options or a `Compressor`. `decent-opt compressors` lists the names.

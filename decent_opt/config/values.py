@@ -134,9 +134,3 @@ def _leaves(value: object, depth: int = 3) -> list[object]:
     if depth and isinstance(value, (list, tuple)):
         return [leaf for item in value for leaf in _leaves(item, depth - 1)]
     return [value]
-
-
-def replace_schema(schema: dict[str, Any], by: dict[str, Any]) -> None:
-    kept: dict[str, Any] = {name: schema[name] for name in ("default", "description", "title") if name in schema}
-    schema.clear()
-    schema.update({**kept, **by})

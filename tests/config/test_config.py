@@ -531,6 +531,9 @@ def test_the_schema_has_every_field_and_says_what_it_is() -> None:
     assert schema["additionalProperties"] is False and "required" not in schema
     assert all(len(p["description"]) > 20 and "default" in p for p in schema["properties"].values())
     assert "\n" not in schema["description"]
+    assert schema["properties"]["period"]["anyOf"][0]["minimum"] == 1
+    assert schema["properties"]["topology"]["anyOf"][0] == {"type": "string", "minLength": 1}
+    assert schema["properties"]["compressor"]["minLength"] == 1
     json.dumps(schema, allow_nan=False)
 
 
