@@ -274,8 +274,7 @@ class OptionSchema(BaseModel):
     """The number of consecutive ranks that average their gradients and act as one worker.
 
     "auto" groups the ranks of each host, and 1 makes each rank a worker. For the quantized all-reduce, None means
-    "auto". For the other methods, None means 1, and the option applies to the Trainer, Accelerate and `decent_opt.run`
-    with DDP.
+    "auto". So it does for "cpd" and "onebit", unless something prevents it. For "pd" and "cpd-paper", None means 1.
     """
 
     shard_state: bool = False
