@@ -5,7 +5,7 @@ hand_over(optimizer, scheduler=scheduler, sampler=sampler)            # a joiner
 number, members = shard(optimizer)                                    # for the next epoch's data
 
 views, partitions                                   membership, also after a network partition
-link, listener, connections, inbox, serialization   messages and authentication
+link, listener, connections, serialization          messages and authentication
 island, transport                                   membership and messages combined; the members as a `Transport`
 rendezvous, state, training                         starting or joining a run, state transfer to joiners, rounds
 ranks, sharded                                      islands with several ranks

@@ -2,8 +2,6 @@
 
 Background threads receive the other members' messages. Between steps, the main thread checks for membership changes.
 
-Decide which silent members an island treats as lost.
-
 The other members trust an island that reports a lost member. An island that is itself cut off must therefore not report
 them one by one: each would drop those that were reported before it, and the run would fall apart.
 """
