@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
@@ -125,11 +126,13 @@ def with_deepspeed(rank: int, base: str) -> tuple[list[Any], list[str]]:
     def save(folder: str, tag: str, client_state: dict[str, Any], save_latest: bool) -> None:
         assert not save_latest  # before all of it is there
 
-    def load(*args: Any) -> tuple[str, dict[str, Any]]:
-        loaded.append(args[:2])
+    def load(
+        load_dir: str, tag: str | None = None, load_optimizer_states: bool = True, load_module_only: bool = False
+    ) -> tuple[str, dict[str, Any]]:
+        loaded.append((load_dir, tag))
         return "path", {}
 
-    def checkpoints() -> Checkpoints:
+    def new_engine() -> Any:
         engine = SimpleNamespace(
             save_checkpoint=save, load_checkpoint=load, save_16bit_model=None, global_steps=3, global_rank=rank,
             world_size=2, zero_optimization_stage=lambda: 0,
@@ -144,16 +147,17 @@ def with_deepspeed(rank: int, base: str) -> tuple[list[Any], list[str]]:
         carrier = SimpleNamespace(state_dict=lambda: {"groups": [{"decent_step": 3}], "state": []})
         decent: Any = SimpleNamespace(
             engine=engine, rounds=rounds, carrier=carrier, masters=SimpleNamespace(shares=False, padding=list),
-            enter_loaded=lambda saved: None, config=DecentConfig(),
+            enter_loaded=lambda saved: None, config=DecentConfig(), replacements=Replacements(),
         )  # fmt: skip
-        return Checkpoints(decent)
+        Checkpoints(decent)
+        return engine
 
     own = f"{base}/machine-{rank}"
     for name in ("run", "another run"):
-        checkpoints().save_checkpoint(f"{base}/{name}")
+        new_engine().save_checkpoint(f"{base}/{name}")
         dist.barrier()
         shutil.copytree(f"{base}/{name}", f"{own}/{name}")
-    new, heard = checkpoints(), []
+    new, heard = new_engine(), []
     new.load_checkpoint(f"{own}/run")
     heard.append(refusal(lambda: new.load_checkpoint(f"{own}/{'another run' if rank else 'run'}")))
     if rank == 1:

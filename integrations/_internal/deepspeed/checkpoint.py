@@ -14,7 +14,9 @@ import glob
 import json
 import os
 import secrets
+from collections.abc import Callable
 from contextlib import nullcontext
+from inspect import BoundArguments, signature
 from pathlib import Path
 from typing import Any
 
@@ -52,18 +54,23 @@ class Checkpoints:
         self.decent = decent
         engine = decent.engine
         self._run = str(all_gather_object(secrets.token_hex(4))[0])  # distinguishes runs that saved at the same step
-        self._save = engine.save_checkpoint
-        self._load = engine.load_checkpoint
-        self._save_model = engine.save_16bit_model
         if not decent.masters.shares:
             engine.save_non_zero_checkpoint = True  # every rank is a replica, but by default only rank 0 writes
-        engine.save_checkpoint = self.save_checkpoint
-        engine.load_checkpoint = self.load_checkpoint
-        engine.save_16bit_model = self.save_16bit_model
+        # The Trainer leaves out frozen weights only if it finds `exclude_frozen_parameters` in the signature.
+        decent.replacements.wrap(engine, "save_checkpoint", self._save_checkpoint)
+        decent.replacements.wrap(engine, "load_checkpoint", self._load_checkpoint)
+        decent.replacements.wrap(engine, "save_16bit_model", self._save_16bit_model)
 
     @timed_save()
-    def save_checkpoint(
-        self, save_dir: Any, tag: Any = None, client_state: Any = None, save_latest: bool = True, **kwargs: Any
+    def _save_checkpoint(
+        self,
+        save: Callable[..., Any],
+        save_dir: Any,
+        tag: Any = None,
+        client_state: Any = None,
+        save_latest: bool = True,
+        *args: Any,
+        **kwargs: Any,
     ) -> bool:
         """Save a checkpoint, with the same arguments as DeepSpeed's `save_checkpoint`.
 
@@ -89,7 +96,7 @@ class Checkpoints:
             path = _part_path(folder, tag, engine.global_rank if exact else self._shard)
             engine.checkpoint_engine.makedirs(str(path.parent), exist_ok=True)
             engine.checkpoint_engine.save(part, str(path))
-            self._save(str(folder), tag, client_state or {}, False, **kwargs)
+            save(str(folder), tag, client_state or {}, False, *args, **kwargs)
 
         def mark_complete() -> None:
             if save_latest and self._shard == 0:
@@ -99,16 +106,7 @@ class Checkpoints:
         write_together(control(), folder, mark_complete)  # no rank may return before `latest` is written
         return True
 
-    def load_checkpoint(
-        self,
-        load_dir: Any,
-        tag: Any = None,
-        load_module_strict: bool = True,
-        load_optimizer_states: bool = True,
-        load_lr_scheduler_states: bool = True,
-        load_module_only: bool = False,
-        custom_load_fn: Any = None,
-    ) -> Any:
+    def _load_checkpoint(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Load each rank's own state from a checkpoint, so that training resumes as if it had not been interrupted.
 
         The arguments are those of DeepSpeed's `load_checkpoint`. If the number of replicas has changed, or the
@@ -119,16 +117,18 @@ class Checkpoints:
         Raises:
             ConfigError, Disagreement: on every rank, if a rank's file is missing or ranks found different checkpoints.
         """
-        tag = tag_of(load_dir, tag)
-        load_optimizer_states &= not load_module_only  # otherwise ZeRO 3 silently loads no parameters
+        call = bind_load(load, *args, **kwargs)
+        load_dir = call.arguments["load_dir"]
+        tag = tag_of(load_dir, call.arguments["tag"])
+        resumes = call.arguments["load_optimizer_states"]
         self.decent.rounds.flush_state()  # messages from neighbors must be received even if they are discarded
         saved: dict[str, Any] | None = None
         with raise_on_all_ranks() as fingerprint:
             fingerprint["tag of the checkpoint"] = described(tag)
-        if tag is not None and load_optimizer_states:
+        if tag is not None and resumes:
             self._fetch_own_replica(Path(load_dir), tag)
         with raise_on_all_ranks() as fingerprint:
-            if tag is not None and load_optimizer_states:
+            if tag is not None and resumes:
                 saved = self._read(load_dir, tag)
             fingerprint["part of a checkpoint"] = "one" if saved else "none"
             if saved is None:
@@ -138,36 +138,30 @@ class Checkpoints:
                 run = saved.get("run", "one without a name")
                 fingerprint.update({"step of the checkpoint": str(step), "run of the checkpoint": run})
 
-        def load(replica: int) -> Any:
-            return self._load(
-                os.fspath(load_dir) if saved is None else str(_folder(load_dir, replica)),
-                tag,
-                load_module_strict,
-                load_optimizer_states,
-                load_lr_scheduler_states,
-                load_module_only,
-                custom_load_fn,
-            )
+        def load_replica(replica: int) -> Any:
+            folder = load_dir if saved is None else _folder(load_dir, replica)
+            call.arguments.update(load_dir=os.fspath(folder), tag=tag)
+            return load(*call.args, **call.kwargs)
 
         transport = self.decent.rounds.transport
         if saved is None or not saved.get("exact", True):
-            result = load(0)
+            result = load_replica(0)
         elif saved["replicas"] == transport.size:
-            result = load(transport.rank)
+            result = load_replica(transport.rank)
             for padding, values in zip(self.decent.masters.padding(), saved.get("padding", ()), strict=False):
                 padding.copy_(values)
         else:
-            result = load_mean(self.decent, saved["replicas"], load)
+            result = load_mean(self.decent, saved["replicas"], load_replica)
         if saved is not None and saved["stage"]:
             warn_if_batch_changed(self.decent.engine, (result[1] or {}).get("ds_config", {}), saved["shards"])
         if result[0] is not None:
             self.decent.enter_loaded(None if saved is None else saved["carrier"])
         return result
 
-    def save_16bit_model(self, *args: Any, **kwargs: Any) -> Any:
+    def _save_16bit_model(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call DeepSpeed's `save_16bit_model` on the workers' average."""
         with self.decent.rounds.compressed(self.decent.averaged):
-            return self._save_model(*args, **kwargs)
+            return save(*args, **kwargs)
 
     def _fetch_own_replica(self, folder: Path, tag: str) -> None:
         """Fetch this replica's files, if its host has changed places with another. Collective."""
@@ -213,6 +207,15 @@ class Checkpoints:
     def _shard(self) -> int:
         """The index of this rank within its replica."""
         return dist.get_rank(self.decent.engine.mpu.intra_node) if self.decent.masters.shares else 0
+
+
+def bind_load(load: Callable[..., Any], *args: Any, **kwargs: Any) -> BoundArguments:
+    """Bind all arguments of DeepSpeed's `load_checkpoint`. `load_module_only` turns `load_optimizer_states` off."""
+    call = signature(load).bind(*args, **kwargs)
+    call.apply_defaults()
+    if call.arguments["load_module_only"]:
+        call.arguments["load_optimizer_states"] = False  # otherwise ZeRO 3 silently loads no parameters
+    return call
 
 
 def tag_of(folder: Any, tag: Any) -> str | None:

@@ -25,6 +25,7 @@ from decent_opt.integrations._internal.block_files import load_blocks, save_bloc
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.checkpoint import (
     OPTIONS_FILE,
+    bind_load,
     described,
     load_part,
     parts_in,
@@ -49,15 +50,7 @@ class PlainCheckpoints:
         decent.replacements.wrap(engine, "load_checkpoint", self._load_checkpoint)
 
     @timed_save()
-    def _save_checkpoint(
-        self,
-        save: Callable[..., Any],
-        save_dir: Any,
-        tag: Any = None,
-        client_state: Any = None,
-        save_latest: bool = True,
-        exclude_frozen_parameters: bool = False,
-    ) -> bool:
+    def _save_checkpoint(self, save: Callable[..., Any], save_dir: Any, *args: Any, **kwargs: Any) -> bool:
         """Save a checkpoint, with the same arguments as DeepSpeed's `save_checkpoint`.
 
         Raises:
@@ -69,47 +62,32 @@ class PlainCheckpoints:
         # In stage 0 DeepSpeed sees all ranks and selects the writers itself.
         rivals = dist.get_process_group_ranks(engine.mpu.inter_node) if self.decent.masters.shares else [rank]
         writes = rank == min(set(rivals) & set(sharing))
-        arguments = (save_dir, tag, client_state, save_latest, exclude_frozen_parameters)
-        return save_on_all_or_none(engine, save, sharing, *arguments, writes=writes)
+        return save_on_all_or_none(engine, save, sharing, save_dir, *args, writes=writes, **kwargs)
 
-    def _load_checkpoint(
-        self,
-        load: Callable[..., Any],
-        load_dir: Any,
-        tag: Any = None,
-        load_module_strict: bool = True,
-        load_optimizer_states: bool = True,
-        load_lr_scheduler_states: bool = True,
-        load_module_only: bool = False,
-        custom_load_fn: Any = None,
-    ) -> Any:
+    def _load_checkpoint(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Load a checkpoint into every replica, with the same arguments as DeepSpeed's `load_checkpoint`.
 
         Raises:
             ConfigError, Disagreement: on every rank, if ranks found different checkpoints, or if the run would resume
                 from replicas that differ.
         """
-        load_optimizer_states &= not load_module_only  # otherwise ZeRO 3 silently loads no parameters
+        call = bind_load(load, *args, **kwargs)
+        load_dir = call.arguments["load_dir"]
+        tag = call.arguments["tag"]
+        resumes = call.arguments["load_optimizer_states"]
         with raise_on_all_ranks() as fingerprint:
             if not self.decent.engine.load_universal_checkpoint():  # whose tag DeepSpeed reads from another file
                 tag = tag_of(load_dir, tag)
             fingerprint["tag of the checkpoint"] = described(tag)
             fingerprint["folder of the checkpoint"] = "one" if Path(load_dir, str(tag or "")).is_dir() else "none"
-            if tag is not None and load_optimizer_states:
+            if tag is not None and resumes:
                 _check_single_replica(Path(load_dir), str(tag))
         if tag is not None:  # In stage 0, only rank 0 has written.
             fetch_matching(Path(load_dir, tag), ["*mp_rank_*_states.pt", OPTIONS_FILE], control())
-        result = load(
-            os.fspath(load_dir),
-            tag,
-            load_module_strict,
-            load_optimizer_states,
-            load_lr_scheduler_states,
-            load_module_only,
-            custom_load_fn,
-        )
+        call.arguments.update(load_dir=os.fspath(load_dir), tag=tag)
+        result = load(*call.args, **call.kwargs)
         self._check_identical(load_dir)
-        if tag is not None and load_optimizer_states and result[0] is not None:
+        if tag is not None and resumes and result[0] is not None:
             self._load_method(load_dir, str(tag))
         return result
 

@@ -146,11 +146,13 @@ def _follow(engine: Any) -> None:
     save = engine.save_checkpoint
     load = engine.load_checkpoint
 
+    @wraps(save)  # The Trainer looks for `exclude_frozen_parameters` in the signature.
     @timed_save()
     def save_checkpoint(*args: Any, **kwargs: Any) -> Any:
         average_replicas()  # Otherwise DeepSpeed's barriers would average the replicas halfway through saving.
         return save(*args, **kwargs)
 
+    @wraps(load)
     def load_checkpoint(*args: Any, **kwargs: Any) -> Any:
         average_replicas()
         result = load(*args, **kwargs)

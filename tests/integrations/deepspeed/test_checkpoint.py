@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import shutil
 from contextlib import nullcontext
+from inspect import signature
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -107,6 +108,33 @@ def test_new_replica_count_resumes_from_average(pool: RankPool, tmp_path: Path, 
     for found, steps in pool.run(elsewhere, 2, (cell, str(tmp_path), exact, False)):
         torch.testing.assert_close(found, average, rtol=0, atol=1e-6)
         assert steps == 6
+
+
+def without_frozen(rank: int, folder: str, saves: bool) -> Tensor:
+    """Save or load as the Trainer does with PEFT, and return the replicas' average."""
+    cell = Cell(0)
+    model = small.net()
+    model[0].requires_grad_(False)
+    engine = small.engine_of(cell, small.settings(cell, small.block_of(cell)), model)
+    if saves:
+        list(small.train(engine, cell, rank, range(3)))
+        assert "exclude_frozen_parameters" in signature(engine.save_checkpoint).parameters
+        engine.save_checkpoint(folder, exclude_frozen_parameters=True)
+    else:
+        engine.load_checkpoint(folder, load_module_strict=False)
+    with engine.averaged():
+        average = small.weights(engine)
+    engine.decent.close()
+    return average
+
+
+def test_the_trainer_can_leave_out_frozen_weights(pool: RankPool, tmp_path: Path) -> None:
+    average = pool.run(without_frozen, 4, (str(tmp_path), True))[0]
+    saved = [torch.load(file, weights_only=False)["module"] for file in tmp_path.rglob("*_model_states.pt")]
+    assert [set(module) for module in saved] == [{"2.weight", "2.bias"}] * 4
+    for ranks in (4, 2):  # Two ranks load the mean, which they sum in another order.
+        for found in pool.run(without_frozen, ranks, (str(tmp_path), False)):
+            torch.testing.assert_close(found, average, rtol=0, atol=1e-6)
 
 
 def export(rank: int, cell: Cell, folder: str) -> tuple[Tensor, Tensor]:
