@@ -13,6 +13,7 @@ import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import groupby
 from typing import Any
 from weakref import WeakMethod
 
@@ -22,6 +23,7 @@ from torch import Tensor
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.attachment import Attachment, Layout, attach, attachment_of
+from decent_opt.collectives.scratch import batched
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
@@ -230,14 +232,5 @@ def _pieces(slices: list[GradientSlice]) -> Iterator[GradientSlice]:
 
 def _batches(slices: Iterable[GradientSlice], limit: int) -> Iterator[list[GradientSlice]]:
     """Yield runs of slices that have one dtype and take at most `limit` bytes, unless a single slice is larger."""
-    batch: list[GradientSlice] = []
-    nbytes = 0
-    for part in slices:
-        if batch and (nbytes + part.values.nbytes > limit or part.values.dtype != batch[0].values.dtype):
-            yield batch
-            batch = []
-            nbytes = 0
-        batch.append(part)
-        nbytes += part.values.nbytes
-    if batch:
-        yield batch
+    for _, run in groupby(slices, lambda part: part.values.dtype):
+        yield from batched(run, lambda part: part.values.nbytes, limit)

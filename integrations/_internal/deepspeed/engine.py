@@ -28,12 +28,7 @@ from decent_opt.integrations._internal.deepspeed.extension import EngineExtensio
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.master_optimizer import MasterWeightOptimizer
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
-from decent_opt.integrations._internal.deepspeed.private_api import (
-    before_update,
-    disable_grad_sync,
-    enable_grad_sync,
-    scale_first,
-)
+from decent_opt.integrations._internal.deepspeed.private_api import disable_grad_sync, enable_grad_sync, scale_first
 from decent_opt.monitoring import RoundRecord
 from decent_opt.state.initial_sync import broadcast_differing_
 from decent_opt.state.param_groups import DUE, ROUND
@@ -112,8 +107,8 @@ class DecentEngine(EngineExtension):
             base.register_step_pre_hook(self._before_update)
             base.register_step_post_hook(self._after_update)
             scale_first(engine, lambda: self.rounds.config.averaged_moment)
-        if masters.shares:
-            before_update(engine, self._average_gradients)
+        if masters.shares:  # DeepSpeed calls this method after it has reduced the gradients, to apply them.
+            self.replacements.before(engine, "_take_model_step", self._average_gradients)
         self._install()
         self.enter_phase()
 

@@ -41,10 +41,6 @@ class EngineExtension:
         if not engine.zero_optimization():  # The other stages have no all-reduce between replicas to compare with.
             self.monitor.report.info = engine_info(engine)
 
-    def deepspeed_io(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the engine's `deepspeed_io`, which builds a data loader that gives each rank its own data."""
-        return self.engine.deepspeed_io(*args, **kwargs)
-
     def _install(self) -> None:
         """Become `engine.decent`, and give the engine the consensus methods and, with shard groups, the data loader."""
         engine = self.engine

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.integrations._internal.deepspeed.master_weights import look_for
+from decent_opt._private_api import check_instance
 
 _NORM_PIECE = 2**20  # elements that are converted to float64 at a time
 
@@ -41,7 +41,7 @@ class GradientShards:
         self.offloaded = bool(engine.zero_cpu_offload())
         self.rank = dist.get_rank(engine.mpu.intra_node)
         offload_needs = ("grad_position", "norm_for_param_grads") if self.offloaded else ()
-        look_for(type(self.zero).__name__, self.zero, (*self.needs, *offload_needs))
+        check_instance("deepspeed", type(self.zero).__name__, self.zero, (*self.needs, *offload_needs))
 
     def slices(self) -> list[GradientSlice]:
         """Return the non-empty slices of the accumulated gradients, in the same order in every shard group."""

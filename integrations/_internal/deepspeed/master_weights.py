@@ -37,7 +37,7 @@ class Masters:
 
     def __init__(self, engine: Any) -> None:
         self.engine = engine
-        look_for(type(engine.optimizer).__name__, engine.optimizer, self.needs)
+        check_instance("deepspeed", type(engine.optimizer).__name__, engine.optimizer, self.needs)
         self.groups: list[dict[str, Tensor]] = self.find()
 
     def find(self) -> list[dict[str, Tensor]]:
@@ -202,11 +202,6 @@ class Weights(Masters):
             return _gradients_of(self.groups)
         averaged: Mapping[int, Sequence[Tensor]] = self.engine.optimizer.averaged_gradients
         return [g for index in sorted(averaged) for g in averaged[index]]
-
-
-def look_for(owner: str, place: Any, names: Sequence[str]) -> None:
-    """Raise `ConfigError` if a DeepSpeed object lacks one of the named attributes in the installed version."""
-    check_instance("deepspeed", owner, place, names)
 
 
 def _gradients_of(groups: list[dict[str, Tensor]]) -> list[Tensor]:

@@ -1,7 +1,7 @@
 """Access to the private parts of DeepSpeed's engine.
 
 `decent_opt/_private_api.py` declares the private names of DeepSpeed's modules and classes. The attributes of an engine
-and of its optimizer are checked with `look_for` when the engine has been built.
+and of its optimizer are checked with `check_instance` when the engine has been built.
 """
 
 from __future__ import annotations
@@ -18,17 +18,10 @@ from typing import Any
 import torch
 
 from decent_opt._patching import replaced
-from decent_opt._private_api import DEEPSPEED, DEEPSPEED_LOCAL_STEPS, DEEPSPEED_RESHARDING, TESTED
+from decent_opt._private_api import DEEPSPEED, DEEPSPEED_LOCAL_STEPS, DEEPSPEED_RESHARDING, TESTED, check_instance
 from decent_opt._warnings import warn_for_job
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.deepspeed.master_weights import (
-    Fused,
-    Masters,
-    Partitions,
-    Unfused,
-    Weights,
-    look_for,
-)
+from decent_opt.integrations._internal.deepspeed.master_weights import Fused, Masters, Partitions, Unfused, Weights
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +70,7 @@ def check_engine(engine: Any) -> None:
     import deepspeed
 
     DEEPSPEED.check()
-    look_for("DeepSpeedEngine", engine, _OF_THE_ENGINE)
+    check_instance("deepspeed", "DeepSpeedEngine", engine, _OF_THE_ENGINE)
     tested = TESTED["deepspeed"]
     if deepspeed.__version__ not in tested and deepspeed.__version__ not in _warned:
         _warned.add(deepspeed.__version__)
@@ -116,7 +109,7 @@ def disable_grad_sync(engine: Any) -> None:
     # DeepSpeed's Lamb or "legacy_fusion" it checks gradient norms instead, and all-reduces unless `reduce_overflow`
     # is False.
     if (checker := getattr(engine.optimizer, "overflow_checker", None)) is not None:
-        look_for(type(checker).__name__, checker, ("deepspeed", "check_using_norm"))
+        check_instance("deepspeed", type(checker).__name__, checker, ("deepspeed", "check_using_norm"))
         checker.deepspeed = None
         checker.check_using_norm = partial(type(checker).check_using_norm, checker, reduce_overflow=False)
 
@@ -128,17 +121,6 @@ def enable_grad_sync(engine: Any) -> None:
     if (checker := getattr(engine.optimizer, "overflow_checker", None)) is not None:
         checker.deepspeed = engine
         checker.__dict__.pop("check_using_norm", None)
-
-
-def before_update(engine: Any, function: Callable[[], None]) -> None:
-    """Call `function` at each optimizer step, after the gradients are reduced and before they are applied."""
-    update = engine._take_model_step
-
-    def prepared(*args: Any, **kwargs: Any) -> Any:
-        function()
-        return update(*args, **kwargs)
-
-    engine._take_model_step = prepared
 
 
 def scale_first(engine: Any, wanted: Callable[[], bool]) -> None:
