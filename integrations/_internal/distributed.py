@@ -60,6 +60,11 @@ def all_gather_object(item: Item) -> list[Item]:
     return control().gather(item)
 
 
+def ranks_of(group: dist.ProcessGroup) -> tuple[int, ...]:
+    """Return the global ranks of a group, as a key that is equal for all groups of the same ranks."""
+    return tuple(dist.get_process_group_ranks(group))
+
+
 def group_size(config: DecentConfig) -> int | None:
     """Return the number of ranks in a shard group, or None if the groups are the detected hosts."""
     return next((size for size in (config.shard_group_size, config.host_size) if isinstance(size, int)), None)

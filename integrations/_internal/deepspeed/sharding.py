@@ -14,6 +14,7 @@ from torch import nn
 
 from decent_opt._patching import replaced
 from decent_opt.collectives.sharded.loaded import drop_loaded_shards
+from decent_opt.communication.groups import global_ranks
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.deepspeed.gathered_edits import local_edits
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
@@ -49,11 +50,11 @@ def check_same_slices(engine: Any) -> None:
     with raise_on_all_ranks():
         for name, parameter in _misplaced(engine.module, groups).items():
             raise ConfigError(
-                f"Parameters must be sharded over their shard group, ranks {_ranks(groups.intra_node)}, got {name} "
-                f"sharded over ranks {_ranks(parameter.ds_process_group)}. Build the engine with "
+                f"Parameters must be sharded over their shard group, ranks {global_ranks(groups.intra_node)}, got {name} "
+                f"sharded over ranks {global_ranks(parameter.ds_process_group)}. Build the engine with "
                 "decent_opt.integrations.deepspeed.initialize, or pass the group to zero.Init as data_parallel_group."
             )
-        for rank in _ranks(groups.inter_node):
+        for rank in global_ranks(groups.inter_node):
             if layouts[rank] != layouts[engine.global_rank]:
                 raise Disagreement(
                     f"Ranks {engine.global_rank} and {rank} must hold the same slices of the same parameters, got "
@@ -75,9 +76,9 @@ def answering_rank(rank: int) -> Iterator[None]:
 
 def _misplaced(model: nn.Module, groups: ShardGroups) -> dict[str, Any]:
     """Return, by name, the ZeRO 3 parameters that are not sharded over this rank's shard group."""
-    wanted = _ranks(groups.intra_node)
+    wanted = global_ranks(groups.intra_node)
     sharded: dict[str, Any] = {name: p for name, p in model.named_parameters() if hasattr(p, "ds_process_group")}
-    return {name: p for name, p in sharded.items() if _ranks(p.ds_process_group) != wanted}
+    return {name: p for name, p in sharded.items() if global_ranks(p.ds_process_group) != wanted}
 
 
 def _layout(engine: Any) -> str:
@@ -90,7 +91,3 @@ def _layout(engine: Any) -> str:
     offsets = None if stage == 3 else (zero.first_offset, zero.partition_size)
     place = (dist.get_rank(zero.dp_process_group), dist.get_world_size(zero.dp_process_group))
     return blake2b(repr((stage, place, parameters, offsets)).encode(), digest_size=16).hexdigest()
-
-
-def _ranks(group: dist.ProcessGroup) -> list[int]:
-    return dist.get_process_group_ranks(group)

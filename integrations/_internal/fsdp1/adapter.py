@@ -39,7 +39,7 @@ from decent_opt.integrations._internal.deferred_gradients import (
     all_reduce_,
     long_links,
 )
-from decent_opt.integrations._internal.distributed import DistributedProxy
+from decent_opt.integrations._internal.distributed import DistributedProxy, ranks_of
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations._internal.fsdp1.dropped import follow_dropped_gradients
@@ -101,8 +101,8 @@ class FSDP1Adapter(EngineAdapter):
         self._replicas: list[dist.ProcessGroup] = []
         if groups and trains:
             # Units may have separate groups of the same ranks. Those with other replicas, such as experts, stay plain.
-            ((ranks, _),) = Counter(map(_ranks_of, groups)).most_common(1)
-            self._replicas = list(dict.fromkeys(group for group in groups if _ranks_of(group) == ranks))
+            ((ranks, _),) = Counter(map(ranks_of, groups)).most_common(1)
+            self._replicas = list(dict.fromkeys(group for group in groups if ranks_of(group) == ranks))
         self._backlog = Backlog()
         self._layout_of = LayoutCache(gradient_layout)
         self._incomplete = IncompleteGradients(self._on_access)
@@ -313,7 +313,7 @@ class FSDP1Adapter(EngineAdapter):
         self._is_bypassed = False
         if group not in self._replicas:
             if group.size() > 1:
-                _warn_of_plain(f"FSDP1's all-reduce over ranks {list(_ranks_of(group))}")
+                _warn_of_plain(f"FSDP1's all-reduce over ranks {list(ranks_of(group))}")
             dist.all_reduce(gradient, group=group)
             return
         # FSDP1 divides by itself.
@@ -352,10 +352,6 @@ def _replicas_of(unit: Any) -> Any:
 
 def _count_ranks(unit: Any) -> int:
     return int(unit.world_size * (_replicas_of(unit).size() if _is_hybrid(unit) else 1))
-
-
-def _ranks_of(group: dist.ProcessGroup) -> tuple[int, ...]:
-    return tuple(dist.get_process_group_ranks(group))
 
 
 def _default_hooks() -> object:

@@ -37,7 +37,7 @@ from decent_opt.communication.gather import gather_in_group
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Unsupported
-from decent_opt.integrations._internal.distributed import DistributedProxy
+from decent_opt.integrations._internal.distributed import DistributedProxy, ranks_of
 from decent_opt.integrations._internal.duplicates import unmarked_parameters
 from decent_opt.integrations._internal.megatron.buckets import Bucket
 from decent_opt.integrations._internal.megatron.weights import BucketWeights
@@ -146,7 +146,7 @@ class MegatronAdapter(EngineAdapter):
         replacements = attachment.replacements
         for index, group in enumerate(self._replicas):  # Experts have replicas of their own.
             allreduce = connect_replicas(group, attachment.config) if index else attachment.allreduce
-            self._allreduces[_ranks_of(group)] = allreduce
+            self._allreduces[ranks_of(group)] = allreduce
             if index:
                 allreduce.use_device(attachment.device)
                 replacements.on_undo(allreduce.close)
@@ -249,7 +249,7 @@ class MegatronAdapter(EngineAdapter):
     def _all_reduce(
         self, bucket: Bucket, plain: Callable[[], Any], gradients: Tensor, op: Any, group: Any, **options: Any
     ) -> Any:
-        if (allreduce := self._allreduces.get(_ranks_of(group))) is None:
+        if (allreduce := self._allreduces.get(ranks_of(group))) is None:
             return plain()
         matrices = bucket.matrices_in(gradients)
 
@@ -277,10 +277,6 @@ def _replicas_of(bucket_group: Any) -> dist.ProcessGroup | None:
     """Return the group of a bucket group's all-reduce, which with shards is between instances of the optimizer."""
     between_instances = getattr(bucket_group, "inter_distributed_optimizer_instance_group", None)
     return getattr(bucket_group, "data_parallel_group", between_instances)
-
-
-def _ranks_of(group: dist.ProcessGroup) -> tuple[int, ...]:
-    return tuple(dist.get_process_group_ranks(group))
 
 
 def _check_settings(model: Any, buffers: list[Any]) -> None:
