@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -64,15 +62,6 @@ def attached_models(accelerator: Accelerator) -> list[AttachedModel]:
     return [owner.attached for owner in owners if isinstance(owner, _RunState)]
 
 
-def _with_files_on_every_host(state_method: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(state_method)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        with files_on_every_host(accelerate.accelerator):
-            return state_method(*args, **kwargs)
-
-    return call
-
-
 class _RunState:
     """Log one model's metrics, and keep their counters in the run file of `save_state` and `load_state`.
 
@@ -86,8 +75,8 @@ class _RunState:
         self._number = len(attached_models(accelerator))
         if self._number == 0:
             if accelerator.is_fsdp2:
-                accelerator.save_state = _with_files_on_every_host(accelerator.save_state)
-                accelerator.load_state = _with_files_on_every_host(accelerator.load_state)
+                accelerator.save_state = files_on_every_host(accelerate.accelerator)(accelerator.save_state)
+                accelerator.load_state = files_on_every_host(accelerate.accelerator)(accelerator.load_state)
             accelerator.save_state = timed_save()(accelerator.save_state)
             agree_before_loading(accelerator)
         accelerator.register_save_state_pre_hook(self._save)

@@ -14,6 +14,7 @@ from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
+from decent_opt._patching import replaced
 from decent_opt.config import Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import with_local_steps
@@ -79,15 +80,10 @@ def _exclude_from_accelerate_state(accelerator: Accelerator, model: nn.Module, o
     def without_shards(state_method: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(state_method)
         def call(*args: Any, **kwargs: Any) -> Any:
-            models = accelerator._models
-            optimizers = accelerator._optimizers
-            accelerator._models = [item for item in models if item is not model]
-            accelerator._optimizers = [item for item in optimizers if item is not optimizer]
-            try:
+            models = [item for item in accelerator._models if item is not model]
+            optimizers = [item for item in accelerator._optimizers if item is not optimizer]
+            with replaced(accelerator, _models=models, _optimizers=optimizers):
                 return state_method(*args, **kwargs)
-            finally:
-                accelerator._models = models
-                accelerator._optimizers = optimizers
 
         return call
 

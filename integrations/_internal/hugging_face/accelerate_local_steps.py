@@ -14,6 +14,7 @@ from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils.deepspeed import DummyOptim  # accelerate.utils exports it only if DeepSpeed is installed.
 from torch import Tensor, nn
 
+from decent_opt._patching import replaced
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.checkpoint.rank_local import OF_ONE_WORKER, without
@@ -35,7 +36,7 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
     restore_metrics,
     write_run_file,
 )
-from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
+from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, without_tensors
 from decent_opt.integrations._internal.hugging_face.workers import on_any_rank, start_workers
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
@@ -142,7 +143,7 @@ class _SavedState:
         state = without({"optimizer": self.optimizer.state_dict()}, OF_ONE_WORKER)["optimizer"]
         self._is_alone = True
         try:
-            with own_is_wanted(), shown_as(self.optimizer, state):
+            with own_is_wanted(), replaced(self.optimizer, state_dict=lambda: state):
                 yield
         finally:
             self._is_alone = False
@@ -171,7 +172,7 @@ class _SavedState:
                 weights[place] = copy.deepcopy(weights[place])
         state = without_tensors(self.optimizer) if exact else averaged_state(self.optimizer, self._writes)
         self.parts.save(folder, exact, in_files=not exact)
-        self._shown.enter_context(shown_as(self.optimizer, state))
+        self._shown.enter_context(replaced(self.optimizer, state_dict=lambda: state))
 
     def _discard(self, folder: Path) -> None:
         """Remove the per-rank parts of an incomplete checkpoint, so that `load_state` rejects it."""

@@ -8,7 +8,7 @@ replica, and is otherwise spread over the folders (`fsdp_reader.py`). The files 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -49,15 +49,17 @@ from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHA
 from decent_opt.monitoring.job_times import note_full_state_dict
 
 
-def files_on_every_host(module: ModuleType) -> AbstractContextManager[None]:
-    """Return a context in which `module` calls the functions below in place of Accelerate's. All are collective."""
-    return replaced(
+@contextmanager
+def files_on_every_host(module: ModuleType) -> Iterator[None]:
+    """Make `module` call the functions below in place of Accelerate's inside the context. All are collective."""
+    with replaced(
         module,
         save_fsdp_model=_save_model,
         save_fsdp_optimizer=_save_optimizer,
         load_fsdp_model=_load_model,
         load_fsdp_optimizer=_load_optimizer,
-    )
+    ):
+        yield
 
 
 def write_empty_optimizer(folder: str) -> None:

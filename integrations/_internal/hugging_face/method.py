@@ -49,16 +49,10 @@ def allreduce_config(
             "the ranks' shards as replicas. Pass one such as torch.optim.AdamW."
         )
     config = _chosen_config(accelerator, source, optimizer, saved)
-    if config is not None and is_fsdp1(accelerator):
-        config = config.for_shards()
-    check_sharded(accelerator, config)
-    return config
-
-
-def check_sharded(accelerator: Accelerator, config: DecentConfig | None = None) -> None:
-    """Raise `ConfigError` if the accelerator's version of FSDP cannot follow the options. None means local steps."""
     if is_fsdp1(accelerator):
+        config = None if config is None else config.for_shards()
         check_options(config)
+    return config
 
 
 def _chosen_config(

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
+from decent_opt._patching import replaced
 from decent_opt.checkpoint.disk_full import DiskFullError, is_full, raise_if_full
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.communication import control
@@ -96,30 +97,14 @@ def follow_rotation(earlier: list[Path]) -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-@contextmanager
-def shown_as(optimizer: Decentralized, state: dict[str, Any]) -> Iterator[None]:
-    """Make `optimizer.state_dict()` return `state` inside the context, so that the framework saves it instead."""
-    optimizer.state_dict = lambda: state  # type: ignore[method-assign]
-    try:
-        yield
-    finally:
-        del optimizer.state_dict
-
-
-@contextmanager
-def written_where_asked(model: nn.Module) -> Iterator[None]:
+def written_where_asked(model: nn.Module) -> AbstractContextManager[None]:
     """Make `save_pretrained(is_main_process=True)` write on any rank inside the context.
 
     In transformers 5.27, it otherwise writes only on rank 0.
     """
     if not hasattr(model, "should_save_on_this_rank"):
-        yield
-        return
-    model.__dict__["should_save_on_this_rank"] = lambda is_main_process: is_main_process
-    try:
-        yield
-    finally:
-        del model.__dict__["should_save_on_this_rank"]
+        return nullcontext()
+    return replaced(model, should_save_on_this_rank=lambda is_main_process: is_main_process)
 
 
 def without_tensors(optimizer: Decentralized) -> dict[str, Any]:

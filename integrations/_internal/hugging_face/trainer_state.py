@@ -35,7 +35,7 @@ from decent_opt.integrations._internal.hugging_face.fsdp_files import write_empt
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
 from decent_opt.integrations._internal.hugging_face.resume_check import part_with_model
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
-from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, shown_as, without_tensors
+from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, without_tensors
 from decent_opt.integrations._internal.hugging_face.token_average import (
     settle_token_average,
     settle_token_average_early,
@@ -309,7 +309,8 @@ class LocalStepsHooks(TrainerHooks):
             return replaced(
                 transformers.trainer, save_fsdp_optimizer=lambda *_: write_empty_optimizer(folder) if writes else None
             )
-        return shown_as(optimizer, without_tensors(optimizer) if self.exact else averaged_state(optimizer, writes))
+        state = without_tensors(optimizer) if self.exact else averaged_state(optimizer, writes)
+        return replaced(optimizer, state_dict=lambda: state)
 
     def save_part(self, folder: str) -> None:
         """Write this rank's part of a checkpoint."""
