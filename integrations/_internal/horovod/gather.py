@@ -17,11 +17,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
 from decent_opt.compression import CompressorSpec
 from decent_opt.compression.base import wide
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.compression import GradientCompression, Sent
+from decent_opt.integrations._internal.horovod.quantized import check_optimizer
 from decent_opt.integrations._internal.horovod.transport import hvd
 
 
@@ -46,12 +46,9 @@ def gather_compressed(
     Raises:
         ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
     """
-    HOROVOD.check()
-    if not hasattr(optimizer, "_allreduce_grad_async"):
-        raise ConfigError(f"optimizer must come from hvd.DistributedOptimizer, got {type(optimizer).__name__}.")
+    check_optimizer(optimizer, "gather_compressed")
     horovod: Any = optimizer
     requirements = {
-        "op": (getattr(horovod, "op", hvd.Adasum) in (hvd.Average, hvd.Sum), "hvd.Average or hvd.Sum"),
         "groups": (not getattr(horovod, "_groups", None), "None (Horovod groups only all-reduces)"),
         "sparse_as_dense": (not getattr(horovod, "sparse_as_dense", False), "False"),
         "gradient_predivide_factor": (getattr(horovod, "gradient_predivide_factor", 1.0) == 1.0, "1 (no sum is sent)"),
@@ -59,7 +56,6 @@ def gather_compressed(
     for field, (is_met, allowed) in requirements.items():
         if not is_met:
             raise ConfigError(f"{field} must be {allowed} with gather_compressed.")
-    check_instance("horovod", "DistributedOptimizer", optimizer, HOROVOD_OPTIMIZER)
     state = GatheredCompression(horovod, compressor, error_feedback=error_feedback, seed=seed)
     horovod._compression = state
     horovod._allreduce_grad_async = state.start

@@ -16,7 +16,6 @@ from torch import Tensor
 from decent_opt.communication import Traffic, Transport
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.communication.transport import Item, Pending
-from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
@@ -27,8 +26,6 @@ def split_by_host(everyone: Transport, host_size: int | str) -> tuple[Transport,
     As in `connect_two_levels`, the result is `everyone` and None if all ranks run on one host, or if the hosts have
     different numbers of ranks. This is a collective, and all ranks must pass the same `host_size`.
     """
-    if not isinstance(host_size, str) and everyone.size % host_size:
-        raise ConfigError(f'host_size must be "auto" or a divisor of the {everyone.size} ranks, got {host_size}.')
     hosts = find_hosts(everyone, host_size)
     if len(hosts) in (1, everyone.size):
         return everyone, None

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
+from decent_opt.collectives.scratch import batched
 from decent_opt.collectives.sparse.method import Sparse
 from decent_opt.communication import agreement
 from decent_opt.communication.message_thread import MessageThread
@@ -200,7 +201,7 @@ class Reducer:
             fingerprint.update(method_fingerprint(self.config))
             fingerprint.update(describe(self.parameters))
         order = transport.gather(list(self._ready) if transport.rank == 0 else [])[0]
-        self._buckets = self._form_buckets(order)
+        self._buckets = list(batched(order, lambda name: self.parameters[name].nbytes, self.bucket_bytes))
         self._elements = {names[0]: sum(self.parameters[name].numel() for name in names) for names in self._buckets}
         self._remaining = deque(self._buckets)
         self._connection = transport
@@ -216,17 +217,6 @@ class Reducer:
 
     def _transport(self) -> HorovodTransport:
         return HorovodTransport(self.process_set, self.timeout, name=self._name)
-
-    def _form_buckets(self, order: list[str]) -> list[list[str]]:
-        buckets: list[list[str]] = []
-        nbytes = 0
-        for name in order:
-            if not buckets or nbytes + self.parameters[name].nbytes > self.bucket_bytes:
-                buckets.append([])
-                nbytes = 0
-            buckets[-1].append(name)
-            nbytes += self.parameters[name].nbytes
-        return buckets
 
     def _gradients(self, names: list[str]) -> list[Tensor]:
         return [gradient for name in names if (gradient := self._ready[name]) is not None]

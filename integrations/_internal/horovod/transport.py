@@ -15,6 +15,7 @@ import itertools
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -180,22 +181,15 @@ class HorovodTransport:
         return PeerLost(f"rank {self.rank}: an exchange{when} failed: {first_line}", rank=peer, round=round)
 
 
+@dataclass(eq=False)
 class HorovodPending:
     """An all-to-all in flight."""
 
-    def __init__(
-        self,
-        transport: HorovodTransport,
-        handle: int,
-        splits: list[int],
-        receives: Mapping[int, Tensor],
-        round: int,
-    ) -> None:
-        self.transport = transport
-        self.handle = handle
-        self.splits = splits
-        self.receives = receives
-        self.round = round
+    transport: HorovodTransport
+    handle: int
+    splits: list[int]
+    receives: Mapping[int, Tensor]
+    round: int
 
     def wait(self) -> Traffic:
         """Wait for the all-to-all and fill the receive buffers.
