@@ -20,7 +20,7 @@ class LauncherState:
         self.job: Any = None  # `launcher.decision.Job`
         self.differing_versions: dict[str, str] = {}  # by package, two of its versions and their ranks
         self.plain_models: WeakSet[nn.Module] = WeakSet()
-        self.plain_accelerators: WeakSet[Any] = WeakSet()
+        self.plain_accelerators: WeakSet[Any] = WeakSet()  # No patch applies to what these prepare.
         self.trainer_accelerators: WeakSet[Any] = WeakSet()  # What these prepare belongs to the Trainer integration.
 
         # models

@@ -28,16 +28,6 @@ def patch_accelerators() -> None:
     after_import("accelerate.accelerator", _patch_accelerator)
 
 
-def leave_to_trainer(accelerator: Any) -> None:
-    """Keep the original `prepare` for a Trainer's accelerator, because the Trainer integration does the work."""
-    script.trainer_accelerators.add(accelerator)
-
-
-def leave_accelerator_plain(accelerator: Any) -> None:
-    """Keep all patches away from whatever an accelerator prepares from now on."""
-    script.plain_accelerators.add(accelerator)
-
-
 def _connect_cpu_ranks(module: Any) -> None:
     """Make Accelerate connect the ranks on machines without a GPU, where each would otherwise train alone.
 
@@ -77,7 +67,7 @@ def _patch_accelerator(module: Any) -> None:
         except Unsupported as error:
             models = getattr(self, "_models", ())  # Those of earlier calls.
             train_plain("The Accelerator", error, *models, source=with_plugin(None, self.state.deepspeed_plugin))
-            leave_accelerator_plain(self)
+            script.plain_accelerators.add(self)
             return prepare(self, *objects, device_placement=device_placement)
         if not pairs:
             return original_prepare(self, *objects, device_placement=device_placement)

@@ -46,7 +46,7 @@ from decent_opt.integrations._internal.launcher.decision import (
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
     print_rank0,
-    tell_if_state_is_unsaved,
+    tell_state_is_unsaved,
 )
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
@@ -193,7 +193,8 @@ def _register_hook(model: DistributedDataParallel) -> None:
     state.allreduce.index(model.module.parameters())
     script.hooked_models.add(model)
     announce(attachment, type(model.module).__name__)
-    tell_if_state_is_unsaved(state.allreduce)
+    if state.allreduce.blocks is not None:
+        tell_state_is_unsaved()
     if attachment.config.buffers is not None:
         print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")
 

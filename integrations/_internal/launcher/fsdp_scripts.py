@@ -41,9 +41,9 @@ from decent_opt.integrations._internal.launcher.decision import (
 )
 from decent_opt.integrations._internal.launcher.messages import (
     announce,
-    tell_if_state_is_unsaved,
     tell_one_shard_group,
     tell_replaced,
+    tell_state_is_unsaved,
 )
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import record_active
@@ -223,7 +223,8 @@ def _connect(model: nn.Module, mesh: DeviceMesh) -> None:
         allreduce.monitor.report.is_tunable = False  # The optimizer is unknown, and may not be able to step shards.
         what = f"{name} with FSDP2 in {mesh.size(0)} shard groups"
         tell_replaced(what, mesh.size(), [], config, monitor=allreduce.monitor)
-        tell_if_state_is_unsaved(allreduce)
+        if allreduce.blocks is not None:
+            tell_state_is_unsaved()
     else:
         from decent_opt.integrations._internal.launcher.fsdp_loops import PendingLoop
 

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import torch.distributed as dist
 
 from decent_opt._debug import debug
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.attachment import Attachment
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
@@ -124,12 +123,6 @@ def tell_one_shard_group(model: str, framework: str) -> None:
         f"{model} trains with plain {framework}, because all ranks form one shard group. If their connection is slow, "
         "set a smaller shard_group_size."
     )
-
-
-def tell_if_state_is_unsaved(allreduce: QuantizedAllReduce) -> None:
-    """Say that a plain loop's own checkpoints cannot hold the state of m/n blocks."""
-    if allreduce.blocks is not None:
-        tell_state_is_unsaved()
 
 
 def tell_state_is_unsaved() -> None:

@@ -67,7 +67,7 @@ def offer_variables() -> None:
     if variables.keys() <= os.environ.keys() or _may_start_ranks():
         return
     if WRAPS_SRUN in os.environ and "RANK" not in os.environ and not _has_spare_gpus():
-        enter_variables()
+        _supply(variables)
         return
     _task.offered.update(variables)
     on_revert(_task.offered.clear)
@@ -108,12 +108,6 @@ def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
         # The port is the same on all hosts but depends on the job, because two jobs may share a host.
         "MASTER_PORT": str(FIRST_PORT + int(srun["SLURM_JOB_ID"]) % PORTS),
     }
-
-
-def enter_variables() -> None:
-    """Set torchrun's variables unless another launcher already has, for example when srun starts torchrun."""
-    if "RANK" not in os.environ and not _may_start_ranks():
-        _supply(variables_of_torchrun(os.environ))
 
 
 def _on_missing(name: str, frame: FrameType) -> None:

@@ -13,11 +13,11 @@ from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.hugging_face.layout import with_plugin
-from decent_opt.integrations._internal.launcher.accelerators import leave_accelerator_plain, leave_to_trainer
 from decent_opt.integrations._internal.launcher.decision import (
     may_stay_plain,
     train_plain,
 )
+from decent_opt.integrations._internal.launcher_state import script
 
 
 def patch_trainers() -> None:
@@ -39,9 +39,9 @@ def _patch_trainer(module: Any) -> None:
     @functools.wraps(original_create)
     def create(self: Any, *args: Any, **kwargs: Any) -> None:
         original_create(self, *args, **kwargs)
-        leave_to_trainer(self.accelerator)
+        script.trainer_accelerators.add(self.accelerator)
         if "decent" not in vars(self):
-            leave_accelerator_plain(self.accelerator)
+            script.plain_accelerators.add(self.accelerator)
 
     patch("transformers.trainer.Trainer", __new__=__new__, create_accelerator_and_postprocess=create)
 
@@ -95,7 +95,7 @@ def _with_mixin(trainer: type) -> type:
         instance.decent = TrainerHooks(instance, config)  # A running `train` still calls these, which do nothing.
         handler = instance.callback_handler  # It may be iterating over its list.
         handler.callbacks = [one for one in handler.callbacks if not isinstance(one, (BeginAndEnd, Announcement))]
-        leave_accelerator_plain(instance.accelerator)
+        script.plain_accelerators.add(instance.accelerator)
 
     class BeginOrStayPlain(BeginAndEnd):
         """Attach the method, unless the prepared model turns out not to be supported."""
@@ -118,7 +118,7 @@ def _with_mixin(trainer: type) -> type:
                 callbacks = self.callback_handler.callbacks
                 callbacks[:] = [BeginOrStayPlain(self) if isinstance(one, BeginAndEnd) else one for one in callbacks]
                 self.add_callback(Announcement(self))
-            leave_to_trainer(self.accelerator)  # A subclass may have created it in its own way.
+            script.trainer_accelerators.add(self.accelerator)  # A subclass may have created it in its own way.
 
         def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:
             try:

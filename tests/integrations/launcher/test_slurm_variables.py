@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from decent_opt import _patching
 from decent_opt.integrations._internal.launcher import slurm
-from decent_opt.integrations._internal.launcher.slurm import enter_variables, variables_of_torchrun
+from decent_opt.integrations._internal.launcher.slurm import variables_of_torchrun
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.recipes.support.workers import device_of
 
@@ -218,8 +218,5 @@ def test_srun_variables_map_to_torchrun_variables(hosts: str, tasks: str, first:
     ],
 )
 def test_a_shell_or_a_notebook_under_srun_is_not_a_rank(tasks: str, variable: str, is_rank: bool) -> None:
-    step = dict.fromkeys(["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_JOB_ID", variable], "0")
-    step |= {"SLURM_STEP_NUM_TASKS": tasks, "SLURM_STEP_TASKS_PER_NODE": tasks, "SLURM_STEP_NODELIST": "localhost"}
-    with mock.patch.dict(os.environ, step, clear=True):
-        enter_variables()
+    with first_task(int(tasks), 1, **WRAPPED, **{variable: "0"}):
         assert ("LOCAL_RANK" in os.environ) == is_rank
