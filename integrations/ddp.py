@@ -125,7 +125,7 @@ def decentralize(
         options.setdefault("process_group", inner.process_group)
     group = options.pop("process_group", None)
     if isinstance(optimizer, Decentralized):
-        if given := sorted([*options.keys() - {"default_algorithm"}, *(["config"] if config is not None else [])]):
+        if given := sorted([*options, *(["config"] if config is not None else [])]):
             raise ConfigError(
                 f"Options must be passed to the optimizer's constructor if it is already decentralized, got {given}."
             )

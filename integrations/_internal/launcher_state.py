@@ -36,7 +36,7 @@ class LauncherState:
         self.resumed_optimizers: WeakSet[Optimizer] = WeakSet()  # These have loaded a state of local steps.
 
         # local steps, in `launcher/averaging.py`
-        self.registered: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # optimizers and engines, oldest first
+        self.registered: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # optimizers, loops, engines; oldest first
         # Those whose average is due. Ranks collect garbage at different times, so they must not be freed before it.
         self.stepped: set[Any] = set()
         self.rendezvous: Any = None  # None with one worker, or if training continues after the loss of a peer

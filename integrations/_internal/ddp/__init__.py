@@ -1,1 +1,1 @@
-"""DDP internals: communication hook state, bucket layouts, block exchanges and per-host gradient averaging."""
+"""DDP internals: the integration, communication hooks and their state, bucket layouts and `no_sync`."""

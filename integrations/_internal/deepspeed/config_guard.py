@@ -21,7 +21,7 @@ BLOCK = "decent_opt"
 """The top-level key of the decent-opt block in the DeepSpeed config."""
 
 BLOCKS = "decent_opt_blocks"
-"""The top-level key that configures m/n gradient blocks; see `blocks.py`."""
+"""The top-level key that configures m/n gradient blocks; see `block_options.py`."""
 
 # A key at least this similar to a block's name (difflib ratio) is treated as a misspelling of it.
 _TYPO_SIMILARITY = 0.85

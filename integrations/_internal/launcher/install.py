@@ -82,7 +82,7 @@ def _install() -> None:
 
 
 def _patch_spawn() -> None:
-    """Activate decent-opt in spawned processes even if a script calls `apply_patches` itself, without the launcher."""
+    """Activate decent-opt in spawned processes even if they do not inherit the launcher's PYTHONPATH."""
     spawn = torch.multiprocessing.spawn
 
     @functools.wraps(spawn)

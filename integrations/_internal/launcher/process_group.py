@@ -53,7 +53,7 @@ def patch_process_group() -> None:
         result = original(*args, **kwargs)
         current_job()
         complete_variables()
-        if MARKER in os.environ:  # Otherwise the script has called `apply_patches` itself.
+        if MARKER in os.environ:  # Otherwise a test has called `apply_patches` without the launcher.
             join_ranks(is_new_group=True)
         return result
 
