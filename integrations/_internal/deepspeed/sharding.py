@@ -50,8 +50,8 @@ def check_same_slices(engine: Any) -> None:
     with raise_on_all_ranks():
         for name, parameter in _misplaced(engine.module, groups).items():
             raise ConfigError(
-                f"Parameters must be sharded over their shard group, ranks {global_ranks(groups.intra_node)}, got {name} "
-                f"sharded over ranks {global_ranks(parameter.ds_process_group)}. Build the engine with "
+                f"Parameters must be sharded over their shard group, ranks {global_ranks(groups.intra_node)}, got "
+                f"{name} sharded over ranks {global_ranks(parameter.ds_process_group)}. Build the engine with "
                 "decent_opt.integrations.deepspeed.initialize, or pass the group to zero.Init as data_parallel_group."
             )
         for rank in global_ranks(groups.inter_node):
