@@ -11,9 +11,9 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, checkpoint
+from decent_opt.buckets.collectives import broadcast_
 from decent_opt.checkpoint.export import write
 from decent_opt.communication import connect
-from decent_opt.integrations._internal.hugging_face.final_sync import _broadcast_
 from decent_opt.testing import run_ranks
 
 
@@ -49,7 +49,7 @@ def test_export_writes_strided_tensors(tmp_path: Path) -> None:
 
 def broadcast_at_end_of_training(rank: int) -> float:
     value = strided(rank)
-    _broadcast_(connect(), value, source=1)
+    broadcast_(connect(), [value], bucket_bytes=1024, source=1)
     return value.item()
 
 

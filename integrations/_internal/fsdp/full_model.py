@@ -15,6 +15,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from decent_opt._private_api import FSDP_ISLANDS
 from decent_opt.communication.gather import broadcast_in_world
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.fsdp.shards import check_parameters
 from decent_opt.state.replica import OWN_PREFIX
 
 
@@ -137,12 +138,7 @@ def _check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
                 "model must have its parameters materialized on the mesh's device, without an offload policy, got "
                 f"{name} on {parameter.device.type}."
             )
-    known = set(map(id, model.parameters()))
-    if any(id(parameter) not in known for group in optimizer.param_groups for parameter in group["params"]):
-        raise ConfigError(
-            "optimizer must hold only the model's parameters, got others. Create it from model.parameters() after "
-            "fully_shard."
-        )
+    check_parameters(optimizer, model.parameters())
 
 
 def _host_copy(module: nn.Module, whole: dict[Tensor, nn.Parameter]) -> nn.Module:

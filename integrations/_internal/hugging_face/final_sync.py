@@ -6,10 +6,10 @@ import logging
 from contextlib import closing, nullcontext
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
-from decent_opt.buckets.bucket import MIXABLE, bytes_of
-from decent_opt.buckets.collectives import average_
+from decent_opt.buckets.bucket import MIXABLE
+from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.checkpoint.collect import to_all
 from decent_opt.communication import Transport
 from decent_opt.integrations._internal.hugging_face.averaged_view import fingerprints, values_of
@@ -53,17 +53,10 @@ def _make_equal(rounds: Worker, transport: Transport, model: nn.Module, agreed: 
         if changed_on_all and tensor.dtype in MIXABLE:
             average_(transport, [value], rounds.bucket_bytes)
         else:
-            _broadcast_(transport, value, min(by_rank))
+            broadcast_(transport, [value], rounds.bucket_bytes, min(by_rank))
         tensor.copy_(value)
     if num_synchronized:
         logger.warning(
             "%d tensors of the model were changed on some workers at the end of train(), and are now synchronized.",
             num_synchronized,
         )
-
-
-def _broadcast_(transport: Transport, value: Tensor, source: int) -> None:
-    """Broadcast `value` from rank `source` in place: x_k <- x_source."""
-    dense = value.contiguous()
-    transport.broadcast_([bytes_of(dense)], source)  # Send bytes: backends do not support every dtype.
-    value.copy_(dense)
