@@ -94,7 +94,8 @@ def decentralize(
             "optimizer must be a plain torch optimizer, got an hvd.DistributedOptimizer, which averages gradients at "
             "every step. Pass the optimizer that it was created from."
         )
-    timeout = getattr(resolve(config, options), "timeout", None) or DEFAULT_TIMEOUT
+    settings = resolve(config, {name: value for name, value in options.items() if name != "sinks"})
+    timeout = getattr(settings, "timeout", None) or DEFAULT_TIMEOUT  # `Decentralized` reports an invalid option.
     transport = HorovodTransport(process_set, timeout)
     wrapper = Decentralized(
         optimizer, model=model, config=config, transport=transport, default_algorithm="allreduce", **options

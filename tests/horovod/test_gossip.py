@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -267,6 +268,17 @@ def stalled(rank: int) -> str:
 def test_stalled_peer_times_out(worlds: Worlds) -> None:
     message = worlds[2].run(stalled)[0]
     assert message == "rank 0: an exchange in round 5 failed: not all ranks took part within 0.3 s"
+
+
+def with_sinks_and_timeout(rank: int) -> None:
+    model = net()
+    with mock.patch.object(horovod, "HorovodTransport", wraps=HorovodTransport) as transport:
+        decentralize(model, sgd(model), algorithm="pd", timeout=17, sinks=[lambda record: None]).close()
+    transport.assert_called_once_with(None, 17)
+
+
+def test_timeout_reaches_the_transport_with_sinks(worlds: Worlds) -> None:
+    worlds[2].run(with_sinks_and_timeout)
 
 
 def out_of_step(rank: int) -> str:
