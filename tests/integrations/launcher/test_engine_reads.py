@@ -1,6 +1,7 @@
 """An unmodified DeepSpeed script evaluates and saves the average of its replicas."""
 
 import io
+from inspect import signature
 
 import pytest
 import torch
@@ -57,3 +58,17 @@ def test_reads_of_the_module_get_the_average(deepspeed_ranks, stage):
         for one in seen:
             if one is not None:
                 assert_close(one, torch.stack(replicas).mean(0))  # The average of so small a model is exact.
+
+
+def parameters_of_save(rank):
+    import deepspeed
+
+    with training.two_hosts(rank), launched("bare cpd"):
+        model = training.Model()
+        optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.01)
+        engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=training.unchanged_settings(2))
+        return list(signature(engine.save_checkpoint).parameters)
+
+
+def test_save_checkpoint_keeps_the_signature_that_the_trainer_inspects(deepspeed_ranks):
+    assert all("exclude_frozen_parameters" in names for names in deepspeed_ranks.run(parameters_of_save, 4))
