@@ -112,10 +112,14 @@ def test_new_replica_count_resumes_from_average(pool: RankPool, tmp_path: Path, 
 
 def without_frozen(rank: int, folder: str, saves: bool) -> Tensor:
     """Save or load as the Trainer does with PEFT, and return the replicas' average."""
+    from decent_opt.integrations.deepspeed import initialize
+
+    small.ready()
     cell = Cell(0)
     model = small.net()
     model[0].requires_grad_(False)
-    engine = small.engine_of(cell, small.settings(cell, small.block_of(cell)), model)
+    config = small.settings(cell, small.block_of(cell))
+    engine = initialize(model=model, optimizer=small.sgd(model[2]), config=config)[0]
     if saves:
         list(small.train(engine, cell, rank, range(3)))
         assert "exclude_frozen_parameters" in signature(engine.save_checkpoint).parameters
