@@ -13,6 +13,7 @@ import typer
 from decent_opt.cli.config_files import Job, PlainJob, read_job
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import TITLES
+from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
 from decent_opt.topology import make_topology
 from decent_opt.topology.factory import check_names
@@ -23,9 +24,7 @@ _MAIN_OPTIONS = {
     "sparse": {"bits", "tau", "weight_share"},
     "blocks": {"tau"},
     "pd": {"period", "topology"},
-    "cpd": {"period", "topology", "compressor"},
-    "cpd-paper": {"period", "topology", "compressor"},
-    "onebit": {"period", "topology", "compressor"},
+    **{name: {"period", "topology", "compressor"} for name in (*CPD_PRESETS, "cpd-paper")},
 }
 
 app = typer.Typer(help="Validate a configuration, or print its JSON schema.", no_args_is_help=True)
@@ -104,7 +103,7 @@ def _describe_layout(job: Job) -> str:
         sharded = f"one replica per shard group of {config.shard_group_size}"
     else:
         sharded = "one replica per host"
-    host_size = config.host_size or ("auto" if config.algorithm == "cpd" else 1)
+    host_size = config.host_size or ("auto" if config.algorithm in CPD_PRESETS else 1)
     unsharded = "one replica per rank"
     if config.has_rounds and host_size != 1:
         group = "host" if host_size == "auto" else f"group of {host_size}"

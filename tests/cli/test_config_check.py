@@ -186,6 +186,7 @@ FSDP2 = "FSDP\nfsdp_config: {fsdp_version: 2}"
     [
         ("MULTI_GPU", "pd", 0, "Layout: DDP, one replica per rank"),
         ("MULTI_GPU", "cpd", 0, "Layout: DDP, one worker per host,"),
+        ("MULTI_GPU", "onebit", 0, "Layout: DDP, one worker per host,"),
         ("MULTI_GPU", "{algorithm: pd, host_size: auto}", 0, "Layout: DDP, one worker per host,"),
         ("MULTI_GPU", "{algorithm: cpd, host_size: 1}", 0, "Layout: DDP, one replica per rank"),
         ("MULTI_GPU", "off", 0, "Method: none"),
