@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.monitoring.costs import Costs
 from decent_opt.monitoring.description import Method, Network
 from decent_opt.monitoring.host_traffic import HostBytes
@@ -13,12 +14,7 @@ from decent_opt.monitoring.pace import HostTime, pacesetters
 _NAMED_HOSTS = 4  # in one list
 _NOTABLE_HOST_SHARE = 0.1  # of the time, from which the summary mentions the collectives inside the host
 # These methods send the whole message to several workers, so their traffic is a multiple of its size.
-_RECIPIENTS = {
-    "pd": "each neighbor",
-    "cpd": "each neighbor",
-    "cpd-paper": "each neighbor",
-    "blocks": "each other worker",
-}
+_RECIPIENTS = {**dict.fromkeys(("pd", *CPD_PRESETS, "cpd-paper"), "each neighbor"), "blocks": "each other worker"}
 
 
 def describe_run(method: Method, network: Network, is_sharded: bool, emulates_hosts: bool = False) -> str:

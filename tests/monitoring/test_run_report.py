@@ -48,6 +48,7 @@ def new_process() -> Iterator[None]:
     [
         ("pd", 4, ", sent to each neighbor"),
         ("cpd", 4, ", sent to each neighbor"),
+        ("onebit", 4, ", sent to each neighbor"),
         ("blocks", 4, ", sent to each other worker"),
         ("allreduce", 4, ""),
         ("pd", 2, ""),
