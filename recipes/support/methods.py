@@ -16,6 +16,7 @@ from torch import Tensor
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import merge
+from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.ddp import all_reduced
 from decent_opt.monitoring import Monitor, RoundRecord
@@ -106,13 +107,15 @@ def name_of(settings: Any, optimizer: Any = None) -> str:
     if hasattr(optimizer, "rounds") and settings.method not in BASELINES:
         return describe(optimizer.rounds.config)
     method = method_of(settings)
-    if method in ("pd", "cpd"):
+    if method in ("pd", *CPD_PRESETS):
         return describe(DecentConfig(**options_of(settings)))
     return (BASELINES | ALGORITHMS).get(method, method)
 
 
 def describe(config: DecentConfig) -> str:
     """Name the method of a running optimizer's configuration."""
+    if config.lossless:
+        return "lossless all-reduce"
     if config.tau == "auto":
         return f"sparse, {config.bits} bits"
     if config.is_sparse:

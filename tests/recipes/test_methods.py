@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from decent_opt import ConfigError
+from decent_opt import ConfigError, DecentConfig
 from decent_opt.recipes import causal_lm, fsdp_lm, image_classification, machines, text_classification
 from decent_opt.recipes.support.catalogue import HERE
 from decent_opt.recipes.support.flags import parse
-from decent_opt.recipes.support.methods import method_of, options_of
+from decent_opt.recipes.support.methods import describe, method_of, name_of, options_of
 
 
 @pytest.mark.parametrize("recipe", [causal_lm, text_classification, image_classification, fsdp_lm])
@@ -51,6 +51,16 @@ def test_the_environment_takes_precedence_over_the_default(monkeypatch: pytest.M
     assert options_of(causal_lm.Settings(period=4)) == {"period": 4}
     monkeypatch.setenv("DECENT_OPT_CONFIG", '{"timeout": 600}')  # It selects no method.
     assert method_of(causal_lm.Settings()) == "allreduce"
+
+
+def test_a_lossless_run_is_not_named_as_quantized() -> None:
+    assert describe(DecentConfig(lossless=True)) == "lossless all-reduce"
+    assert describe(DecentConfig()) == "4-bit all-reduce"
+
+
+@pytest.mark.parametrize("method", ["cpd", "onebit"])
+def test_the_presets_of_cpd_are_named_by_their_options(method: str) -> None:
+    assert name_of(causal_lm.Settings(method=method, period=4)) == "CPD sign, auto, p=4"
 
 
 def test_the_defaults_of_the_other_recipes() -> None:
