@@ -70,6 +70,7 @@ def main(
         if device.type != "cpu":
             processor = Processor(memory=torch.cuda.get_device_properties(device).total_memory)
         show(plan(job, link, processor), Scenario(job, link, processor), explain=explain)
+        typer.echo("The flags above belong to `decent-opt plan`. The probe has only those in its --help.")
 
 
 def _show_link(link: Link, job: Job, device: torch.device) -> None:

@@ -36,6 +36,7 @@ def test_the_probe_measures_between_two_processes_and_plans() -> None:
     assert done.returncode == 0, done.stderr
     assert "2 workers, " in done.stdout and "latency" in done.stdout
     assert done.stdout.count("Use plain DDP") == 1  # the first rank prints
+    assert "The flags above belong to `decent-opt plan`." in done.stdout  # The probe has no --row or --all.
 
 
 @pytest.mark.long
