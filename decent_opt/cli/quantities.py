@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
@@ -39,7 +40,8 @@ class Quantity:
         if found is not None and "gbit" in self.units:
             self._reject_bytes(text, float(found[1]), found[2])
         if found is not None and found[2].lower() in self.units:
-            value = float(found[1]) * self.units[found[2].lower()]
+            # With floats, 16.1 * 1e3 is not an integer.
+            value = float(Decimal(found[1]) * Decimal(str(self.units[found[2].lower()])))
             if self.least <= value <= self.most and (value.is_integer() or not self.whole):
                 return value
         raise ConfigError(f"--{self.field} must be {self.allowed}, got {short_repr(text)}")
@@ -114,7 +116,7 @@ PARAMETERS = Quantity(
     1,
     1e15,
 )
-STEP = Quantity("step", "a time from 10us to 10**6 seconds, such as 0.25 or 250ms", _SECONDS, 10 * _SECONDS["us"], 1e6)
+STEP = Quantity("step", "a time from 10us to 10**6 seconds, such as 0.25 or 250ms", _SECONDS, 1e-5, 1e6)
 BANDWIDTH = Quantity(
     "bandwidth",
     "local or a rate from 1kbit to 10000gbit",

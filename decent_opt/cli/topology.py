@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from decimal import Decimal
 from itertools import chain
 from math import cos, pi, sin
 from typing import Annotated
@@ -80,11 +81,10 @@ def show_topology(
 
 
 def _bytes(text: str) -> int:
-
     match = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)\s*([kMGT]?)B?", text.strip())
     if match is None or float(match[1]) == 0:
         raise ConfigError(f"--bytes must be a positive number, optionally with kB, MB, GB or TB, got {text!r}")
-    return int(float(match[1]) * 1000 ** " kMGT".index(match[2] or " "))
+    return int(Decimal(match[1]) * 1000 ** " kMGT".index(match[2] or " "))
 
 
 # -- the properties of a topology --------------------------------------------------------------------------------------

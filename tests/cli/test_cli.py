@@ -185,7 +185,8 @@ def test_topology_show_invalid_input_is_reported(arguments: list[str], sentence:
 
 
 @pytest.mark.parametrize(
-    ("text", "count"), [("500", 500), ("500B", 500), ("1.5 kB", 1500), ("7GB", 7 * 10**9), ("2T", 2 * 10**12)]
+    ("text", "count"),
+    [("500", 500), ("500B", 500), ("1.5 kB", 1500), ("4.1MB", 4_100_000), ("7GB", 7 * 10**9), ("2T", 2 * 10**12)],
 )
 def test_bytes_may_have_a_unit(text: str, count: int) -> None:
     assert topology._bytes(text) == count

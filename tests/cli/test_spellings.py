@@ -31,6 +31,11 @@ def test_quantities(quantity: quantities.Quantity, value: float, spellings: str)
         assert quantity.read(text) == pytest.approx(value), text
 
 
+def test_a_decimal_with_a_unit_is_exact() -> None:
+    assert quantities.STEPS.read("16.1K") == 16_100
+    assert quantities.PARAMETERS.read("4.1M") == 4_100_000
+
+
 @pytest.mark.parametrize(
     ("text", "bits"),
     [
