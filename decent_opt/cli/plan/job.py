@@ -8,18 +8,7 @@ from dataclasses import dataclass, replace
 
 from decent_opt.cli import quantities as ask
 from decent_opt.cli.plan.model_shape import has_peft, read_shape
-from decent_opt.cli.plan.options import (
-    Device,
-    Engine,
-    Network,
-    Optimizer,
-    Options,
-    Precision,
-    Trl,
-    normalized,
-    read_choice,
-    read_gpu,
-)
+from decent_opt.cli.plan.options import Optimizer, Options, normalized, read_choice, read_gpu
 from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
@@ -48,7 +37,7 @@ class Scenario:
 
 def read_scenario(options: Options) -> Scenario:
     """Return the scenario that the options describe, or raise `ConfigError` for the first invalid one."""
-    on_gpu = read_choice("device", options.device, Device) is Device.gpu
+    on_gpu = read_choice("device", options.device) == "gpu"
     card = _card(options.gpu, on_gpu)
     ranks, per_host, bits = _cluster(options)
     job = _job(options, card, ranks, per_host, on_gpu)
@@ -64,12 +53,12 @@ def _job(options: Options, card: Gpu | None, ranks: int, per_host: int, on_gpu: 
     tokens_per_gpu = None if options.tokens is None else ask.TOKENS.read(options.tokens) / ranks
     micro_limit = ask.MICRO_BATCH.read(options.micro_batch)
     accumulation, micro_tokens = _micro_batches(tokens_per_gpu or micro_limit, micro_limit)
-    sharding = None if options.engine is None else read_choice("engine", options.engine, Engine)
-    has_bf16 = card is not None or sharding is Engine.megatron
+    sharding = None if options.engine is None else read_choice("engine", options.engine)
+    has_bf16 = card is not None or sharding == "megatron"
     dtypes = _precision(options.precision, has_bf16, frozen=options.lora is not None)
     shape = _shape(options.model, options.parameters, options.active_parameters, with_lora=options.lora is not None)
     lora_rank = 0 if options.lora is None else int(ask.LORA.read(options.lora))
-    trl = None if options.trl is None else read_choice("trl", options.trl, Trl)
+    trl = None if options.trl is None else read_choice("trl", options.trl)
     job = Job(
         workers=ranks,
         parameters=shape.parameters,
@@ -78,11 +67,11 @@ def _job(options: Options, card: Gpu | None, ranks: int, per_host: int, on_gpu: 
         steps=int(ask.STEPS.read(options.steps)),
         pretrained=options.pretrained or options.lora is not None,
         trainer=options.trainer or options.trl is not None,
-        trl=None if trl is None else trl.value,
-        precision=dtypes.value,
+        trl=trl,
+        precision=dtypes,
         adapters=float(lora_rank * shape.lora_per_rank),
         accumulation=accumulation,
-        engine=None if sharding is None else sharding.value,
+        engine=sharding,
         offload=options.offload,
         learning_rate=None if options.learning_rate is None else ask.LEARNING_RATE.read(options.learning_rate),
         weight_rms=ask.WEIGHT_RMS.read(options.weight_rms),
@@ -93,7 +82,7 @@ def _job(options: Options, card: Gpu | None, ranks: int, per_host: int, on_gpu: 
         active_parameters=shape.active if shape.active < shape.parameters else 0.0,
         micro_batch_tokens=micro_tokens,
     )
-    job = read_choice("optimizer", options.optimizer, Optimizer).applied_to(job)
+    job = Optimizer(read_choice("optimizer", options.optimizer)).applied_to(job)
     _check_combination(job, on_gpu)
     if options.activations is not None:
         job = replace(job, activations=ask.ACTIVATIONS.read(options.activations))
@@ -142,16 +131,16 @@ def _check_combination(job: Job, on_gpu: bool) -> None:
 def _has_rdma(network: str | None, bits: float) -> bool:
     if network is None:
         return bits >= RDMA_FROM
-    return read_choice("network", network, Network) is Network.rdma
+    return read_choice("network", network) == "rdma"
 
 
-def _precision(name: str | None, has_bf16: bool, frozen: bool) -> Precision:
+def _precision(name: str | None, has_bf16: bool, frozen: bool) -> str:
     """Return the precision of this name, or else the usual one. Frozen weights need no float32 copy."""
     if name is not None:
-        return read_choice("precision", name, Precision)
+        return read_choice("precision", name)
     if not has_bf16:
-        return Precision.fp32
-    return Precision.bf16 if frozen else Precision.mixed
+        return "fp32"
+    return "bf16" if frozen else "bf16-mixed"
 
 
 def _card(name: str | None, on_gpu: bool) -> Gpu | None:
@@ -203,16 +192,16 @@ def _shape(model: str | None, parameters: str | None, active: str | None, with_l
 
 
 def _step(
-    options: Options, shape: ModelShape, card: Gpu | None, tokens: float | None, precision: Precision, trl: Trl | None
+    options: Options, shape: ModelShape, card: Gpu | None, tokens: float | None, precision: str, trl: str | None
 ) -> float:
     """Return the compute time of a step: the measured one, or an estimate for this many tokens per GPU."""
     if options.step is not None:
         return ask.STEP.read(options.step)
     if card is None or tokens is None:
         raise ConfigError("either --step or both --gpu and --tokens must be given")
-    if precision is Precision.fp32:
+    if precision == "fp32":
         raise ConfigError("--step must be given with --precision fp32, because --gpu assumes bf16 compute")
-    return shape.step_seconds(card, tokens, frozen=options.lora is not None, dpo=trl is Trl.dpo)
+    return shape.step_seconds(card, tokens, frozen=options.lora is not None, dpo=trl == "dpo")
 
 
 def _processor(card: Gpu | None, memory: str | None, on_gpu: bool) -> Processor:

@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 
@@ -18,29 +18,6 @@ CLUSTER = "Cluster"
 OUTPUT = "Output"
 
 
-class Device(str, Enum):
-    """The device that trains the model and encodes messages."""
-
-    cpu = "cpu"
-    gpu = "gpu"
-
-
-class Engine(str, Enum):
-    """How the script shards the model."""
-
-    fsdp2 = "fsdp2"
-    zero3 = "zero3"
-    zero2 = "zero2"
-    megatron = "megatron"
-
-
-class Network(str, Enum):
-    """The transport of all-reduces between hosts."""
-
-    tcp = "tcp"
-    rdma = "rdma"
-
-
 class Optimizer(str, Enum):
     """The base optimizer: AdamW or one like it, with full or 8-bit moments, SGD with momentum, or Muon."""
 
@@ -52,21 +29,6 @@ class Optimizer(str, Enum):
     def applied_to(self, job: Job) -> Job:
         """Return the job with this optimizer."""
         return replace(job, optimizer=self.value.removesuffix("8bit"), eight_bit=self is Optimizer.adamw8bit)
-
-
-class Trl(str, Enum):
-    """The trainer of TRL that the script uses."""
-
-    sft = "sft"
-    dpo = "dpo"
-
-
-class Precision(str, Enum):
-    """The dtypes of weights and compute."""
-
-    fp32 = "fp32"
-    mixed = "bf16-mixed"
-    bf16 = "bf16"
 
 
 def _option(panel: str, metavar: str | None, text: str, *names: str) -> Any:
@@ -169,21 +131,24 @@ class Options:
 
 # -- spellings ---------------------------------------------------------------------------------------------------------
 
-Choice = TypeVar("Choice", bound=Enum)
-
-# For each option: a value, and its other names as `normalized` returns them.
+# For each option: each of its values, and its other names as `normalized` returns them.
 _SYNONYMS = {
-    "network": {"rdma": "infiniband ib roce rocev2 efa", "tcp": "ethernet eth socket sockets tcpip"},
+    "network": {"tcp": "ethernet eth socket sockets tcpip", "rdma": "infiniband ib roce rocev2 efa"},
     "engine": {
         "fsdp2": "fsdp",
         "zero3": "deepspeedzero3 zerostage3",
         "zero2": "deepspeedzero2 zerostage2",
         "megatron": "megatroncore megatronlm mcore",
     },
-    "precision": {"fp32": "float32", "bf16": "bfloat16 bf16true", "bf16-mixed": "mixed amp mixedbf16 bfloat16mixed"},
-    "optimizer": {"adamw": "adam adamwtorch adamwtorchfused", "adamw8bit": "adam8bit adamwbnb8bit"},
+    "precision": {"fp32": "float32", "bf16-mixed": "mixed amp mixedbf16 bfloat16mixed", "bf16": "bfloat16 bf16true"},
+    "optimizer": {
+        "adamw": "adam adamwtorch adamwtorchfused",
+        "adamw8bit": "adam8bit adamwbnb8bit",
+        "sgd": "",
+        "muon": "",
+    },
     "trl": {"sft": "sfttrainer", "dpo": "dpotrainer"},
-    "device": {"gpu": "cuda"},
+    "device": {"cpu": "", "gpu": "cuda"},
     "inside": {"nvlink": "nvswitch", "pcie": "pci pciexpress"},
 }
 _GPU_MEMORY = re.compile(r"(?<= )([0-9]{2,3}) ?(?:gi?b?)?\b")
@@ -197,17 +162,17 @@ def normalized(field: str, text: str) -> str:
     return next((value for value, others in _SYNONYMS[field].items() if word in others.split()), word)
 
 
-def read_choice(field: str, text: str, choices: type[Choice]) -> Choice:
+def read_choice(field: str, text: str) -> str:
     """Return the choice that `text` names.
 
     Raises:
         ConfigError: If it names none.
     """
     word = _letters_and_digits(normalized(field, text))
-    for choice in choices:
-        if _letters_and_digits(choice.value) == word:
+    for choice in _SYNONYMS[field]:
+        if _letters_and_digits(choice) == word:
             return choice
-    names = ", ".join(choice.value for choice in choices)
+    names = ", ".join(_SYNONYMS[field])
     raise ConfigError(f"--{field} must be one of {names}, got {short_repr(text)}")
 
 
