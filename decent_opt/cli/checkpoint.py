@@ -23,13 +23,8 @@ def show(folder: Folder) -> None:
     Exits with status 1 if a rank's files are missing, corrupted or from another save, and 2 if nothing can be read.
     """
     from decent_opt.checkpoint.summary import summary  # imports torch, which `--help` does not need
-    from decent_opt.errors import ConfigError
 
-    try:
-        found = summary(folder)
-    except ConfigError as error:
-        typer.echo(f"decent-opt: {error}", err=True)
-        raise typer.Exit(2) from None
+    found = summary(folder)
     rows = table(str(folder), "field", "value")
     rows.add_row("step", "unknown" if found.step is None else str(found.step))
     rows.add_row("run id", found.run_id or "unknown")
@@ -59,10 +54,5 @@ def export(
     Exits with status 2 if the checkpoint is incomplete or corrupted, or the model cannot be written.
     """
     from decent_opt.checkpoint.export import export as write
-    from decent_opt.errors import ConfigError
 
-    try:
-        typer.echo(write(folder, out))
-    except ConfigError as error:
-        typer.echo(f"decent-opt: {error}", err=True)
-        raise typer.Exit(2) from None
+    typer.echo(write(folder, out))

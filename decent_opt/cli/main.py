@@ -15,9 +15,10 @@ from decent_opt.errors import ConfigError
 
 
 class _Commands(TyperGroup):
-    """The root command, in whose help a switch has no value. Recent versions of Typer would show `<bool>`."""
+    """The root command, which adjusts the help and reports the errors of all subcommands."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """List switches without a value in the help. Recent versions of Typer would show `<bool>`."""
         commands: list[Any] = [self]
         while commands:
             command = commands.pop()
@@ -26,6 +27,14 @@ class _Commands(TyperGroup):
                 if getattr(parameter, "is_flag", False):
                     parameter.metavar = ""
         return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the subcommand. If it raises `ConfigError`, print the message and exit with status 2."""
+        try:
+            return super().invoke(ctx)
+        except ConfigError as error:
+            typer.echo(f"decent-opt: {error}", err=True)
+            raise typer.Exit(2) from None
 
 
 app = typer.Typer(
@@ -86,8 +95,4 @@ def compressors(
     """
     from decent_opt.cli import compressors as found
 
-    try:
-        plain_console().print(found.table(specs, elements))
-    except ConfigError as error:
-        typer.echo(f"decent-opt: {error}", err=True)
-        raise typer.Exit(2) from None
+    plain_console().print(found.table(specs, elements))

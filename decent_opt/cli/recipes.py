@@ -39,14 +39,9 @@ def copy(
     folder: Annotated[Path, typer.Option("--to", help="The destination folder.")] = Path(),
 ) -> None:
     """Copy a recipe and its configs into a folder. Existing files are never overwritten."""
-    from decent_opt.errors import ConfigError
     from decent_opt.recipes.support import catalogue
 
-    try:
-        written = catalogue.copy(name, folder)
-    except ConfigError as error:
-        typer.echo(f"decent-opt: {error}", err=True)
-        raise typer.Exit(2) from None
+    written = catalogue.copy(name, folder)
     entries = dict.fromkeys("".join(path.relative_to(folder).as_posix().partition("/")[:2]) for path in written)
     typer.echo(f"Copied {', '.join(entries)} to {folder.resolve()}.")
     recipe = catalogue.RECIPES[name]

@@ -10,7 +10,6 @@ from typing import Annotated, Any
 import typer
 
 from decent_opt.cli.tables import plain_console
-from decent_opt.errors import ConfigError
 
 app = typer.Typer(
     help="Reproduce the papers' experiments as tables, a CSV file and plots. Resumes if it was interrupted.",
@@ -47,9 +46,6 @@ def reproduce(name: str, module: str, out: Path, full: bool) -> None:
         pictures = claims.draw(rows, out / f"{name}.png")
     except OSError as error:
         typer.echo(f"decent-opt: --out must be a writable folder, got {out}: {error.strerror}", err=True)
-        raise typer.Exit(2) from None
-    except ConfigError as error:
-        typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None
     console = plain_console()
     if not console.is_terminal:

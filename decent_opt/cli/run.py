@@ -6,8 +6,6 @@ from typing import Annotated
 
 import typer
 
-from decent_opt.errors import ConfigError
-
 
 def run(
     command: Annotated[
@@ -76,8 +74,4 @@ def run(
     from decent_opt.integrations._internal.launcher.environment import Flags
     from decent_opt.integrations._internal.launcher.start import run_command
 
-    try:
-        run_command(config, command, Flags(compare, require, metrics, tensorboard, debug))
-    except ConfigError as error:
-        typer.echo(f"decent-opt: {error}", err=True)
-        raise typer.Exit(2) from None
+    run_command(config, command, Flags(compare, require, metrics, tensorboard, debug))

@@ -21,18 +21,13 @@ def status(
 
     It needs the run's DECENT_OPT_SECRET or its generated secret. Exits with status 2 if the island does not respond.
     """
-    from decent_opt.errors import ConfigError
     from decent_opt.islands.connections import ask_status
 
-    try:
-        while True:
-            plain_console().print(rows(address, ask_status(address)))
-            if not every:
-                return
-            time.sleep(every)
-    except ConfigError as error:
-        typer.echo(f"decent-opt: {error}", err=True)
-        raise typer.Exit(2) from None
+    while True:
+        plain_console().print(rows(address, ask_status(address)))
+        if not every:
+            return
+        time.sleep(every)
 
 
 def rows(address: str, members: list[dict[str, Any]]) -> Table:

@@ -58,26 +58,22 @@ def show_topology(
     round: Annotated[int, typer.Option("--round", min=0, help="The round whose mixing matrix W is printed.")] = 0,
 ) -> None:
     """Show a topology's mixing matrix, mixing rate and traffic per round, and draw its graph."""
-    try:
-        if size > _MAX_SHOWN:
-            raise ConfigError(f"--size must be at most {_MAX_SHOWN} to analyze a graph, got {size}.")
-        model_bytes = None if model is None else _bytes(model)
-        topology = make_topology(name, size)
-        listing = table(f"{topology.name}, {size} worker{'s' * (size > 1)}", "property", "value")
-        for what, value in rows(facts(topology), model_bytes):
-            listing.add_row(what, value)
-        plain_console().print(listing)
-        of_round = f" of round {round % topology.period}" if topology.period > 1 else ""
-        if size <= READABLE:
-            typer.echo(f"\nW{of_round} (rows are receivers)\n{weights_text(topology, round)}\n")
-            for r in range(topology.period if topology.period > 1 else 0):
-                typer.echo(f"round {r}: {links_text(topology, r)}")
-            typer.echo(f"\n{draw(topology)}")
-        else:
-            typer.echo(f"W and the drawing are shown for up to {READABLE} workers.")
-    except ConfigError as error:
-        typer.echo(f"decent-opt: {error}", err=True)
-        raise typer.Exit(2) from None
+    if size > _MAX_SHOWN:
+        raise ConfigError(f"--size must be at most {_MAX_SHOWN} to analyze a graph, got {size}.")
+    model_bytes = None if model is None else _bytes(model)
+    topology = make_topology(name, size)
+    listing = table(f"{topology.name}, {size} worker{'s' * (size > 1)}", "property", "value")
+    for what, value in rows(facts(topology), model_bytes):
+        listing.add_row(what, value)
+    plain_console().print(listing)
+    of_round = f" of round {round % topology.period}" if topology.period > 1 else ""
+    if size <= READABLE:
+        typer.echo(f"\nW{of_round} (rows are receivers)\n{weights_text(topology, round)}\n")
+        for r in range(topology.period if topology.period > 1 else 0):
+            typer.echo(f"round {r}: {links_text(topology, r)}")
+        typer.echo(f"\n{draw(topology)}")
+    else:
+        typer.echo(f"W and the drawing are shown for up to {READABLE} workers.")
 
 
 def _bytes(text: str) -> int:

@@ -49,11 +49,7 @@ def doctor(
     if "LOCAL_RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") not in ("", "1"):
         from decent_opt.cli.doctor import cluster_checks
 
-        try:
-            raise typer.Exit(0 if cluster_checks.run() else 1)
-        except ConfigError as error:
-            typer.echo(f"decent-opt: {error}", err=True)
-            raise typer.Exit(2) from None
+        raise typer.Exit(0 if cluster_checks.run() else 1)
 
     from decent_opt.cli.doctor import host_checks, import_checks  # They import torch, which `--help` does not need.
 
