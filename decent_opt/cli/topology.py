@@ -9,7 +9,6 @@ in the center. A time-varying topology is drawn with the edges of all its rounds
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from decimal import Decimal
 from itertools import chain
 from math import cos, pi, sin
@@ -63,7 +62,7 @@ def show_topology(
     model_bytes = None if model is None else _bytes(model)
     topology = make_topology(name, size)
     listing = table(f"{topology.name}, {size} worker{'s' * (size > 1)}", "property", "value")
-    for what, value in rows(facts(topology), model_bytes):
+    for what, value in rows(topology, model_bytes):
         listing.add_row(what, value)
     plain_console().print(listing)
     of_round = f" of round {round % topology.period}" if topology.period > 1 else ""
@@ -88,58 +87,22 @@ def _bytes(text: str) -> int:
 READABLE = 16  # with more workers neither the matrix nor the drawing fits on a screen
 
 
-@dataclass(frozen=True)
-class Facts:
-    """The properties of a topology.
-
-    Attributes:
-        degree: The minimum and maximum number of messages that a worker sends in a round.
-        messages: The mean number of messages that a worker sends in a round.
-        gap: The spectral gap rho, per round.
-        beta: ||I - W||_2 in the worst round.
-        rounds: The number of rounds that reduce any disagreement between workers by a factor of 100.
-    """
-
-    name: str
-    size: int
-    period: int
-    degree: tuple[int, int]
-    messages: float
-    gap: float
-    beta: float
-    rounds: int
-
-
-def facts(topology: Topology) -> Facts:
-    """Compute a topology's properties in O(n^3) per round of its schedule, or a few times that if it mixes slowly."""
-    degrees = [len(topology.peers(k, r).send) for r in range(topology.period) for k in range(topology.size)]
-    return Facts(
-        name=topology.name,
-        size=topology.size,
-        period=topology.period,
-        degree=(min(degrees), max(degrees)),
-        messages=float(np.mean(degrees)),
-        gap=spectral_gap(topology),
-        beta=beta(topology),
-        rounds=rounds_to_reduce(topology),
-    )
-
-
-def rows(found: Facts, model_bytes: int | None = None) -> list[tuple[str, str]]:
+def rows(topology: Topology, model_bytes: int | None = None) -> list[tuple[str, str]]:
     """Return the properties as (label, value) pairs, including the traffic in bytes if the model size is known."""
-    low, high = found.degree
+    degrees = [len(topology.peers(k, r).send) for r in range(topology.period) for k in range(topology.size)]
+    low, high, mean = min(degrees), max(degrees), float(np.mean(degrees))
     table = [
-        ("workers", f"{found.size}"),
-        ("schedule length", f"{found.period} round{'s' * (found.period > 1)}"),
-        ("degree (models sent per worker and round)", _range(f"{low}", f"{high}", f"{found.messages:.3g}")),
-        ("spectral gap, per round", f"{found.gap:.5f}"),
-        ("beta = ||I - W||", f"{found.beta:.3f}"),
-        ("rounds to reduce disagreement 100x", f"{found.rounds}"),
+        ("workers", f"{topology.size}"),
+        ("schedule length", f"{topology.period} round{'s' * (topology.period > 1)}"),
+        ("degree (models sent per worker and round)", _range(f"{low}", f"{high}", f"{mean:.3g}")),
+        ("spectral gap, per round", f"{spectral_gap(topology):.5f}"),
+        ("beta = ||I - W||", f"{beta(topology):.3f}"),
+        ("rounds to reduce disagreement 100x", f"{rounds_to_reduce(topology)}"),
     ]
     if model_bytes is not None:
-        sent = [in_bytes(count * model_bytes) for count in (low, high, found.messages)]
+        sent = [in_bytes(count * model_bytes) for count in (low, high, mean)]
         table.append(("bytes sent per worker and round", _range(*sent)))
-        all_reduce = 2 * (found.size - 1) / found.size * model_bytes
+        all_reduce = 2 * (topology.size - 1) / topology.size * model_bytes
         table.append(("... by a ring all-reduce, for comparison", in_bytes(all_reduce)))
     return table
 
