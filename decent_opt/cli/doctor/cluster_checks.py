@@ -286,7 +286,8 @@ def measure_link(transport: Transport, device: torch.device, ranks: int) -> Link
             for _ in range(times):
                 run()
             synchronize(device)
-            tries.append(slowest(transport, time.perf_counter() - began) / times)
+            slowest = max(transport.gather(time.perf_counter() - began))
+            tries.append(slowest / times)
         return min(tries)
 
     # A rank sends a message only after receiving its neighbors' previous ones, so each exchange takes one latency.
@@ -307,11 +308,6 @@ def measure_link(transport: Transport, device: torch.device, ranks: int) -> Link
         inside = Group(1, ranks).ring_share * nbytes / timed(lambda: dist.all_reduce(numbers, group=own))
 
     return Link(rate, latency, all_reduce_rate, inside, trees=device.type != "cpu")
-
-
-def slowest(transport: Transport, seconds: float) -> float:
-    """Return the longest of all ranks' times. Collective."""
-    return max(transport.gather(seconds))
 
 
 def complain(sentence: str) -> None:

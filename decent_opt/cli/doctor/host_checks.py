@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import socket
 from collections import Counter
 from dataclasses import dataclass
@@ -245,10 +246,4 @@ def _cause(error: Exception) -> str:
 
 def release_of(text: str) -> tuple[int, ...]:
     """Return a version's major and minor numbers, such as (2, 13) for "2.13.0+cpu"."""
-    numbers = []
-    for part in text.split("+")[0].split(".")[:2]:
-        digits = part[: len(part) - len(part.lstrip("0123456789"))]
-        if not digits:
-            break
-        numbers.append(int(digits))
-    return tuple(numbers)
+    return tuple(map(int, re.findall(r"\d+", text.partition("+")[0])[:2]))
