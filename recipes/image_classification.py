@@ -11,6 +11,7 @@ import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -28,7 +29,9 @@ from decent_opt.recipes.api import (
     Labelled,
     Run,
     compressor_flag,
+    count_of,
     counted_all_reduce,
+    evaluate,
     flag,
     image_classifier,
     is_periodic,
@@ -117,15 +120,16 @@ def train(settings: Settings, progress: bool = True) -> Run:
     run = Run(f"{len(train_set.names)} classes", name, workers, settings.steps, count_of(model))
     run.warmup_steps = warmup_steps(settings) if wrapped else 0
 
+    encoded = partial(on_device, accelerator=accelerator)
     bar = progress_bar(range(settings.steps), desc=run.name, disable=not progress or rank > 0)
     for step in bar:
         if settings.eval_every and step % settings.eval_every == 0:
             with averaged(optimizer) if wrapped else nullcontext():  # (*)
-                loss, _ = evaluate(model, test_set[torch.arange(min(512, len(test_set)))], accelerator)
+                loss, _ = evaluate(model, encoded, test_set[torch.arange(min(512, len(test_set)))], size=64)
             run.curve.append((step, loss, monitor.bytes_sent))
             bar.set_postfix_str(f"test loss {loss:.3f}")
         began = time.perf_counter()
-        inputs = on_device(batch(shard, settings.seed, rank, step, settings.batch), accelerator)
+        inputs = encoded(batch(shard, settings.seed, rank, step, settings.batch))
         accelerator.backward(replica(**inputs).loss)
         if settings.clip:
             accelerator.clip_grad_norm_(model.parameters(), settings.clip)
@@ -141,7 +145,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
     run.count(monitor.records)
     if accelerator.mixed_precision != "no":  # evaluate in full precision, as the saved model will be used
         model = accelerator.unwrap_model(replica, keep_fp32_wrapper=False)
-    run.loss, run.accuracy = evaluate(model, test_set, accelerator)
+    run.loss, run.accuracy = evaluate(model, encoded, test_set, size=64)
     run.curve.append((settings.steps, run.loss, monitor.bytes_sent))
     if settings.output and accelerator.is_main_process:
         model.save_pretrained(settings.output)
@@ -172,22 +176,6 @@ def make_options(settings: Settings) -> dict[str, Any]:
     return options
 
 
-@torch.no_grad()
-def evaluate(model: nn.Module, test_set: Labelled, accelerator: Accelerator, size: int = 64) -> tuple[float, float]:
-    """Return the mean loss and the accuracy. All ranks must call this with the same model."""
-    total = torch.zeros(3, dtype=torch.float64)
-    model.eval()
-    mine = torch.arange(len(test_set))[accelerator.process_index :: accelerator.num_processes]
-    for rows in mine.split(size) if len(mine) else ():
-        inputs = on_device(test_set[rows], accelerator)
-        answer = model(**inputs)
-        right = (answer.logits.argmax(1) == inputs["labels"]).sum()
-        total += torch.tensor([float(answer.loss) * len(rows), float(right), len(rows)], dtype=torch.float64)
-    model.train()
-    loss, right, count = accelerator.reduce(total.to(accelerator.device), "sum").tolist()
-    return loss / count, right / count
-
-
 def on_device(part: Labelled, accelerator: Accelerator) -> dict[str, Tensor]:
     """Return the normalized pixels and the labels on the model's device."""
     inputs = {"pixel_values": (part.inputs - 0.5) / 0.5, "labels": part.labels}
@@ -205,11 +193,6 @@ def warmup_steps(settings: Settings) -> int:
     default = 0.3 if is_periodic(settings) else 0.0
     fraction = default if settings.warmup is None else settings.warmup
     return max(round(fraction * settings.steps), int(fraction > 0))
-
-
-def count_of(model: nn.Module) -> int:
-    """Count the trainable parameters."""
-    return sum(p.numel() for p in model.parameters() if p.requires_grad)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
