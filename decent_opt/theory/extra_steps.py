@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import math
 
-import numpy as np
-
 from decent_opt.theory.job import Job
-from decent_opt.theory.message_sizes import relative_rate
+from decent_opt.theory.message_sizes import interpolated, relative_rate
 from decent_opt.theory.methods import Method
 
 USUAL_RATE, HIGH_RATE = 2e-4, 1e-2  # of the fine-tuning runs, relative to the weights' RMS
@@ -32,11 +30,7 @@ def steps_factor(job: Job, method: Method) -> float:
         return SPARSE_STEPS[method.period]
     if job.hosts > max(CPD_STEPS["usual rate"]):
         return math.inf
-    on_hosts = {kind: _interpolated(job.hosts, factors) for kind, factors in CPD_STEPS.items()}
+    on_hosts = {kind: interpolated(job.hosts, factors) for kind, factors in CPD_STEPS.items()}
     if not job.pretrained:
         return on_hosts["from scratch"]
-    return _interpolated(relative_rate(job), {USUAL_RATE: on_hosts["usual rate"], HIGH_RATE: on_hosts["high rate"]})
-
-
-def _interpolated(x: float, points: dict[int, float] | dict[float, float]) -> float:
-    return math.exp(np.interp(math.log(x), np.log(list(points)), np.log(list(points.values()))))
+    return interpolated(relative_rate(job), {USUAL_RATE: on_hosts["usual rate"], HIGH_RATE: on_hosts["high rate"]})

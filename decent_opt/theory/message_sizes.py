@@ -10,7 +10,8 @@ If a model is sharded over n hosts, each host sends per optimizer step and train
 from __future__ import annotations
 
 import math
-from bisect import bisect
+
+import numpy as np
 
 from decent_opt.compression.tiles import TILE, Matrix
 from decent_opt.theory.job import BFLOAT16, Job
@@ -97,16 +98,13 @@ def difference_bits(relative_update: float, has_masters: bool, share: float = 1.
     if share < 1:  # A fit to `weight_share` with AdamW, which is about 50% too high for updates near 1e-4.
         fitted = (2.65 + 0.52 * math.log10(max(relative_update, 1e-4))) * (share / 0.1) ** 0.7
         return min(difference_bits(relative_update, has_masters), fitted)
-    updates = RELATIVE_UPDATES
     bits = BITS_WITH_MASTERS if has_masters else BITS_WITHOUT_MASTERS
-    above = bisect(updates, relative_update)
-    if above == 0:
-        return bits[0]
-    if above == len(updates):
-        return bits[-1]
-    below = above - 1
-    position = math.log(relative_update / updates[below], updates[above] / updates[below])
-    return bits[below] * math.pow(bits[above] / bits[below], position)
+    return interpolated(relative_update, dict(zip(RELATIVE_UPDATES, bits, strict=True)))
+
+
+def interpolated(x: float, points: dict[int, float] | dict[float, float]) -> float:
+    """Interpolate between ascending points on logarithmic axes. Outside of them, return the nearest one's value."""
+    return math.exp(np.interp(math.log(max(x, min(points))), np.log(list(points)), np.log(list(points.values()))))
 
 
 def to_other_hosts(job: Job, bits: float) -> float:
