@@ -16,6 +16,7 @@ import sys
 import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -87,11 +88,6 @@ class Labelled:
         numbers = {name: number for number, name in enumerate(names)}
         return Labelled(self.inputs, torch.tensor([numbers[name] for name in self.names])[self.labels], tuple(numbers))
 
-    @property
-    def majority(self) -> float:
-        """The fraction of examples in the largest class, which is the accuracy of always predicting it."""
-        return float(self.labels.bincount().max()) / len(self)
-
 
 def batch(shard: Labelled, seed: int, worker: int, step: int, size: int) -> Labelled:
     """Return a step's batch. Each example appears once per epoch, in an order set by the seed, worker and epoch."""
@@ -145,15 +141,11 @@ def class_names(train: Iterable[tuple[str, str]], test: Iterable[tuple[str, str]
             raise ConfigError(
                 f"The class {name!r} ({place}) occurs only in the test data. Add training examples for it."
             )
-    return tuple(sorted(trained, key=_number if all(map(_is_number, trained)) else None))
+    return tuple(sorted(trained, key=float if all(map(_is_number, trained)) else None))
 
 
 def _is_number(name: str) -> bool:
     return re.fullmatch(r"[+-]?\d+(\.\d+)?", name) is not None
-
-
-def _number(name: str) -> float:
-    return float(name)
 
 
 def load_images(folder: str = "", side: int = 0) -> tuple[Labelled, Labelled]:
@@ -218,14 +210,9 @@ def _without_examples(names: Sequence[str], labels: Tensor) -> str:
     return ", ".join(repr(name) for number, name in enumerate(names) if number not in present)
 
 
-_orders: dict[tuple[int, ...], Any] = {}
-
-
+@lru_cache(maxsize=1)  # only the current epoch
 def _order(count: int, *key: int) -> Any:
-    if (count, *key) not in _orders:
-        _orders.clear()  # cache only the current epoch
-        _orders[(count, *key)] = np.random.default_rng(key).permutation(count)
-    return _orders[(count, *key)]
+    return np.random.default_rng(key).permutation(count)
 
 
 def _reuters() -> list[Any]:

@@ -16,7 +16,7 @@ from decent_opt.recipes.support.labelled import Labelled, load_images
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
-from tests.recipes.toys import frequencies, saved, score_of, start, write_images
+from tests.recipes.toys import frequencies, majority, saved, score_of, start, write_images
 
 SIZES = {"layers": 1, "width": 16, "heads": 2, "patch": 4}
 
@@ -40,7 +40,7 @@ def learnt(images: str, folder: Path, precision: float = 1e-4) -> dict[str, Any]
         untrained, _ = score_of(new_model(Settings(**SIZES), train), images)
     assert numbers["curve"][0] == [0, pytest.approx(untrained, abs=precision), 0]
     assert numbers["loss"] < 0.7 * min(untrained, frequencies(train.labels.tolist(), test.labels.tolist()))
-    assert numbers["accuracy"] > 0.1 + test.majority
+    assert numbers["accuracy"] > 0.1 + majority(test)
 
     model = AutoModelForImageClassification.from_pretrained(folder)
     assert model.config.id2label == {0: "bottom", 1: "left", 2: "top"}

@@ -18,7 +18,7 @@ from decent_opt.recipes.support import labelled
 from decent_opt.recipes.support.labelled import Labelled, batch, class_names, load_images, load_texts
 from decent_opt.recipes.support.tables import read_columns
 from decent_opt.recipes.support.text import read_text
-from tests.recipes.toys import write_csv, write_images
+from tests.recipes.toys import majority, write_csv, write_images
 
 LETTERS = Labelled([chr(97 + i) for i in range(26)], torch.arange(26) % 3, ("x", "y", "z"))
 
@@ -47,10 +47,6 @@ def test_a_pass_takes_every_example_once_and_the_next_in_another_order() -> None
     assert len(batch(LETTERS, 0, 0, 0, 60)) == 60  # more than there are: the next passes go on
     with pytest.raises(ConfigError, match="Every worker must have at least one example, got none"):
         batch(LETTERS[torch.arange(2)].shard(0, 4), 0, 0, 0, 1)
-
-
-def test_the_share_of_the_largest_class() -> None:
-    assert LETTERS.majority == 9 / 26
 
 
 def test_own_texts(tmp_path: Path) -> None:
@@ -249,7 +245,7 @@ def test_the_default_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(labelled, "FASHION", tmp_path / "nowhere")
     train, test = load_images()
     assert (len(train), len(test), tuple(train.inputs.shape[1:])) == (1437, 360, (1, 8, 8))
-    assert 0.09 < test.majority < 0.15
+    assert 0.09 < majority(test) < 0.15
 
     monkeypatch.setattr(labelled, "FASHION", tmp_path)  # the format of MNIST: big-endian sizes, then the bytes
     pixels = np.arange(3 * 28 * 28).astype(np.uint8)

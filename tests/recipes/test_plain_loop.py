@@ -14,7 +14,7 @@ from decent_opt.recipes.plain_loop import Settings
 from decent_opt.recipes.support.labelled import load_images
 from decent_opt.testing import RankPool
 from tests.recipes.launching import launch
-from tests.recipes.toys import frequencies, saved, score_of, write_images
+from tests.recipes.toys import frequencies, majority, saved, score_of, write_images
 
 
 def run(rank: int, settings: Settings) -> None:
@@ -27,7 +27,7 @@ def check(images: str, folder: Path) -> dict[str, object]:
     train, test = load_images(images)
     assert numbers["curve"][0][2] == 0
     assert numbers["loss"] < 0.7 * min(numbers["curve"][0][1], frequencies(train.labels.tolist(), test.labels.tolist()))
-    assert numbers["accuracy"] > 0.1 + test.majority
+    assert numbers["accuracy"] > 0.1 + majority(test)
     model = AutoModelForImageClassification.from_pretrained(folder)
     assert score_of(model, images, 32) == pytest.approx((numbers["loss"], numbers["accuracy"]), abs=1e-4)
     return numbers

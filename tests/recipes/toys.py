@@ -19,7 +19,7 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from decent_opt.recipes.support.labelled import load_images
+from decent_opt.recipes.support.labelled import Labelled, load_images
 from decent_opt.recipes.support.models import new_model
 from decent_opt.recipes.support.text import Corpus, load_corpus
 from decent_opt.testing import seeded
@@ -167,6 +167,11 @@ def frequencies(known: Sequence[Any], seen: Sequence[Any]) -> float:
     """The loss of a model that knows how frequent the known things are and nothing else, on those that are seen."""
     counts = Counter(known)
     return -sum(math.log(max(counts[thing], 0.5) / len(known)) for thing in seen) / len(seen)
+
+
+def majority(examples: Labelled) -> float:
+    """The accuracy of a model that always predicts the largest class."""
+    return float(examples.labels.bincount().max()) / len(examples)
 
 
 def unigram(corpus: Corpus, windows: Tensor) -> float:
