@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
@@ -29,7 +28,6 @@ def draw(rows: Sequence[Curve], path: Path) -> None:
     colours = {name: COLOURS[i % len(COLOURS)] for i, name in enumerate(dict.fromkeys(r.name for r in rows))}
     styles = {group: STYLES[i % len(STYLES)] for i, group in enumerate(dict.fromkeys(r.group for r in rows))}
     figure = Figure(figsize=(10, 4.6), layout="constrained")
-    FigureCanvasAgg(figure)
     by_step, by_bytes = figure.subplots(1, 2, sharey=True)
     for row in rows:
         look: dict[str, Any] = {"color": colours[row.name], "linestyle": styles[row.group], "linewidth": 1.6}

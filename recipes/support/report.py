@@ -5,7 +5,6 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from rich import box
 from rich.console import Console
@@ -14,16 +13,6 @@ from rich.text import Text
 
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.monitoring import Monitor, RoundRecord
-
-if TYPE_CHECKING:
-    from decent_opt.recipes.support.picture import Curve
-
-
-def draw(rows: Sequence["Curve"], path: Path) -> None:
-    """Call `picture.draw`. The import is lazy because matplotlib takes 0.4 s to load and only one worker plots."""
-    from decent_opt.recipes.support import picture
-
-    picture.draw(rows, path)
 
 
 @dataclass
@@ -111,7 +100,9 @@ def report(runs: Sequence[Run], folder: str = "", console: Console | None = None
     if folder:
         Path(folder).mkdir(parents=True, exist_ok=True)
         if all(run.curve for run in runs):
-            draw(runs, Path(folder) / "report.png")
+            from decent_opt.recipes.support import picture  # Matplotlib takes 0.4 s to load, and only one worker plots.
+
+            picture.draw(runs, Path(folder) / "report.png")
         rows = [{**asdict(run), "all_reduce_ratio": run.all_reduce_ratio} for run in runs]
         (Path(folder) / "report.json").write_text(json.dumps(rows, indent=1) + "\n", "utf-8")
         console.print(Text(f"Saved the model, report.png and report.json in {folder}"), soft_wrap=True)
