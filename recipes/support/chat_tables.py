@@ -17,7 +17,7 @@ from decent_opt.recipes.support.chat_messages import ROLES
 from decent_opt.recipes.support.files import ending, find, stream_text
 from decent_opt.recipes.support.preferences import SIDES
 from decent_opt.recipes.support.rows import Row, SpelledFloat, csv_lines, first_rows
-from decent_opt.recipes.support.tables import each_object
+from decent_opt.recipes.support.tables import each_object, reading
 
 CSV = (".csv", ".tsv", ".tab")
 KNOWN_COLUMNS = {*CONVERSATIONS, *PROMPTS, *ANSWERS, "text"}.union(*SIDES)
@@ -44,15 +44,11 @@ def rows_in(data: Sequence[str]) -> Iterator[Row]:
 def csv_objects(file: Path, encoding: str = "") -> Iterator[Row]:
     """Yield the rows of a CSV file with all of its columns."""
     has_rows = False
-    try:
+    with reading(str(file)):
         read = partial(stream_text, file, encoding)
         for place, cells in csv_lines(read, _column_names(read())):
             has_rows = True
             yield f"{place} of {file}", {name: _cell_value(place, name, cell) for name, cell in cells.items()}
-    except ConfigError:
-        raise
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"{file}: {error}") from None
     if not has_rows:
         raise ConfigError(f"{file} has no rows")
 

@@ -59,7 +59,7 @@ def each_row(name: str, columns: Sequence[str]) -> Iterator[tuple[str, tuple[str
     on_hub = not files and (":" in name or Path(name).is_dir())
     place = str(files[0]) if files else name
     rows = 0
-    with _reading(place):
+    with reading(place):
         for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns):
             texts = tuple(cell_text(where, column, cells.get(column)) for column in columns)
             empty = [column for column, text in zip(columns, texts, strict=True) if not text.strip()]
@@ -84,7 +84,7 @@ def each_object(name: str) -> Iterator[Row]:
     place = str(files[0]) if files else name
     on_hub = not files and (":" in name or Path(name).is_dir())
     rows = 0
-    with _reading(place):
+    with reading(place):
         if files and ending(Path(place)) in ENDINGS - JSON:
             raise ValueError("the format must be JSON, JSON Lines, Parquet or Arrow, got a spreadsheet; convert it")
         for where, cells in _hub(name, ()) if on_hub else _file(Path(place), encoding, ()):
@@ -95,7 +95,7 @@ def each_object(name: str) -> Iterator[Row]:
 
 
 @contextmanager
-def _reading(place: str) -> Iterator[None]:
+def reading(place: str) -> Iterator[None]:
     """Turn the errors of reading a table into a `ConfigError` that names it."""
     try:
         yield
