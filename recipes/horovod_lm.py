@@ -45,7 +45,6 @@ GRADIENT_METHODS = {
     "blocks": "all-reduce of a fraction of each gradient",
     "sign": "all-gather of the gradients' signs, with error feedback",
 }
-METHODS = (*GRADIENT_METHODS, "onebit", "pd", "cpd")
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("horovod.torch", reason="Horovod is not installed; run `make horovod`")
 
-from decent_opt.recipes.horovod_lm import METHODS, Settings, train
+from decent_opt.recipes.horovod_lm import GRADIENT_METHODS, Settings, train
 from decent_opt.recipes.support.report import Run
 from decent_opt.recipes.support.text import load_corpus
 from tests.horovod.pool import HorovodPool
@@ -16,6 +16,8 @@ from tests.recipes.launching import launch
 from tests.recipes.toys import check_language_model, saved, unigram, write_text
 
 pytestmark = pytest.mark.long
+
+METHODS = (*GRADIENT_METHODS, "onebit", "pd", "cpd")
 
 
 def run(rank: int, method: str, folder: Path) -> Run:
