@@ -187,11 +187,6 @@ class QuantizedAllReduce:
         return self.state.bits
 
     @property
-    def lossless(self) -> bool:
-        """Whether gradients are averaged without quantization."""
-        return self.state.lossless
-
-    @property
     def blocks(self) -> BlockAllReduce | None:
         """The exchange and the state of m/n blocks, or None if gradients are quantized."""
         return self.state.blocks
