@@ -150,15 +150,6 @@ class DistributedTransport:
         return self._group
 
     @property
-    def warn_after(self) -> float:
-        """The seconds after which a wait logs its first warning."""
-        return self._watcher.warn_after
-
-    @warn_after.setter
-    def warn_after(self, seconds: float) -> None:
-        self._watcher.warn_after = seconds
-
-    @property
     def is_on_gloo(self) -> bool:
         """Whether CPU tensors are sent over gloo, which reports a dead peer."""
         return _is_gloo(self.group, torch.device("cpu"))
@@ -218,14 +209,6 @@ class DistributedTransport:
             self._watch_stream(tensor.device, "a broadcast")
 
     # These serve NCCL, whose calls do not block the host, so only the stream is watched.
-
-    def all_gather_(self, output: Tensor, own: Tensor) -> None:
-        """Call `all_gather_coalesced_` for one tensor."""
-        self.all_gather_coalesced_([(output, own)])
-
-    def reduce_scatter_(self, own: Tensor, whole: Tensor) -> None:
-        """Call `reduce_scatter_coalesced_` for one tensor."""
-        self.reduce_scatter_coalesced_([(own, whole)])
 
     def all_gather_coalesced_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """For each (output, own), fill the flat output with every rank's part. `own` may be this rank's place in it."""
@@ -382,7 +365,7 @@ class DistributedTransport:
     def _note_long_wait(self, wait: Wait) -> None:
         follow(wait)
         # Write the status before the peers' waits time out, so that they can read it.
-        seconds = wait.began + min(self.warn_after, wait.timeout / 2) - time.monotonic()
+        seconds = wait.began + min(self._watcher.warn_after, wait.timeout / 2) - time.monotonic()
         set_alarm(wait, seconds, partial(_write_status, weakref.ref(self), wait))
 
     def _watch_stream(self, device: torch.device, awaited: str, peers: Sequence[int] = ()) -> None:

@@ -31,8 +31,8 @@ def connect_collectives(transport: DistributedTransport, device: torch.device) -
     """Connect the all-gather and the reduce-scatter of NCCL's transport. Collective."""
     for numel in _ROW_ELEMENTS:
         rows = torch.zeros(transport.size, numel, device=device)
-        transport.all_gather_(rows.view(-1), rows[transport.rank])
-        transport.reduce_scatter_(rows[transport.rank], rows.view(-1))
+        transport.all_gather_coalesced_([(rows.view(-1), rows[transport.rank])])
+        transport.reduce_scatter_coalesced_([(rows[transport.rank], rows.view(-1))])
 
 
 def connect_reductions(group: dist.ProcessGroup, device: torch.device) -> None:

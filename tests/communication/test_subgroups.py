@@ -39,7 +39,7 @@ def use_after_closing(rank: int) -> None:
         lambda: transport.average_([tensor]),
         lambda: transport.post({1 - rank: tensor}, {}, 0),
         lambda: transport.post({}, {1 - rank: tensor}, 0),
-        lambda: transport.all_gather_(tensor, tensor[rank : rank + 1]),
+        lambda: transport.all_gather_coalesced_([(tensor, tensor[rank : rank + 1])]),
     ):
         with pytest.raises(DecentError, match=r"^This optimizer was closed"):
             call()

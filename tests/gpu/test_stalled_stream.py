@@ -26,7 +26,7 @@ def warnings_of(rank: int) -> list[str]:
         own, other = torch.zeros(2, 4, device="cuda")
         send_and_receive(transport, {1 - rank: own}, {1 - rank: other})  # NCCL connects.
         torch.cuda.synchronize()
-        transport.warn_after = WARN_AFTER
+        transport._watcher.warn_after = WARN_AFTER
         query = stalls._query
         with (
             mock.patch.object(stalls, "_query", lambda *args: query(*args) and rank == 1),
