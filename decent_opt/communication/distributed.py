@@ -44,8 +44,8 @@ from decent_opt.errors import ConfigError, DecentError, PeerLost
 
 _Result = TypeVar("_Result")
 # torch 2.13 has renamed them.
-_all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-_reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+all_gather_single = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 _CONTROL = "control messages, as at start-up or in a checkpoint"
 _GATHER_TAG = 1  # keeps a gather apart from posted messages that are still in flight
 _BESIDE_ROUNDS_TAG = 2
@@ -212,12 +212,12 @@ class DistributedTransport:
 
     def all_gather_coalesced_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """For each (output, own), fill the flat output with every rank's part. `own` may be this rank's place in it."""
-        self._guarded(partial(self._coalesce, _all_gather, pairs), None, -1)
+        self._guarded(partial(self._coalesce, all_gather_single, pairs), None, -1)
         self._watch_stream(pairs[0][0].device, self.carries)
 
     def reduce_scatter_coalesced_(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """For each (own, whole), write the sum of this rank's part of `whole` to `own`, which may be that part."""
-        self._guarded(partial(self._coalesce, _reduce_scatter, pairs), None, -1)
+        self._guarded(partial(self._coalesce, reduce_scatter_single, pairs), None, -1)
         self._watch_stream(pairs[0][0].device, self.carries)
 
     def reduce_(self, tensor: Tensor, target: int) -> None:

@@ -27,6 +27,7 @@ from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
 from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.collectives.state import ExchangeState
+from decent_opt.communication.distributed import all_gather_single, reduce_scatter_single
 from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
 
@@ -41,9 +42,6 @@ _REPEATS = 3
 _WEIGHT_STD = 0.02
 _UPDATE_STD = 2e-5  # like a step of Adam in fine-tuning. It determines the size of the weight differences.
 _KEY = "layer"
-# torch 2.13 has renamed them.
-_all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-_reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 
 
 class Measurement(NamedTuple):
@@ -174,9 +172,9 @@ def _host_benchmark(
     own = whole.view(ranks, -1)[group.local_ranks.index(group.rank)]
     calls: dict[str, Callable[[], object]] = {
         "all-gather": gather,
-        "plain all-gather": partial(_all_gather, whole, own, group=plain),
+        "plain all-gather": partial(all_gather_single, whole, own, group=plain),
         "reduce-scatter": reduce,
-        "plain reduce-scatter": partial(_reduce_scatter, own, whole, group=plain),
+        "plain reduce-scatter": partial(reduce_scatter_single, own, whole, group=plain),
     }
     yield _Benchmark(calls, problems)
 
@@ -215,7 +213,7 @@ def _gather_benchmark(group: ShardGroup, weights: CachedAllGather, device: torch
     gather_changed()  # fills the cache
     gather_changed()
     expected = torch.empty_like(output)
-    _all_gather(expected, after)
+    all_gather_single(expected, after)
     problems = _compare_weights(output, expected)
     output.zero_()
     own.copy_(after)
@@ -224,7 +222,7 @@ def _gather_benchmark(group: ShardGroup, weights: CachedAllGather, device: torch
     calls: dict[str, Callable[[], object]] = {
         "all-gather": gather_changed,
         "cached all-gather": gather,
-        "plain all-gather": partial(_all_gather, expected, after),
+        "plain all-gather": partial(all_gather_single, expected, after),
     }
     return _Benchmark(calls, problems)
 
@@ -240,7 +238,7 @@ def _reduce_benchmark(
     expected = torch.empty_like(output)
 
     # Two micro-batches with the same gradients, each of which counts half.
-    _reduce_scatter(expected, buffer)
+    reduce_scatter_single(expected, buffer)
     gradients.reduce_(layout, buffer.clone(), first, scale=0.5, hold=True)
     gradients.reduce_(layout, buffer, output, scale=0.5, hold=False)
     # With 4 bits, normally distributed values have a relative error of 0.10.
@@ -249,7 +247,7 @@ def _reduce_benchmark(
     calls: dict[str, Callable[[], object]] = {
         "reduce-scatter": partial(reduce, hold=False),
         "held reduce-scatter": partial(reduce, hold=True),
-        "plain reduce-scatter": partial(_reduce_scatter, expected, buffer),
+        "plain reduce-scatter": partial(reduce_scatter_single, expected, buffer),
     }
     return _Benchmark(calls, problems)
 
