@@ -19,13 +19,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
 
 import torch
 import torch.distributed as dist
 
 from decent_opt.communication.network_interface import first_machine
 from decent_opt.communication.watchdog import cancel_alarm, set_alarm
+from decent_opt.monitoring.wording import format_ranks
 
 logger = logging.getLogger(__name__)
 
@@ -121,21 +121,13 @@ def note_hosts(hosts: Mapping[int, str]) -> None:
     _hosts.update(hosts)
 
 
-def name_ranks(ranks: Iterable[int]) -> str:
-    """Return "rank 3" or "ranks 0-7, 9"."""
-    ordered = sorted(ranks)
-    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ordered), lambda item: item[1] - item[0])]
-    spans = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
-    return f"ranks {spans}" if len(ordered) > 1 else f"rank {spans}"
-
-
 def locate(ranks: Iterable[int]) -> str:
     """Name global ranks with their hosts, beginning with the host that has most of them."""
     by_host: dict[str | None, list[int]] = {}
     for rank in sorted(ranks):
         by_host.setdefault(_hosts.get(rank), []).append(rank)
     ordered = sorted(by_host.items(), key=lambda item: -len(item[1]))
-    parts = [name_ranks(own) + (f" on {host}" if host else "") for host, own in ordered[:_MAX_HOSTS]]
+    parts = [format_ranks(own) + (f" on {host}" if host else "") for host, own in ordered[:_MAX_HOSTS]]
     if rest := sum(len(own) for _, own in ordered[_MAX_HOSTS:]):
         parts.append(f"{rest} more on other hosts")
     return " and ".join(parts)

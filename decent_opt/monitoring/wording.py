@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import groupby
 
 from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.monitoring.costs import Costs
@@ -125,8 +126,16 @@ def describe_saves(count: int, seconds: float) -> str:
 
 def format_hosts(hosts: Sequence[HostTime]) -> str:
     """Return the first few hosts' names with their ranks."""
-    names = ", ".join(f"{host.name} [{_format_ranks(host.ranks)}]" for host in hosts[:_NAMED_HOSTS])
+    names = ", ".join(f"{host.name} [{format_ranks(host.ranks)}]" for host in hosts[:_NAMED_HOSTS])
     return f"{names} and {len(hosts) - _NAMED_HOSTS} more" if len(hosts) > _NAMED_HOSTS else names
+
+
+def format_ranks(ranks: Iterable[int]) -> str:
+    """Return "rank 3" or "ranks 0-7, 9"."""
+    ordered = sorted(ranks)
+    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ordered), lambda item: item[1] - item[0])]
+    spans = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+    return f"ranks {spans}" if len(ordered) > 1 else f"rank {spans}"
 
 
 def format_count(count: int, noun: str) -> str:
@@ -164,13 +173,6 @@ def format_seconds(seconds: float) -> str:
 def format_duration(seconds: float) -> str:
     """Return a duration that may be long, in minutes from two minutes on."""
     return format_seconds(seconds) if seconds < 120 else f"{seconds / 60:.1f} min"
-
-
-def _format_ranks(ranks: Sequence[int]) -> str:
-    if len(ranks) == 1:
-        return f"rank {ranks[0]}"
-    is_range = ranks[-1] - ranks[0] == len(ranks) - 1
-    return f"ranks {ranks[0]}-{ranks[-1]}" if is_range else f"ranks {', '.join(map(str, ranks))}"
 
 
 def _sender(network: Network) -> str:
