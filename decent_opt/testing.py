@@ -245,17 +245,21 @@ class RankPool:
         self._processes, self._pipes, self._world = [], [], None
 
 
-def _serve(rank: int, pipe: Connection, port: int) -> None:
-    """Main loop of one process of a pool."""
+def exit_with_parent() -> None:
+    """Start a thread that ends this child process when its parent exits for any reason."""
     parent = multiprocessing.parent_process()
     assert parent is not None
 
-    def leave_with_parent() -> None:
+    def watch() -> None:
         parent.join()
         os._exit(1)
 
-    # A rank may be blocked in gloo when its parent is killed.
-    threading.Thread(target=leave_with_parent, daemon=True).start()
+    threading.Thread(target=watch, daemon=True).start()
+
+
+def _serve(rank: int, pipe: Connection, port: int) -> None:
+    """Main loop of one process of a pool."""
+    exit_with_parent()  # A rank may be blocked in gloo when its parent is killed.
     torch.set_num_threads(1)
     gc.freeze()  # the Trainer collects garbage in every run, and would otherwise scan all imported modules
     os.environ[VARIABLE] = LOOPBACK  # The user's value is meant for jobs on several machines.

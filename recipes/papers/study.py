@@ -7,7 +7,6 @@ import json
 import multiprocessing
 import os
 import signal
-import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ import torch
 
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.support.progress import progress_bar
+from decent_opt.testing import exit_with_parent
 
 Row = dict[str, Any]
 MOST_PROCESSES = 8  # each process holds a copy of the data
@@ -105,13 +105,6 @@ def _side_by_side(runs: Sequence[Run]) -> Any:
 
 def _prepare() -> None:
     """Initialize a pool process: limit torch to one thread, and exit when the parent exits for any reason."""
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-
-    def leave_with_parent() -> None:
-        parent.join()
-        os._exit(1)
-
-    threading.Thread(target=leave_with_parent, daemon=True).start()
+    exit_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C stops all processes without a traceback from each
     torch.set_num_threads(1)

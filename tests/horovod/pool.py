@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import threading
 import time
 import traceback
 from collections.abc import Callable
@@ -13,7 +12,7 @@ from typing import Any
 
 import torch
 
-from decent_opt.testing import RankFailed
+from decent_opt.testing import RankFailed, exit_with_parent
 
 
 class HorovodPool:
@@ -120,14 +119,7 @@ class HorovodPool:
 
 def _serve(rank: int, environment: dict[str, str], pipe: Connection) -> None:
     """Main loop of one worker."""
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-
-    def leave_with_parent() -> None:
-        parent.join()
-        os._exit(1)
-
-    threading.Thread(target=leave_with_parent, daemon=True).start()
+    exit_with_parent()
     torch.set_num_threads(1)
     os.environ.update(environment)
     import horovod.torch as hvd
