@@ -9,7 +9,6 @@ import typer
 
 from decent_opt._patching import PATCHES
 from decent_opt.cli.tables import plain_console, table
-from decent_opt.errors import ConfigError
 
 
 def doctor(
