@@ -141,7 +141,7 @@ def class_names(train: Iterable[tuple[str, str]], test: Iterable[tuple[str, str]
             raise ConfigError(
                 f"The class {name!r} ({place}) occurs only in the test data. Add training examples for it."
             )
-    return tuple(sorted(trained, key=float if all(map(_is_number, trained)) else None))
+    return tuple(sorted(trained, key=float) if all(map(_is_number, trained)) else sorted(trained))
 
 
 def _is_number(name: str) -> bool:
