@@ -213,12 +213,7 @@ def filled(value: Any, entries: Mapping[str, Any]) -> Any:
 
 
 def check_extra(extra: Any) -> None:
-    """Verify that `load` can return the extra state as it was given.
-
-    Raises:
-        ConfigError: If it has a container that would lose its type, or a value that needs code to load.
-    """
-    _check_containers(extra, "extra")
+    """Raise `ConfigError` if the extra state has a value that cannot be loaded without running code."""
     rest, _ = emptied({"extra": extra})
     as_bytes(rest)
 
@@ -255,7 +250,7 @@ def _emptied(value: Any, path: str, entries: dict[str, Tensor]) -> Any:
         return _TENSOR + path
     if isinstance(value, Mapping):
         return _same_type(value, {key: _emptied(item, f"{path}/{key}", entries) for key, item in value.items()})
-    if isinstance(value, (list, tuple)):
+    if type(value) in _SEQUENCES:
         return type(value)([_emptied(item, f"{path}/{index}", entries) for index, item in enumerate(value)])
     return value
 
@@ -264,17 +259,3 @@ def _same_type(original: object, items: dict[Any, Any]) -> Any:
     """Return the items in the type of the original mapping, or as a dict if that type cannot be loaded."""
     kind: Any = type(original)
     return kind(items) if kind in _MAPPINGS else items
-
-
-def _check_containers(value: Any, path: str) -> None:
-    """Raise `ConfigError` for a mapping, list or tuple of a type that cannot be loaded, such as a defaultdict."""
-    if not isinstance(value, (Mapping, list, tuple)):
-        return
-    if type(value) not in (*_MAPPINGS, *_SEQUENCES):
-        raise ConfigError(
-            f"{path} must be a plain dict, list or tuple, an OrderedDict or a Counter, got {type(value).__name__}, "
-            "which cannot be loaded without running code. Convert it before saving."
-        )
-    items: Iterable[tuple[Any, Any]] = value.items() if isinstance(value, Mapping) else enumerate(value)
-    for key, item in items:
-        _check_containers(item, f"{path}[{key!r}]")

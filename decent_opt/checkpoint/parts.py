@@ -57,7 +57,7 @@ def save(
         optimizer: Any optimizer. If a round is in flight, this waits for it and saves its pending correction.
         hook: The state of `block_sparse_hook` or `compressed_hook`, or any other state that differs between ranks.
         extra: Numbers, strings, tensors, and lists and dicts of these, such as counters, a scheduler's state or RNG
-            states. An `OrderedDict` or a `Counter` keeps its type. A `defaultdict` or a named tuple is not supported.
+            states. An `OrderedDict` or a `Counter` keeps its type, and other mappings are loaded as dicts.
         process_group: The ranks that save, or None for all.
         exact: Whether to save each worker's own state, from which it resumes bit-exactly. If False, only the workers'
             average parameters and moments are saved, which takes the space of one plain checkpoint and makes the call

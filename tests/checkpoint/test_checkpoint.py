@@ -344,19 +344,14 @@ class Position(NamedTuple):
     batch: int
 
 
-@pytest.mark.parametrize(
-    ("value", "sentence"),
-    [
-        (defaultdict(int), r"^extra\['data'\]\[0\] must be a plain dict, .* got defaultdict"),
-        (UserDict(), "got UserDict"),
-        (Position(1, 2), "got Position"),
-        (deque([1]), "^extra must contain only"),
-        (lambda: None, "^extra must contain only"),
-    ],
-    ids=["defaultdict", "UserDict", "NamedTuple", "deque", "lambda"],
-)
-def test_extra_that_cannot_be_restored_is_rejected(value: Any, sentence: str, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+def test_other_mappings_in_extra_are_loaded_as_dicts(tmp_path: Path) -> None:
+    checkpoint.save(tmp_path / "run", extra=[defaultdict(list, losses=[1.0]), UserDict(step=2)])
+    assert checkpoint.load(tmp_path / "run") == [{"losses": [1.0]}, {"step": 2}]
+
+
+@pytest.mark.parametrize("value", [Position(1, 2), deque([1]), lambda: None], ids=["NamedTuple", "deque", "lambda"])
+def test_extra_that_cannot_be_restored_is_rejected(value: Any, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"^extra must contain only"):
         checkpoint.save(tmp_path / "run", extra={"data": [value]})
     assert not (tmp_path / "run").exists()
 

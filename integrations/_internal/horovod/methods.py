@@ -95,7 +95,7 @@ class CPDSGDMCompression(MethodCompression):
     """Like `PDSGDMCompression`, but send compressed differences (CPD-SGDM). The default `compressor` is "sign"."""
 
     algorithm = "cpd"
-    variants = ("cpd-paper",)
+    variants = ("cpd-paper", "onebit")
 
 
 class LocalStepsOptimizer(Decentralized):
