@@ -33,11 +33,10 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.identical_workers import IdenticalWorkersCheck
-from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.algorithms.step_scale import StepScale
 from decent_opt.buckets.bucket import Fragment
 from decent_opt.buckets.collectives import average_
-from decent_opt.buckets.stats import RoundStats
+from decent_opt.buckets.stats import RoundStats, exact_average_stats
 from decent_opt.communication import Transport, ring_all_reduce_bytes
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig

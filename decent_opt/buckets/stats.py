@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -102,3 +103,9 @@ class RoundStats:
 def _add_into(total: dict[int, _Number], part: dict[int, _Number]) -> None:
     for key, value in part.items():
         total[key] = total[key] + value if key in total else value
+
+
+def exact_average_stats(sent: int, began: float) -> RoundStats:
+    """Return the statistics of an exact average that started at `began`. Peer -1 stands for all peers."""
+    seconds = time.perf_counter() - began
+    return RoundStats(sent={-1: sent}, received={-1: sent}, wait_seconds={-1: seconds})

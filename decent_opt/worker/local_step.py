@@ -21,7 +21,7 @@ from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam
 from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
 from decent_opt.algorithms.base import Algorithm
-from decent_opt.algorithms.records import exact_average_stats
+from decent_opt.buckets.stats import exact_average_stats
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.worker.exact_gradients import average_gradients_
 from decent_opt.worker.peer_loss import Surviving, UnevenData

@@ -30,9 +30,9 @@ from decent_opt._compile import untraced
 from decent_opt._upgrades import upgrade_state
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
-from decent_opt.algorithms.records import exact_average_stats
 from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
 from decent_opt.buckets.collectives import broadcast_
+from decent_opt.buckets.stats import exact_average_stats
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.communication.survey import one_worker_per_host, survey
 from decent_opt.config import DecentConfig
