@@ -28,7 +28,8 @@ def connecting_lanes(count: int, store: Any, rank: int, size: int, limit: timede
         yield lanes
         return
     book = _AddressBook()
-    pairs = [(dist.PrefixStore(str(lane), book), _options(limit)) for lane in range(count)]
+    device = _device()  # The lanes share it, because each device's thread wakes up 100 times a second.
+    pairs = [(dist.PrefixStore(str(lane), book), _options(device, limit)) for lane in range(count)]
     with ThreadPoolExecutor(count) as threads:
         futures = [threads.submit(dist.ProcessGroupGloo, one, rank, size, own) for one, own in pairs]
         try:
@@ -43,12 +44,15 @@ def connecting_lanes(count: int, store: Any, rank: int, size: int, limit: timede
         lanes += [future.result() for future in futures]
 
 
-def _options(limit: timedelta) -> Any:
+def _device() -> Any:
     gloo: Any = dist.ProcessGroupGloo
     name = os.environ.get(VARIABLE, "").partition(",")[0]
     # A lazy connection would make `post` wait for its peer.
-    device = gloo.create_device(interface=name, lazy_init=False) if name else gloo.create_default_device(False)
-    options = gloo._Options()
+    return gloo.create_device(interface=name, lazy_init=False) if name else gloo.create_default_device(False)
+
+
+def _options(device: Any, limit: timedelta) -> Any:
+    options: Any = dist.ProcessGroupGloo._Options()
     options._devices, options._threads, options._timeout = [device], 0, limit  # Sends need no worker threads.
     return options
 
