@@ -23,7 +23,7 @@
 #include <unistd.h>
 
 enum { PORTS = 64, HEADER = 10, FRAME = 1514, LARGEST = 70000 };
-static const uint64_t SECOND = 1000000000ull, NAP = 100000; /* ns */
+static const uint64_t SECOND = 1000000000ull, SHORTEST_NAP = 100000, LONGEST_NAP = 1000000; /* ns */
 
 struct packet {
   struct packet *next;
@@ -38,7 +38,7 @@ static struct {
 } out[PORTS];
 
 static int device[PORTS], ports;
-static uint64_t delay, rate, queue;
+static uint64_t delay, rate, queue, nap;
 static volatile sig_atomic_t stopped;
 
 static void stop(int signal) { stopped = signal; }
@@ -65,7 +65,7 @@ static uint64_t bytes_on_the_wire(const char *frame, int length) {
 }
 
 static void enqueue(int port, const char *frame, int length, uint64_t at) {
-  uint64_t start = at + (delay >= 5 * NAP ? delay - NAP : delay); /* the naps of the loop add their mean */
+  uint64_t start = at + delay - nap; /* the naps of the loop add their mean */
   if (rate) {
     uint64_t bytes = bytes_on_the_wire(frame, length), first = bytes < FRAME ? bytes : FRAME;
     if (out[port].free_at > start) {
@@ -102,7 +102,7 @@ static uint64_t deliver(void) {
 
 static void take_in(int port) {
   static char frame[LARGEST];
-  for (int k = 0; k < 16; k++) {
+  for (uint64_t k = 0; k < 16 * (1 + nap / SHORTEST_NAP); k++) {
     int length = (int)read(device[port], frame, sizeof frame);
     if (length <= HEADER + 14) return;
     uint64_t time = now();
@@ -138,6 +138,9 @@ int main(int count, char **words) {
     return 2;
   }
   delay = (uint64_t)(atof(words[1]) * 1000), rate = strtoull(words[2], NULL, 10), queue = strtoull(words[3], NULL, 10);
+  /* Each wake-up interrupts a host's computation, so nap for a tenth of the delay. */
+  if (delay >= 5 * SHORTEST_NAP) nap = delay / 10 < SHORTEST_NAP ? SHORTEST_NAP : delay / 10;
+  if (nap > LONGEST_NAP) nap = LONGEST_NAP;
   struct pollfd poll_on[PORTS];
   for (ports = 0; ports < count - 4; ports++) {
     device[ports] = tap_in(words[4 + ports]);
@@ -153,11 +156,11 @@ int main(int count, char **words) {
   fflush(stdout);
   while (!stopped) {
     uint64_t next = deliver(), time = now(), wait = next > time ? next - time : 0;
-    struct timespec until = {(time_t)(wait / SECOND), (long)(wait % SECOND)}, nap = {0, (long)NAP}, at_once = {0, 0};
+    struct timespec until = {(time_t)(wait / SECOND), (long)(wait % SECOND)}, pause = {0, (long)nap}, at_once = {0, 0};
     struct timespec *limit = next == UINT64_MAX ? NULL : &until;
-    if (delay >= 5 * NAP && (!limit || wait)) { /* at most 10,000 wake-ups a second */
+    if (nap && (!limit || wait)) {
       if (!limit) ppoll(poll_on, (nfds_t)ports, NULL, NULL);
-      nanosleep(&nap, NULL);
+      nanosleep(&pause, NULL);
       limit = &at_once;
     }
     if (ppoll(poll_on, (nfds_t)ports, limit, NULL) <= 0) continue;
