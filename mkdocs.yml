@@ -86,6 +86,7 @@ nav:
       - CHANGELOG.md
   - Measurements:
       - benchmarks/README.md
+      - benchmarks/results/second_host.md
       - benchmarks/results/second_host_0.6.0.md
       - benchmarks/second_host/PROTOCOL.md
       - benchmarks/results/time_to_quality.md
