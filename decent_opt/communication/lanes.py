@@ -52,7 +52,8 @@ def _device() -> Any:
 
 
 def _options(device: Any, limit: timedelta) -> Any:
-    options: Any = dist.ProcessGroupGloo._Options()
+    gloo: Any = dist.ProcessGroupGloo
+    options = gloo._Options()
     options._devices, options._threads, options._timeout = [device], 0, limit  # Sends need no worker threads.
     return options
 
