@@ -159,7 +159,10 @@ int main(int count, char **words) {
     struct timespec until = {(time_t)(wait / SECOND), (long)(wait % SECOND)}, pause = {0, (long)nap}, at_once = {0, 0};
     struct timespec *limit = next == UINT64_MAX ? NULL : &until;
     if (nap && (!limit || wait)) {
-      if (!limit) ppoll(poll_on, (nfds_t)ports, NULL, NULL);
+      if (!limit) {
+        ppoll(poll_on, (nfds_t)ports, NULL, NULL);
+        pause.tv_nsec /= 2; /* as long as a frame on a busy link waits on average */
+      }
       nanosleep(&pause, NULL);
       limit = &at_once;
     }
