@@ -30,8 +30,8 @@ INTRODUCTION = """# More hosts: all results
 
 All runs fine-tune distilgpt2 (46M parameters) with AdamW. The *speed-up* is the time that one host needs to reach a \
 run's test loss, divided by that run's whole time. Figures are the median of the turns, with their range. † marks an \
-extrapolated time. The last column is the CPU time of the forward pass. It shows how much the \
-machine's speed has varied, though the emulated link also raises it for methods that send while they compute."""
+extrapolated time. The last column is the CPU time of the forward pass. It shows how much the machine's speed has \
+varied, though the emulated link also raises it for methods that send while they compute."""
 FORWARD = "Forward, ms per token"
 
 

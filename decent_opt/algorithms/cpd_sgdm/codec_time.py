@@ -16,7 +16,8 @@ _ROW = 1024
 _FEW_ROWS = 8
 _MAX_ROWS_ON_CPU = 2**12
 _MAX_ROWS = 2**14  # An accelerator needs more before its kernels take longer than their launches.
-# On a CPU, a real round costs this many times the sample's: its memory is cold, and the sockets use the step's cores.
+# On a CPU, a real round takes about this many times as long as the sample, according to profiles on emulated hosts.
+# Its memory is not in the cache, and sending uses the cores that compute the step.
 _CPU_OVERHEAD = 3
 
 
