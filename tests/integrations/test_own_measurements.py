@@ -315,7 +315,7 @@ def is_compressed_with(rank, driver, speeds, options):
     [
         ([90e9, 90e9, 90e9, 40e9], {}, (True, ["40"])),
         ([90e9] * 4, {"algorithm": "allreduce"}, (True, [])),
-        ([90e9] * 4, {"bits": 4}, (True, [])),
+        ([90e9] * 4, {"bits": 2}, (True, [])),
         ([90e9] * 4, {"micro_batches": 2}, (False, ["90"])),
     ],
     ids=["one slow rank", "a method", "an option of a method", "an option of the job"],
