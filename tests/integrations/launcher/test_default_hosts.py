@@ -89,7 +89,8 @@ def test_hosts_leave_the_gradients_alone_while_ddp_averages_them(ranks):
 
 def complex_weights(rank):
     with launched("bare cpd"):
-        model = DistributedDataParallel(nn.Linear(4, 4, dtype=torch.complex64))
+        torch.manual_seed(0)  # The oldest torch cannot broadcast complex weights over gloo.
+        model = DistributedDataParallel(nn.Linear(4, 4, dtype=torch.complex64), init_sync=False)
         optimizer = AdamW(model.parameters())
         for _ in range(6):
             model(torch.full((4,), rank + 1j)).abs().sum().backward()
