@@ -37,7 +37,7 @@ def check(images: str, folder: Path) -> dict[str, object]:
     ("flags", "rounds", "ratio"),
     [
         ({}, 0, 6.2),
-        pytest.param({"algorithm": "onebit"}, 100, 21.2, marks=pytest.mark.long),
+        pytest.param({"algorithm": "onebit"}, 100, 31, marks=pytest.mark.long),
         ({"method": "ddp"}, 0, 1),
         pytest.param({"method": "ddp", "algorithm": "allreduce"}, 0, 1, marks=pytest.mark.long),
     ],
