@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -19,12 +21,14 @@ from decent_opt.communication.hosts import host_name
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.network_interface import counted_interfaces
 from decent_opt.communication.transport import Transport, send_and_receive
+from decent_opt.communication.watchdog import with_store_timeout
 from decent_opt.monitoring.description import Network
 from decent_opt.monitoring.pace import HostTime
 
 _MIN_LATENCY = 1e-3  # seconds; waking threads takes about this long on any network
 _ATTEMPTS = 3  # to measure the latency; in the first, some rank may be late
 _LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "LOCAL_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE")  # torchrun, deepspeed, mpirun
+_awaiting_store = threading.Lock()  # so that a lost store delays only one step
 
 
 def survey(transport: Transport, intra_node: Transport | None) -> Network:
@@ -119,17 +123,23 @@ def _network_stack() -> tuple[str, str]:
     return name, namespace
 
 
-# The store is looked up at each use, because holding it would keep its port open. Training continues if it is gone.
-
-
 def _publish(key: str, ranks: list[int], seconds: float) -> None:
-    with suppress(RuntimeError, ValueError):  # A TCPStore does not answer `set`, so this takes no round trip.
-        dist.distributed_c10d._get_default_store().set(key, json.dumps(HostTime(host_name(), ranks, seconds)))
+    # A TCPStore does not answer `set`, so this takes no round trip.
+    _use_store(lambda store: store.set(key, json.dumps(HostTime(host_name(), ranks, seconds))))
 
 
 def _published(keys: list[str]) -> list[HostTime]:
-    with suppress(RuntimeError, ValueError):
-        store = dist.distributed_c10d._get_default_store()
-        if store.check(keys):  # Reading would wait for a missing key.
-            return [HostTime(*json.loads(value)) for value in store.multi_get(keys)]
-    return []
+    values = _use_store(lambda store: store.multi_get(keys) if store.check(keys) else [])  # It would wait for a key.
+    return [HostTime(*json.loads(value)) for value in values or []]
+
+
+def _use_store(operation: Callable[[Any], Any]) -> Any:
+    """Return an operation's result, or None if torch's store does not answer. Training continues without it."""
+
+    def call() -> Any:
+        try:  # The store is looked up at each use, because holding it would keep its port open.
+            return operation(dist.distributed_c10d._get_default_store())
+        finally:
+            _awaiting_store.release()
+
+    return with_store_timeout(call) if _awaiting_store.acquire(blocking=False) else None

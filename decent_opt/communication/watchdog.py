@@ -47,6 +47,24 @@ def cancel_alarm(key: object) -> None:
     _watch.remove(key)
 
 
+def with_store_timeout(operation: Callable[[], _Result]) -> _Result | None:
+    """Run a store operation and return its result, or None if it fails or times out.
+
+    The operation runs in a thread, because a store whose host is suspended never responds. Even one that needs no
+    answer would then wait behind another thread's, since a connection serves one at a time.
+    """
+    results: list[_Result] = []
+
+    def call() -> None:
+        with suppress(RuntimeError, ValueError):  # The store or the world is gone.
+            results.append(operation())
+
+    thread = threading.Thread(target=call, daemon=True)
+    thread.start()
+    thread.join(_STORE_TIMEOUT)
+    return results[0] if results else None
+
+
 @dataclass(frozen=True)
 class RankStatus:
     """The progress of one rank.
@@ -78,7 +96,7 @@ class StatusBoard:
 
     def write(self, status: RankStatus) -> None:
         """Replace this rank's status."""
-        self._with_timeout(lambda: self._store.set(str(self._rank), json.dumps(asdict(status))))
+        with_store_timeout(lambda: self._store.set(str(self._rank), json.dumps(asdict(status))))
 
     def last_status(self, rank: int) -> RankStatus | None:
         """Return another rank's status, or None if it has not written one.
@@ -92,7 +110,7 @@ class StatusBoard:
                 time.sleep(_POLL_SECONDS)
             return status
 
-        return self._with_timeout(poll)
+        return with_store_timeout(poll)
 
     def listen(self, ranks: Sequence[int]) -> dict[int, RankStatus]:
         """Collect the status of other ranks shortly after a loss that all of them notice at the same time.
@@ -111,28 +129,12 @@ class StatusBoard:
                     return
                 time.sleep(_POLL_SECONDS)
 
-        self._with_timeout(poll)
+        with_store_timeout(poll)
         return dict(found)
 
     def _read(self, rank: int) -> RankStatus | None:
         key = str(rank)
         return RankStatus(**json.loads(self._store.get(key))) if self._store.check([key]) else None
-
-    def _with_timeout(self, operation: Callable[[], _Result]) -> _Result | None:
-        """Run a store operation and return its result, or None if it fails or times out.
-
-        The operation runs in a thread, because a store whose host is suspended never responds.
-        """
-        results: list[_Result] = []
-
-        def call() -> None:
-            with suppress(RuntimeError):  # the store is gone
-                results.append(operation())
-
-        thread = threading.Thread(target=call, daemon=True)
-        thread.start()
-        thread.join(_STORE_TIMEOUT)
-        return results[0] if results else None
 
 
 class _Watch:

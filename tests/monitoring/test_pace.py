@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import re
 import socket
+import threading
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
+import torch.distributed as dist
 
 from decent_opt.communication import connect
 from decent_opt.communication.survey import survey
@@ -97,6 +100,26 @@ def published_times(rank: int) -> list[list[float]]:
 
 def test_reading_does_not_wait_for_a_rank_that_has_published_nothing(ranks) -> None:
     assert ranks.run(published_times, 2) == [[[], [1.0, 2.0]]] * 2
+
+
+def calls_of_a_silent_store(rank: int) -> int:
+    with closing(connect()) as transport:
+        network = survey(transport, None)
+        is_back = threading.Event()
+        with mock.patch.object(dist.distributed_c10d, "_get_default_store") as get_store:
+            get_store.return_value.set.side_effect = lambda *_: is_back.wait(60)
+            for _ in range(3):
+                network.publish(1.0)
+                assert network.published() == []
+            is_back.set()
+        while not network.published():
+            network.publish(1.0)
+        transport.gather(None)
+    return get_store.call_count
+
+
+def test_a_store_that_does_not_answer_delays_only_one_step(ranks) -> None:
+    assert ranks.run(calls_of_a_silent_store, 2) == [1, 1]
 
 
 @pytest.mark.parametrize(
