@@ -47,7 +47,7 @@ def cancel_alarm(key: object) -> None:
     _watch.remove(key)
 
 
-def with_store_timeout(operation: Callable[[], _Result]) -> _Result | None:
+def with_store_timeout(operation: Callable[[], _Result], seconds: float = _STORE_TIMEOUT) -> _Result | None:
     """Run a store operation and return its result, or None if it fails or times out.
 
     The operation runs in a thread, because a store whose host is suspended never responds. Even one that needs no
@@ -60,8 +60,12 @@ def with_store_timeout(operation: Callable[[], _Result]) -> _Result | None:
             results.append(operation())
 
     thread = threading.Thread(target=call, daemon=True)
-    thread.start()
-    thread.join(_STORE_TIMEOUT)
+    try:
+        thread.start()
+    except RuntimeError:  # Python 3.12.0 to 3.12.2 start no thread in an exit handler.
+        call()
+    else:
+        thread.join(seconds)
     return results[0] if results else None
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from benchmarks.cluster import Cluster, wait_for, why_not
 from benchmarks.peer_loss import TIMEOUT, rank_results
+from benchmarks.torchrun import LAUNCHER
 from tests.faults.cut_link_run import CUT_AT
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -26,6 +27,37 @@ def cut(folder: Path, host: int) -> list[dict[str, Any]]:
     left = rank_results(str(folder), range(HOSTS))
     assert len(left) == HOSTS
     return left
+
+
+SAVES_AS_IT_FAILS = """
+import subprocess, sys, time, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
+optimizer = torch.optim.AdamW(model.parameters())
+try:
+    for step in range(100):
+        if (dist.get_rank(), step) == (0, 29):
+            subprocess.run(["ip", "link", "set", "eth0", "down"], check=True)
+        time.sleep(0.05)
+        model(torch.randn(4, 8)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+finally:
+    torch.save(model.state_dict(), f"{sys.argv[1]}/{dist.get_rank()}.pt")
+"""
+
+
+@pytest.mark.long
+def test_an_unchanged_script_can_save_and_exit_without_the_host_of_the_store(tmp_path: Path) -> None:
+    if (reason := why_not()) is not None:
+        pytest.skip(reason)
+    script = [sys.executable, "-c", SAVES_AS_IT_FAILS, str(tmp_path)]
+    command = [*LAUNCHER, "--config", '{"algorithm": "cpd", "timeout": 5}', "--", *script]
+    with Cluster(3, rate=10**8, name=f"do{os.getpid()}x") as cluster:
+        started = [cluster.start(i, command, GROUP_RANK=str(i)) for i in range(3)]
+        assert wait_for(started, timeout=120) == [1, 1, 1]
+    assert len(list(tmp_path.glob("*.pt"))) == 3
 
 
 @pytest.mark.long

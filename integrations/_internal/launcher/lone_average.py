@@ -20,6 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import cast
 from weakref import WeakKeyDictionary, ref
 
@@ -31,6 +32,7 @@ from decent_opt.buckets.collectives import broadcast_
 from decent_opt.buckets.host_copy import copying
 from decent_opt.communication import DistributedTransport
 from decent_opt.communication.transport import world_of
+from decent_opt.communication.watchdog import with_store_timeout
 from decent_opt.errors import PeerLost
 from decent_opt.integrations._internal.launcher.edits import Edits, find_private, sample
 from decent_opt.integrations._internal.launcher.masks import REFUSAL, Masks, prune_average_
@@ -44,6 +46,7 @@ logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.2
 STALL_SECONDS = 2.0  # A script that stays this long between an update and its next pass has finished its edits.
+CLOSE_SECONDS = 10.0  # A process that has lost the store's host must still be able to exit.
 _CLOSED = "closed"
 _threads: WeakKeyDictionary[threading.Thread, Requests] = WeakKeyDictionary()
 
@@ -153,9 +156,11 @@ class LoneAverage:
 
     def close(self) -> None:
         """Answer a request that is pending, and refuse all later ones."""
+        refuse = partial(self.requests.make, _CLOSED)
         with self.lock, suppress(PeerLost):
-            while (step := self.requests.make(_CLOSED)) is not None:
+            while (step := with_store_timeout(refuse, CLOSE_SECONDS)) is not None:
                 self._take_part(step, is_reader=False)
+            self.requests.is_closed = True
         self.requests.transport.close()
 
     def _workers(self) -> DistributedTransport:

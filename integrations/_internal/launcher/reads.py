@@ -35,6 +35,7 @@ from decent_opt._patching import after_import, patch, patch_everywhere
 from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.mixture import is_own_wanted, own_is_wanted, stop_watching
 from decent_opt.collectives.replacements import Replacements
+from decent_opt.communication import DistributedTransport
 from decent_opt.integrations._internal.launcher.averaging import (
     average_if_all_arrive,
     average_replicas,
@@ -249,7 +250,9 @@ def read(alone: bool = True) -> None:
     if len(followed) == len(registered()) and all(reads.is_read() for reads in followed):
         return
     swapped = [reads for reads in followed if reads.is_swapped()]
-    if not average_if_all_arrive(bool(swapped)):
+    if _has_lost_peer():  # A script may save as it fails. The store, too, may have been on that peer's host.
+        _read_alone([])
+    elif not average_if_all_arrive(bool(swapped)):
         if not alone:
             return
         _read_alone([reads for reads in followed if reads in swapped or reads.mixing in script.stepped])
@@ -260,6 +263,11 @@ def read(alone: bool = True) -> None:
 def _may_read() -> bool:
     is_script = threading.current_thread() is threading.main_thread() and os.getpid() == _PROCESS
     return is_script and dist.is_initialized() and not is_own_wanted()
+
+
+def _has_lost_peer() -> bool:
+    transports = (one for worker in registered() if worker.elastic is None for one in worker.connections)
+    return any(isinstance(one, DistributedTransport) and one.has_lost_peer for one in transports)
 
 
 def _read_alone(unequal: list[Reads]) -> None:

@@ -35,6 +35,7 @@ from decent_opt._debug import debug
 from decent_opt.communication import DistributedTransport, Transport, time_limit
 from decent_opt.communication.groups import GROUP_DESCRIPTION
 from decent_opt.communication.transport import Item
+from decent_opt.communication.watchdog import with_store_timeout
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations._internal.launcher_state import script
 
@@ -381,9 +382,7 @@ class Rendezvous:
         self._has_ended = True
         self._closed.set()
         self._thread.join(STALL_SECONDS)
-        if not self._thread.is_alive():  # Otherwise the store does not answer.
-            with suppress(dist.DistError):
-                self._leave()
+        with_store_timeout(self._leave, STALL_SECONDS)
         deadline = time.monotonic() + STALL_SECONDS
         while not self._last_sum.is_completed() and time.monotonic() < deadline:
             time.sleep(0.01)
