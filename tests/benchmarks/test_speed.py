@@ -17,6 +17,8 @@ pytestmark = pytest.mark.long  # these check a benchmark script, not the package
 
 @pytest.mark.parametrize("name", METHODS)
 def test_every_method_trains_and_is_measured(ranks: RankPool, name: str) -> None:
+    if name == "diloco":
+        pytest.importorskip("torchft", reason="only make bench-hosts installs torchft")
     one, two = ranks.run(measure, 2, (name, 0.004, 0.002, 0.01))
     assert one == two
     assert min(one["seconds"], one["alone"]) > 0.002
