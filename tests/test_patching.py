@@ -100,7 +100,7 @@ def test_in_new_process(scenario: str) -> None:
 
 def snapshot() -> dict[object, dict[str, object]]:
     """Return the attributes of the frameworks' modules and of their classes."""
-    packages = (*FRAMEWORKS, "horovod", "megatron")
+    packages = (*FRAMEWORKS, "horovod", "megatron", "safetensors")
     modules = [module for name, module in sys.modules.items() if module and name.partition(".")[0] in packages]
     classes = [value for module in modules for value in vars(module).values() if issubclass(type(value), type)]
     return {owner: dict(vars(owner)) for owner in (*modules, *classes)}
@@ -141,6 +141,7 @@ def apply_all() -> None:
     from decent_opt.integrations._internal.fsdp.muon import patch_muon
     from decent_opt.integrations._internal.fsdp1.adapter import _patch_collectives as patch_fsdp1
     from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
+    from decent_opt.integrations._internal.launcher.host_mesh import _patch_dtensors
     from decent_opt.integrations._internal.launcher.install import apply_patches
     from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
 
@@ -150,6 +151,7 @@ def apply_all() -> None:
 
     apply_patches()
     enable_local_steps()
+    _patch_dtensors()
     load_on_every_host()
     _patch_gathered_parameters()
     _patch_reduce()
@@ -200,7 +202,11 @@ def apply_and_revert() -> None:
         if owner is not sys and hasattr(owner, name) and not name.startswith("register_optimizer")
     }
     expected.remove((resolve_name("torch.optim.Optimizer"), "step"))  # Only its subclasses are patched.
-    for home, name in (("torch.nn.utils", "clip_grad_norm_"), ("horovod.torch", "broadcast_optimizer_state")):
+    for home, name in (
+        ("torch.nn.utils", "clip_grad_norm_"),
+        ("torch.distributed", "destroy_process_group"),
+        ("horovod.torch", "broadcast_optimizer_state"),
+    ):
         function = getattr(sys.modules.get(home), name, object())
         expected |= {(owner, name) for owner, old in before.items() if old.get(name) is function}
     if not isinstance(vars(PreTrainedModel)["_load_pretrained_model"], staticmethod):  # transformers 4
