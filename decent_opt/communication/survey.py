@@ -129,7 +129,8 @@ def _publish(key: str, ranks: list[int], seconds: float) -> None:
 
 
 def _published(keys: list[str]) -> list[HostTime]:
-    values = _use_store(lambda store: store.multi_get(keys) if store.check(keys) else [])  # It would wait for a key.
+    # Without the check, reading would wait for a missing key.
+    values = _use_store(lambda store: store.multi_get(keys) if store.check(keys) else [])
     return [HostTime(*json.loads(value)) for value in values or []]
 
 

@@ -250,12 +250,12 @@ def read(alone: bool = True) -> None:
     if len(followed) == len(registered()) and all(reads.is_read() for reads in followed):
         return
     swapped = [reads for reads in followed if reads.is_swapped()]
-    if _has_lost_peer():  # A script may save as it fails. The store, too, may have been on that peer's host.
-        _read_alone([])
-    elif not average_if_all_arrive(bool(swapped)):
+    is_cut_off = _has_lost_peer()  # A script may save as it fails, and the store may have been on that peer's host.
+    if is_cut_off or not average_if_all_arrive(bool(swapped)):
         if not alone:
             return
-        _read_alone([reads for reads in followed if reads in swapped or reads.mixing in script.stepped])
+        unequal = [reads for reads in followed if reads in swapped or reads.mixing in script.stepped]
+        _read_alone([] if is_cut_off else unequal)
     for reads in followed:
         reads.end_read()
 
