@@ -39,4 +39,5 @@ def test_a_trainer_evaluates_saves_and_recovers(tmp_path, monkeypatch, method, b
     bits = {name: 4 * own["sent"] / len(own["weights"]) for name, (own, _) in (jobs.whole | run.results).items()}
     for name in bits:
         averages, steps = (4, 6) if name in ENGINES else (1, 2)
-        assert 3 * averages < bits[name] < 6 * averages + bits_per_step * steps, bits  # as in the manual
+        most = 6 if name.endswith("lose0") else 5.2  # The manual promises at most 6 bits.
+        assert 3 * averages < bits[name] < most * averages + bits_per_step * steps, bits
