@@ -179,6 +179,11 @@ def cpd_preset(stored: Stored) -> list[float]:
     return around_adamw(**({"algorithm": "cpd", "period": 8} if stored.writes else {}))(stored)
 
 
+def cpd_fitted(model: nn.Module) -> Decentralized:
+    """`cpd` with a fitted period, at a rate that it scales. A resumed run keeps that period for MORE steps."""
+    return Decentralized(torch.optim.AdamW(model.parameters(), lr=1e-4), model=model, algorithm="cpd")
+
+
 def pickled_quantized_hook(stored: Stored, **options: Any) -> list[float]:
     """The state of `quantized_hook`, pickled whole. It connects again at first use."""
     from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
@@ -445,6 +450,28 @@ def accelerate(stored: Stored) -> list[float]:
         if stored.writes:
             train(model, optimizer, stored.rank, STEPS)
             accelerator.save_state(str(stored.folder))
+        else:
+            accelerator.load_state(str(stored.folder))
+        train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
+        return values(model)
+
+
+def accelerate_on_one_rank(stored: Stored) -> list[float]:
+    """An unchanged script with local steps, whose first rank alone calls `save_state`."""
+    from accelerate import Accelerator
+
+    from tests.helpers.own_layout import launcher
+    from tests.integrations.hugging_face.environment import launched
+
+    with launched(), launcher(algorithm="cpd", period=4):
+        accelerator, model = Accelerator(), net()
+        model, optimizer = accelerator.prepare(model, adamw(model))
+        if stored.writes:
+            train(model, optimizer, stored.rank, STEPS)
+            accelerator.wait_for_everyone()
+            if accelerator.is_main_process:
+                accelerator.save_state(str(stored.folder))
+            accelerator.wait_for_everyone()
         else:
             accelerator.load_state(str(stored.folder))
         train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
@@ -776,10 +803,14 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "pickled_ddp_signs_hook": pickled_ddp(hooked(signs)),
     "pickled_cpd_preset": pickled(lambda m: Decentralized(adamw(m), model=m, algorithm="cpd", period=8)),
     "pickled_blocks": pickled(lambda m: Decentralized(sgd(m), model=m, algorithm="blocks")),
+    "cpd_fitted": in_checkpoint(cpd_fitted),
+    "pickled_cpd_fitted": pickled(cpd_fitted),
+    "accelerate_on_one_rank": accelerate_on_one_rank,
 }
 # `sparse` saves neither its carry nor its residual, and FSDP2's own files hold only the average of the replicas.
 INEXACT = {"sparse", "pickled_sparse_hook", "launcher_zero3_sparse", "launcher_fsdp_cpd"}
 INEXACT |= {"lost_host_cpd", "lost_host_onebit", "lost_host_zero2"}  # The optimizer's state is lost with the host.
+INEXACT |= {"accelerate_on_one_rank"}  # It saves only the first rank's optimizer state.
 RANKS = {"zero": 4, "fsdp": 4, "fsdp_blocks": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""
 RANKS |= {name: 4 for name in RUNS if name.startswith(("launcher_", "api_")) or name == "cpd_preset_by_host"}

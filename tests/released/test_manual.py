@@ -1,4 +1,4 @@
-"""The commands, flags, names and options that the manual of 0.6.0 shows still exist."""
+"""The commands, flags, names and options that the manuals of 0.6.0 and 0.7.0 show still exist."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 import typer.main
 
 from decent_opt.cli import app
+from tests.released.imports import horovod
 
 LINES = Path(__file__).with_name("manual.txt").read_text("utf-8").splitlines()
 
@@ -26,9 +27,10 @@ def test_documented_commands_and_flags_exist() -> None:
 
 def test_documented_names_arguments_and_members_exist() -> None:
     missing = []
-    for path, *words in (line.split() for line in LINES if line.startswith("decent_opt")):
-        thing = resolve_name(path)
-        missing += [f"{path} {word}" for word in words if not has(thing, word)]
+    with horovod():
+        for path, *words in (line.split() for line in LINES if line.startswith("decent_opt")):
+            thing = resolve_name(path)
+            missing += [f"{path} {word}" for word in words if not has(thing, word)]
     assert missing == []
 
 

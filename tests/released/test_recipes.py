@@ -1,4 +1,4 @@
-"""Recipes that were copied from 0.6.0 still run unmodified."""
+"""Recipes that were copied from a release still run unmodified."""
 
 from __future__ import annotations
 

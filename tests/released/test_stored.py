@@ -25,6 +25,7 @@ STORED = [(folder, name) for folder, ends in ENDS.items() for name in ends]
 TOLERANCE = 1e-5
 # These had a global model, so another method takes their last steps. `test_global_model.py` checks what it starts from.
 MIGRATED = re.compile(r"(pickled_)?default_(adamw|sgd).*|unclipped_adamw|lost_host_onebit|api_(?!.*allreduce).*")
+WITHOUT_GLOBAL_MODEL = {"format_1_e56415f", "format_1_0.7.0"}
 
 
 @pytest.mark.parametrize(("folder", "name"), STORED, ids=[f"{folder.name}-{name}" for folder, name in STORED])
@@ -38,7 +39,7 @@ def test_released_checkpoint_resumes_with_same_result(
     leaves_groups = name.startswith(("deepspeed", "zero", "fsdp", "launcher_", "lost_host", "api_"))
     pool: RankPool = request.getfixturevalue("deepspeed_ranks" if leaves_groups else "ranks")
     found = pool.run(run, RANKS.get(name, 2), (name, str(folder), False, str(tmp_path)))
-    if MIGRATED.fullmatch(name) and folder.name != "format_1_e56415f":  # That release had no global model yet.
+    if MIGRATED.fullmatch(name) and folder.name not in WITHOUT_GLOBAL_MODEL:
         mean, expected = (torch.tensor(ends).mean(0) for ends in (found, ENDS[folder][name]))
         # The last third of the steps may be half as long, because `scale_steps` leaves a large rate alone.
         assert (mean - expected).norm() < 0.2 * (expected - torch.tensor(values(net()))).norm()

@@ -1,0 +1,57 @@
+# Fine-tune all weights of Qwen3-8B with FSDP2 and CPD-SGDM: one sharded replica per host
+# Cluster: 2 hosts x 8 GPUs of 80 GB, 1 Gbit/s, 256 GB of RAM per host
+#
+# Start it with Slurm:
+#     sbatch --nodes 2 --gpus-per-node 8 --mem 0 launch/slurm.sh sft.py --config jobs/sft_8b_cpd.yaml
+# Or on each host, with the variables of docs/two-hosts.md:
+#     decent-opt run --config cpd -- torchrun --nnodes 2 --node-rank $NODE_RANK \
+#         --master-addr $MASTER_ADDR --nproc-per-node 8 sft.py --config jobs/sft_8b_cpd.yaml
+# Estimate its memory and time:
+#     decent-opt plan --parameters 8.2B --pretrained --trl sft --engine fsdp2 --tokens 524288 --micro-batch 8192 \
+#         --hosts 2 --gpus-per-host 8 --gpu h100 --host-memory 256gb --bandwidth 1gbit --learning-rate 1e-5
+#
+# Each checkpoint averages the replicas, which takes a calculated 40 seconds. Keep output_dir on local disks.
+# This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
+
+# On this network, allreduce would be slower than one host. cpd needs more steps for the same loss: see the planner.
+decent_opt: {algorithm: cpd, recovery: true}
+
+model_name_or_path: Qwen/Qwen3-8B  # Apache 2.0 license
+attn_implementation: flash_attention_2  # needs the package kernels or flash-attn; sdpa needs neither
+fsdp: true
+fsdp_config:
+  version: 2
+  auto_wrap_policy: TRANSFORMER_BASED_WRAP
+  reshard_after_forward: true
+  cpu_ram_efficient_loading: true
+  state_dict_type: SHARDED_STATE_DICT
+  activation_checkpointing: true
+gradient_checkpointing: false  # FSDP's activation checkpointing replaces it.
+dtype: bfloat16  # Accelerate keeps float32 master weights.
+bf16: true
+
+datasets:
+  - path: HuggingFaceH4/ultrachat_200k  # MIT license
+    split: train_sft
+    columns: [messages]
+skip_invalid_rows: true  # such as those with an empty message
+test_split_size: 0.002
+assistant_only_loss: true
+packing: true
+max_length: 4096
+
+per_device_train_batch_size: 2
+per_device_eval_batch_size: 2
+gradient_accumulation_steps: 4  # 524,288 tokens per step
+num_train_epochs: 1
+learning_rate: 1.0e-5
+lr_scheduler_type: cosine
+warmup_steps: 30
+
+output_dir: runs/sft_8b_cpd
+resume_from_checkpoint: auto  # The same command starts and resumes the job.
+logging_steps: 5
+save_steps: 100
+save_total_limit: 2
+dataset_num_proc: 8
+ddp_timeout: 7200  # seconds; ranks wait while another downloads, tokenizes or saves
