@@ -35,7 +35,7 @@ from benchmarks.time_to_quality.launch import LIMIT, VARIABLES
 RESULTS = jsonl.RESULTS / "engines.jsonl"
 HOSTS = 2
 TURNS = 3
-STEPS = 20
+STEPS = 18  # `cpd` measures the link again in the next one, and then only every 200.
 SKIPPED_STEPS = 4  # They allocate, and `cpd` chooses its period.
 
 Tick = Callable[[], None]
