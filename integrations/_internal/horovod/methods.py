@@ -62,7 +62,7 @@ class MethodCompression:
 
 
 class SparseCompression(MethodCompression):
-    """Send half of each gradient per step at 2 bits. Replicas stay bit-identical, and there is no state to save.
+    """Send a slice of each gradient per step at 2 bits. Replicas stay bit-identical, and there is no state to save.
 
     Args:
         model: Not needed.
