@@ -62,7 +62,7 @@ bench: $(STAMP)  ## print the benchmarks of quality; with RESULTS=FOLDER, measur
 	$(BIN)/python -m benchmarks.sft --output $(RESULTS)/sft.jsonl
 
 # torchft cannot be imported with OpenTelemetry 1.46.
-bench-hosts: $(STAMP)  ## time two and four hosts against one; needs root, an idle machine and an estimated eleven hours
+bench-hosts: $(STAMP)  ## time two and four hosts against one; needs root, an idle machine and an estimated 13 hours
 	$(PIP) install -c $(CONSTRAINTS) torchft==0.2.0 'opentelemetry-sdk==1.43.*'
 	$(BIN)/python -m benchmarks.second_host all --output $(RESULTS)/second_host.jsonl
 	$(BIN)/python -m benchmarks.second_host report --output $(RESULTS)/second_host.jsonl

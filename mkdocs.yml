@@ -87,7 +87,6 @@ nav:
   - Measurements:
       - benchmarks/README.md
       - benchmarks/results/second_host.md
-      - benchmarks/results/second_host_0.6.0.md
       - benchmarks/second_host/PROTOCOL.md
       - benchmarks/results/time_to_quality.md
       - benchmarks/time_to_quality/PROTOCOL.md

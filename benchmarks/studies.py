@@ -2,43 +2,63 @@
 
     python -m benchmarks.studies          prints the tables of decent_opt/theory/extra_steps.py
 
-A method whose loss is higher than DDP's after equal steps needs more steps. The loss is assumed to fall linearly in the
-logarithm of the steps, with the slope between two plain runs of different lengths on the same task.
+A method whose loss is higher than DDP's after equal steps needs more steps. `second_host` measures how many, for `cpd`
+on two and four hosts. For the other figures, the loss is assumed to fall linearly in the logarithm of the steps, with
+the slope between two plain runs of different lengths on the same task.
 """
 
 from __future__ import annotations
 
 import math
 from itertools import accumulate
-from statistics import mean
+from statistics import mean, median
 
 from benchmarks import jsonl, sparse_shares
+from benchmarks.second_host import plan
+from benchmarks.second_host.protocol import HOSTS, TUNED_LR, USUAL_LR, WEIGHT_RMS, Comparison
+from benchmarks.second_host.protocol import RESULTS as TIMED_RUNS
 from benchmarks.sparse_shares import Case, loss_of, steps_to_equal_loss
 from benchmarks.time_to_quality import protocol
+from decent_opt.theory.message_sizes import interpolated
 
 USUAL_RATE_RUNS = jsonl.RESULTS / "usual_rate.jsonl"
+WORKERS = (2, 4, 8, 16)
+
+# Learning rates relative to the weights' RMS. The usual rate of `second_host` is a little below BERT-Tiny's.
+USUAL_RATE, TUNED_RATE, HIGH_RATE = 2e-4, round(TUNED_LR / WEIGHT_RMS, 4), 1e-2
 
 
-def cpd_steps() -> dict[str, dict[int, float]]:
-    """Return the steps of `cpd` relative to DDP, for each kind of training and number of workers."""
-    tuned = {"model": "BERT-Tiny", "lr": 1e-3, "sequences": 4}
-    usual = tuned | {"lr": 2e-5}
-    scratch = {"model": "new GPT", "lr": 6e-3, "sequences": 8}
+def cpd_steps() -> dict[float, dict[int, float]]:
+    """Return the steps of fine-tuning with `cpd` relative to DDP, for each relative rate and number of workers."""
+    high = {"model": "BERT-Tiny", "lr": 1e-3, "sequences": 4}
+    usual = high | {"lr": 2e-5}
     short, long = (_loss(usual, "DDP", 4, steps=steps) for steps in (160, 1000))
-
-    def gap(task: jsonl.Row, workers: int, period: int) -> float:
-        return _loss(task, "cpd", workers, options={"period": period}) - _loss(task, "DDP", workers)
-
-    # On two workers, the tuned jobs of `time_to_quality` have the larger gaps, and a period of 8.
-    return {
-        "usual rate": _factors({n: gap(usual, n, 32) for n in (2, 8, 16)}, (short - long) / math.log2(1000 / 160)),
-        "high rate": _factors(
-            {2: _tuned_gap("finetune", "cpd")} | {n: gap(tuned, n, 1) for n in (8, 16)}, _per_doubling("finetune")
-        ),
-        "from scratch": _factors(
-            {2: _tuned_gap("scratch", "cpd")} | {n: gap(scratch, n, 1) for n in (8, 16)}, _per_doubling("scratch")
-        ),
+    # On two workers, the tuned job of `time_to_quality` has the larger gap, and a period of 8.
+    high_gaps = {2: _tuned_gap("finetune", "cpd")} | {n: _gap(high, n, 1) for n in (8, 16)}
+    measured = {
+        USUAL_RATE: _timed_steps(USUAL_LR)
+        | _factors({n: _gap(usual, n, 32) for n in (8, 16)}, (short - long) / math.log2(1000 / 160)),
+        TUNED_RATE: _timed_steps(TUNED_LR),
+        HIGH_RATE: _factors(high_gaps, _per_doubling("finetune")),
     }
+    on_hosts = {rate: {n: interpolated(n, factors) for n in WORKERS} for rate, factors in measured.items()}
+    # Beyond four hosts, the tuned rate's factor is assumed to grow as one between the two other rates does.
+    between = {n: interpolated(TUNED_RATE, {r: on_hosts[r][n] for r in (USUAL_RATE, HIGH_RATE)}) for n in WORKERS}
+    on_hosts[TUNED_RATE] |= {n: on_hosts[TUNED_RATE][4] * between[n] / between[4] for n in (8, 16)}
+    # No run is taken to beat one at a lower rate, or on fewer workers.
+    return {
+        rate: {
+            n: round(max(on_hosts[r][m] for r in on_hosts if r <= rate for m in WORKERS if m <= n), 2) for n in WORKERS
+        }
+        for rate in on_hosts
+    }
+
+
+def cpd_steps_from_scratch() -> dict[int, float]:
+    """Return the steps of `cpd` relative to DDP for a new model, for each number of workers."""
+    scratch = {"model": "new GPT", "lr": 6e-3, "sequences": 8}
+    gaps = {2: _tuned_gap("scratch", "cpd")} | {n: _gap(scratch, n, 1) for n in (8, 16)}
+    return _factors(gaps, _per_doubling("scratch"))
 
 
 def sparse_steps() -> dict[int, float]:
@@ -48,6 +68,17 @@ def sparse_steps() -> dict[int, float]:
     for slices in (2, 4, 8, 16):
         found[slices] = sparse_shares.step_factor(Case("finetune", True, sparse_shares.USUAL_RATE, slices, 240), rows)
     return {slices: round(factor, 2) for slices, factor in found.items()}
+
+
+def _timed_steps(lr: float) -> dict[int, float]:
+    """Return the steps of `cpd` in `second_host`, relative to one host with DDP's batch and the same loss."""
+    rows = jsonl.read(TIMED_RUNS)
+    runs = {hosts: plan.results(rows, "cpd", Comparison(hosts, lr)) for hosts in sorted(HOSTS)}
+    return {hosts: max(1.0, median(run["steps_factor"] for run in found)) for hosts, found in runs.items()}
+
+
+def _gap(task: jsonl.Row, workers: int, period: int) -> float:
+    return _loss(task, "cpd", workers, options={"period": period}) - _loss(task, "DDP", workers)
 
 
 def _loss(task: jsonl.Row, method: str, workers: int, **changes: object) -> float:
@@ -77,4 +108,6 @@ def _factors(gaps: dict[int, float], per_doubling: float) -> dict[int, float]:
 
 
 if __name__ == "__main__":
-    print(f"CPD_STEPS = {cpd_steps()}\nSPARSE_STEPS = {sparse_steps()}")
+    print(f"CPD_STEPS = {cpd_steps()}")
+    print(f"CPD_STEPS_FROM_SCRATCH = {cpd_steps_from_scratch()}")
+    print(f"SPARSE_STEPS = {sparse_steps()}")

@@ -53,9 +53,9 @@ def plain_loss(rows: Sequence[Row], comparison: Comparison, seed: int) -> float 
     return found[0]["loss"] if found else None
 
 
-def host_step_seconds(rows: Sequence[Row], hosts: int) -> float:
+def host_step_seconds(rows: Sequence[Row], comparison: Comparison) -> float:
     """Return the time in which one of the hosts would compute its step, if it were as fast per token as one alone."""
-    alone = select(rows, kind="time", method=ALONE, hosts=hosts)
+    alone = select(rows, kind="time", method=ALONE, **asdict(comparison))
     return median(row["step_seconds"] * JOB.sequences / row["settings"]["sequences"] for row in alone)
 
 

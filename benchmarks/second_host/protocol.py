@@ -24,6 +24,7 @@ JOB = Job(
     validation_sequences=128,
     first_lr=3e-4,
 )
+WEIGHT_RMS = 0.136  # of the pretrained model
 TEST_SEQUENCES = 256
 TUNED_LR = JOB.first_lr
 USUAL_LR = 2e-5

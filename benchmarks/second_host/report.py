@@ -30,8 +30,9 @@ INTRODUCTION = """# More hosts: all results
 
 All runs fine-tune distilgpt2 (46M parameters) with AdamW. The *speed-up* is the time that one host needs to reach a \
 run's test loss, divided by that run's whole time. Figures are the median of the turns, with their range. † marks an \
-extrapolated time. The last column is the CPU time of the forward pass. It shows how much the machine's speed has \
-varied, though the emulated link also raises it for methods that send while they compute."""
+extrapolated time. Those rows have a loss only for the first seed, so all of their turns are compared with one host's \
+first. The last column is the CPU time of the forward pass. It shows how much the machine's speed has varied, though \
+the emulated link also raises it for methods that send while they compute."""
 FORWARD = "Forward, ms per token"
 
 
@@ -55,9 +56,9 @@ def tables(rows: Sequence[Row]) -> str:
     """Return the page of all results."""
     parts = [INTRODUCTION]
     for comparison in COMPARISONS:
-        parts.append(f"## {_title(comparison)} ({comparison.lr:g}), {comparison.mbit} Mbit/s")
+        parts.append(f"## {_title(comparison)}")
         if plan.missing(rows, comparison):
-            parts.append("**Runs of this comparison are missing.**")
+            parts.append("**Runs of this comparison are missing**, so not every row has the protocol's three turns.")
         if methods := ranking(rows, comparison):
             parts += [markdown([_line(runs) for runs in methods]), *_one_host(rows, comparison)]
     parts += ["## Tuning", _tuning(rows), "## GPU clusters with the same ratio", *_same_ratio(rows)]
@@ -68,19 +69,22 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     """Save a panel per comparison, with a bar per method and a line at one host."""
     counts = sorted({comparison.hosts for comparison in measured(rows)}, reverse=True)
     bars = [len(Comparison(hosts, USUAL_LR).methods) for hosts in counts]
-    height = 1.0 + 0.75 * len(counts) + 0.27 * sum(bars)
+    height = 1.15 + 0.75 * len(counts) + 0.27 * sum(bars)
     figure = Figure(figsize=(10, height))
     # The rounding errors of an automatic layout could change the file's element IDs.
-    figure.subplots_adjust(left=0.2, right=0.99, bottom=0.6 / height, top=1 - 1.0 / height, wspace=0.62, hspace=0.5)
+    figure.subplots_adjust(left=0.2, right=0.99, bottom=0.75 / height, top=1 - 1.0 / height, wspace=0.62, hspace=0.5)
     figure.suptitle("How many times sooner than one host is the same loss reached?", fontweight="bold")
     caption = "Blue: decent-opt, untuned. Gray: torch and torchft. Whole runs of distilgpt2 (46M) on CPUs."
-    figure.supxlabel(f"{caption} Lines: range of the seeds. † Extrapolated.", fontsize=9)
+    figure.supxlabel(
+        f"{caption}\nA line is the range of the seeds, and a bar without one is a single run. † Extrapolated.",
+        fontsize=9,
+    )
     grid = figure.subplots(len(counts), len(RATES), sharex=True, squeeze=False, height_ratios=bars)
     for hosts, lines, panels in zip(counts, bars, grid, strict=True):
         for lr, panel in zip(RATES, panels, strict=True):
             comparison = Comparison(hosts, lr)
             _draw_bars(panel, ranking(rows, comparison))
-            panel.set_title(f"{_title(comparison)}, {comparison.mbit} Mbit/s", fontsize=10, fontweight="bold", pad=16)
+            panel.set_title(_title(comparison), loc="right", fontsize=10, fontweight="bold", pad=16)
             panel.set(xlim=(0, max(counts)), ylim=(lines - 0.4, -0.6), xticks=range(max(counts) + 1))
     with matplotlib.rc_context({"svg.hashsalt": "fixed", "svg.fonttype": "none"}):  # The same runs give the same file.
         figure.savefig(path, metadata={"Date": None})
@@ -90,7 +94,8 @@ def _draw_bars(panel: Axes, methods: Sequence[Sequence[Row]]) -> None:
     for line, runs in enumerate(methods):
         speedups = [run["speedup"] for run in runs]
         panel.barh(line, speedup(runs), color=OURS if METHODS[runs[0]["method"]].config else OTHERS)
-        panel.plot([min(speedups), max(speedups)], [line, line], "|-", color="black", linewidth=1)
+        if len(runs) > 1:
+            panel.plot([min(speedups), max(speedups)], [line, line], "|-", color="black", linewidth=1)
         text = f"{speedup(runs):.2f}{_mark(runs[0])}"
         style = {"va": "center", "fontsize": 9, "bbox": {"color": "white", "pad": 0.5}}
         panel.annotate(text, (max(speedups), line), (4, 0), textcoords="offset points", **style)
@@ -129,7 +134,15 @@ def _one_host(rows: Sequence[Row], comparison: Comparison) -> list[str]:
         }
         lines.append(line | {FORWARD: _forward(own)})
     tokens = runs[0]["settings"]["sequences"] * JOB.context
-    return [f"One host took {tokens:,} tokens per step. The CPU was: {runs[0]['cpu']}.", markdown(lines)]
+    ratio = (
+        f"While one of the hosts computes a step, its link carries {_ratio(rows, comparison):.2g} bits per parameter."
+    )
+    return [f"{ratio} The CPU was: {runs[0]['cpu']}. One host took {tokens:,} tokens per step:", markdown(lines)]
+
+
+def _ratio(rows: Sequence[Row], comparison: Comparison) -> float:
+    """Return the bits per parameter that a host's link carries while it computes a step."""
+    return plan.host_step_seconds(rows, comparison) * comparison.mbit * 1e6 / rows[0]["parameters"]
 
 
 def _tuning(rows: Sequence[Row]) -> str:
@@ -144,17 +157,18 @@ def _tuning(rows: Sequence[Row]) -> str:
 
 def _same_ratio(rows: Sequence[Row]) -> list[str]:
     """Calculate the bandwidths at which GPU hosts compute as long per bit of traffic as the benchmark's hosts."""
-    comparison = measured(rows)[0]
-    bits = plan.host_step_seconds(rows, comparison.hosts) * comparison.mbit * 1e6 / rows[0]["parameters"]
+    ratios = [_ratio(rows, comparison) for comparison in measured(rows)]
+    low, high = min(ratios), max(ratios)
     model = ModelShape.typical(1e9)  # Compute and traffic both grow with its size.
     lines = []
     for gpus, name, tokens in GPU_HOSTS:
         seconds = model.step_seconds(GPU_MODELS[name], tokens, frozen=False)
         line = {"Each host has": f"{gpus} x {name.upper()}", "Tokens per GPU and step": f"{tokens:,}"}
-        lines.append(line | {"Bandwidth": f"{bits * model.parameters / seconds / 1e9:.2g} Gbit/s"})
+        gbit = model.parameters / seconds / 1e9
+        lines.append(line | {"Bandwidth": f"{low * gbit:.2g} to {high * gbit:.2g} Gbit/s"})
     text = (
-        f"While a host computes one step, its link carries {bits:.2g} bits per parameter. A GPU host has the same "
-        f"ratio at the bandwidths below, whatever the model's size. They are calculated for training all weights at "
+        f"At the bandwidths below, a GPU host has the ratios of these comparisons, {low:.2g} to {high:.2g} bits per "
+        f"parameter and step, whatever the model's size. They are calculated for training all weights at "
         f"{UTILIZATION:.0%} of the peak bf16 throughput. Twice the tokens need half the bandwidth."
     )
     return [text, markdown(lines)]
@@ -179,7 +193,7 @@ def _settings(run: Row) -> str:
 
 
 def _title(comparison: Comparison) -> str:
-    return f"{HOSTS[comparison.hosts]}, {RATES[comparison.lr]}"
+    return f"{HOSTS[comparison.hosts]}, {RATES[comparison.lr]} ({comparison.lr:g}), {comparison.mbit} Mbit/s"
 
 
 def _mark(run: Row) -> str:

@@ -1,7 +1,7 @@
 """How many steps a method needs to reach plain training's loss, relative to plain training.
 
-The figures come from short runs of models with at most a million parameters. `python -m benchmarks.studies` derives
-them from the stored results. Between two measured points, they are interpolated on logarithmic axes.
+The figures come from short runs of small models. `python -m benchmarks.studies` derives them from the stored results.
+Between two points, they are interpolated on logarithmic axes.
 """
 
 from __future__ import annotations
@@ -12,13 +12,12 @@ from decent_opt.theory.job import Job
 from decent_opt.theory.message_sizes import interpolated, relative_rate
 from decent_opt.theory.methods import Method
 
-USUAL_RATE, HIGH_RATE = 2e-4, 1e-2  # of the fine-tuning runs, relative to the weights' RMS
-
-CPD_STEPS = {  # by the number of workers
-    "usual rate": {2: 1.0, 8: 1.0, 16: 1.07},
-    "high rate": {2: 1.2, 8: 1.63, 16: 2.49},
-    "from scratch": {2: 1.2, 8: 1.68, 16: 1.68},
+CPD_STEPS = {  # in fine-tuning, by the learning rate relative to the weights' RMS, and by the number of workers
+    0.0002: {2: 1.0, 4: 1.0, 8: 1.0, 16: 1.07},
+    0.0022: {2: 1.12, 4: 1.35, 8: 1.48, 16: 1.98},
+    0.01: {2: 1.2, 4: 1.4, 8: 1.63, 16: 2.49},
 }
+CPD_STEPS_FROM_SCRATCH = {2: 1.2, 8: 1.68, 16: 1.68}
 SPARSE_STEPS = {1: 1.02, 2: 1.04, 4: 1.07, 8: 1.13, 16: 1.21}  # by 1 / tau, on two hosts
 
 
@@ -28,9 +27,9 @@ def steps_factor(job: Job, method: Method) -> float:
         return 1.0
     if method.algorithm == "sparse":  # Its share already shrinks with the learning rate.
         return SPARSE_STEPS[method.period]
-    if job.hosts > max(CPD_STEPS["usual rate"]):
+    if job.hosts > max(CPD_STEPS_FROM_SCRATCH):
         return math.inf
-    on_hosts = {kind: interpolated(job.hosts, factors) for kind, factors in CPD_STEPS.items()}
     if not job.pretrained:
-        return on_hosts["from scratch"]
-    return interpolated(relative_rate(job), {USUAL_RATE: on_hosts["usual rate"], HIGH_RATE: on_hosts["high rate"]})
+        return interpolated(job.hosts, CPD_STEPS_FROM_SCRATCH)
+    on_hosts = {rate: interpolated(job.hosts, factors) for rate, factors in CPD_STEPS.items()}
+    return interpolated(relative_rate(job), on_hosts)

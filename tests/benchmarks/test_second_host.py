@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import math
 from dataclasses import asdict
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
 from benchmarks import jsonl
 from benchmarks.jsonl import select
@@ -17,17 +19,22 @@ from benchmarks.second_host.protocol import (
     JOB,
     METHODS,
     PLAIN,
+    RESULTS,
+    ROUND_TRIP,
     TUNED_LR,
     USUAL_LR,
+    WEIGHT_RMS,
     Comparison,
     Run,
     seconds_alone,
 )
+from decent_opt.cli import app
 
 # The bits per parameter and step, and the steps that a method needs relative to plain training.
 MADE_UP = {ALONE: (0, 1), PLAIN: (24, 1), "cpd": (0.1, 1.25), "averaging-scaled": (1, 0.5)}
 BEST = {"sequences": 16, "period": 16, "outer_lr": 0.4, "outer_momentum": 0.9, "rank": 32}
 FOUR_TUNED, FOUR_USUAL = Comparison(4, TUNED_LR), Comparison(4, USUAL_LR)
+STORED = jsonl.read(RESULTS)
 
 
 def made_up(batch: list[Run], inputs: Path) -> list[jsonl.Row]:
@@ -114,3 +121,34 @@ def test_the_report_shows_every_row_and_marks_what_is_missing_or_extrapolated(
     report.draw(rows, tmp_path / "chart.svg")
     chart = (tmp_path / "chart.svg").read_text("utf-8")
     assert chart.count(">one host<") == chart.count(">cpd<") == chart.count(">DDP, bf16 traffic<") == len(COMPARISONS)
+
+
+def stored_speedups(comparison: Comparison) -> dict[str, float]:
+    return {runs[0]["method"]: report.speedup(runs) for runs in report.ranking(STORED, comparison)}
+
+
+def test_the_tables_and_the_chart_show_every_method_of_the_stored_runs() -> None:
+    assert RESULTS.with_suffix(".md").read_text("utf-8") == report.tables(STORED)
+    chart = RESULTS.with_suffix(".svg").read_text("utf-8")
+    for comparison in COMPARISONS:
+        assert f"({comparison.lr:g}), {comparison.mbit} Mbit/s<" in chart
+        assert set(stored_speedups(comparison)) == set(comparison.methods)
+        assert all(f">{speedup:.2f}" in chart for speedup in stored_speedups(comparison).values())
+
+
+def test_the_readme_states_the_stored_results() -> None:
+    readme = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
+    assert "](benchmarks/results/second_host.svg)" in readme
+    for comparison in (FOUR_USUAL, FOUR_TUNED):
+        assert f"{stored_speedups(comparison)['cpd']:.1f} times" in readme
+
+
+@pytest.mark.parametrize("comparison", COMPARISONS, ids=str)
+def test_the_planner_picks_the_measured_winner_or_a_tie(comparison: Comparison) -> None:
+    job = f"--parameters {STORED[0]['parameters']} --pretrained --precision fp32 --steps {JOB.steps}"
+    rate = f"--learning-rate {comparison.lr} --weight-rms {WEIGHT_RMS}"
+    hosts = f"--device cpu --step {plan.host_step_seconds(STORED, comparison)} --hosts {comparison.hosts} --memory 12gb"
+    link = f"--bandwidth {comparison.mbit}mbit --latency {1000 * ROUND_TRIP / 2}ms"
+    result = CliRunner().invoke(app, f"plan {job} {rate} {hosts} {link} --json", catch_exceptions=False)
+    measured = stored_speedups(comparison) | {"one host": 1.0}
+    assert 1.2 * measured[json.loads(result.stdout)["answer"]] > max(measured.values())  # the manual's limit of a tie

@@ -65,6 +65,7 @@ def test_a_row_needs_both_kinds_of_memory() -> None:
 
 def test_the_extra_steps_are_those_of_the_stored_runs() -> None:
     assert studies.cpd_steps() == extra_steps.CPD_STEPS
+    assert studies.cpd_steps_from_scratch() == extra_steps.CPD_STEPS_FROM_SCRATCH
     assert studies.sparse_steps() == extra_steps.SPARSE_STEPS
 
 
