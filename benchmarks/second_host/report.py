@@ -158,20 +158,24 @@ def _tuning(rows: Sequence[Row]) -> str:
 def _same_ratio(rows: Sequence[Row]) -> list[str]:
     """Calculate the bandwidths at which GPU hosts compute as long per bit of traffic as the benchmark's hosts."""
     ratios = [_ratio(rows, comparison) for comparison in measured(rows)]
-    low, high = min(ratios), max(ratios)
     model = ModelShape.typical(1e9)  # Compute and traffic both grow with its size.
     lines = []
     for gpus, name, tokens in GPU_HOSTS:
         seconds = model.step_seconds(GPU_MODELS[name], tokens, frozen=False)
         line = {"Each host has": f"{gpus} x {name.upper()}", "Tokens per GPU and step": f"{tokens:,}"}
-        gbit = model.parameters / seconds / 1e9
-        lines.append(line | {"Bandwidth": f"{low * gbit:.2g} to {high * gbit:.2g} Gbit/s"})
+        rates = [bits * model.parameters / seconds / 1e9 for bits in ratios]
+        lines.append(line | {"Bandwidth": f"{_span(rates)} Gbit/s"})
     text = (
-        f"At the bandwidths below, a GPU host has the ratios of these comparisons, {low:.2g} to {high:.2g} bits per "
+        f"At the bandwidths below, a GPU host has the ratios of these comparisons, {_span(ratios)} bits per "
         f"parameter and step, whatever the model's size. They are calculated for training all weights at "
         f"{UTILIZATION:.0%} of the peak bf16 throughput. Twice the tokens need half the bandwidth."
     )
     return [text, markdown(lines)]
+
+
+def _span(values: Sequence[float]) -> str:
+    low, high = f"{min(values):.2g}", f"{max(values):.2g}"
+    return low if low == high else f"{low} to {high}"
 
 
 def _median(runs: Sequence[Row], key: str, spec: str) -> str:
