@@ -96,7 +96,7 @@ METHODS = {
         on_two_hosts=False,
     ),
     "averaging": Method("Model averaging", hook="averager:", choices={"period": _PERIODS}, start={"period": 64}),
-    "averaging-scaled": Method("Model averaging, rate x √n", hook="averager:", tuned_as="averaging", scales_lr=True),
+    "averaging-scaled": Method("Model averaging, lr x √hosts", hook="averager:", tuned_as="averaging", scales_lr=True),
     "powersgd": Method(
         "PowerSGD",
         hook=f"powersgd:{_RIVALS_DDP}",

@@ -33,6 +33,9 @@ run's test loss, divided by that run's whole time. Figures are the median of the
 extrapolated time. Those rows have a loss only for the first seed, so all of their turns are compared with one host's \
 first. The last column is the CPU time of the forward pass. It shows how much the machine's speed has varied, though \
 the emulated link also raises it for methods that send while they compute."""
+CAPTION = """Each bar is one host's time to that run's final loss, divided by the run's time. Gaps below 20% are ties.
+Blue: decent-opt without options. Gray: torch and torchft. Whole runs of distilgpt2 (46M) on CPUs.
+Whiskers show the range of the seeds, and other bars are single runs. † Extrapolated from a few steps."""
 FORWARD = "Forward, ms per token"
 
 
@@ -69,16 +72,12 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     """Save a panel per comparison, with a bar per method and a line at one host."""
     counts = sorted({comparison.hosts for comparison in measured(rows)}, reverse=True)
     bars = [len(Comparison(hosts, USUAL_LR).methods) for hosts in counts]
-    height = 1.15 + 0.75 * len(counts) + 0.27 * sum(bars)
+    height = 1.3 + 0.75 * len(counts) + 0.27 * sum(bars)
     figure = Figure(figsize=(10, height))
     # The rounding errors of an automatic layout could change the file's element IDs.
-    figure.subplots_adjust(left=0.2, right=0.99, bottom=0.75 / height, top=1 - 1.0 / height, wspace=0.62, hspace=0.5)
+    figure.subplots_adjust(left=0.2, right=0.99, bottom=0.9 / height, top=1 - 1.0 / height, wspace=0.62, hspace=0.5)
     figure.suptitle("How many times sooner than one host is the same loss reached?", fontweight="bold")
-    caption = "Blue: decent-opt, untuned. Gray: torch and torchft. Whole runs of distilgpt2 (46M) on CPUs."
-    figure.supxlabel(
-        f"{caption}\nA line is the range of the seeds, and a bar without one is a single run. † Extrapolated.",
-        fontsize=9,
-    )
+    figure.supxlabel(CAPTION, fontsize=9)
     grid = figure.subplots(len(counts), len(RATES), sharex=True, squeeze=False, height_ratios=bars)
     for hosts, lines, panels in zip(counts, bars, grid, strict=True):
         for lr, panel in zip(RATES, panels, strict=True):
@@ -86,6 +85,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
             _draw_bars(panel, ranking(rows, comparison))
             panel.set_title(_title(comparison), loc="right", fontsize=10, fontweight="bold", pad=16)
             panel.set(xlim=(0, max(counts)), ylim=(lines - 0.4, -0.6), xticks=range(max(counts) + 1))
+            panel.tick_params(labelbottom=True)
     with matplotlib.rc_context({"svg.hashsalt": "fixed", "svg.fonttype": "none"}):  # The same runs give the same file.
         figure.savefig(path, metadata={"Date": None})
 
