@@ -188,11 +188,11 @@ test-installs: $(STAMP)  ## install each extra unpinned, as the manual says, wit
 horovod: $(HOROVOD)  ## install Horovod for the torch in .venv; building it takes minutes unless it is cached
 
 $(HOROVOD): $(STAMP) recipes/horovod_install.sh
-	bash recipes/horovod_install.sh $(BIN)/python -c $(CONSTRAINTS)
+	bash recipes/horovod_install.sh --cpu $(BIN)/python -c $(CONSTRAINTS)
 	touch $@
 
 horovod-wheel: $(TORCH)  ## build the Horovod wheel without installing it; make horovod installs it
-	bash recipes/horovod_install.sh --build $(BIN)/python -c $(CONSTRAINTS)
+	bash recipes/horovod_install.sh --build --cpu $(BIN)/python -c $(CONSTRAINTS)
 
 test-horovod: $(HOROVOD)  ## run the Horovod tests except the long ones, on local processes
 	$(BIN)/python -m pytest $(call report) tests/horovod

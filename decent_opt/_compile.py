@@ -4,28 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache, wraps
-from typing import ParamSpec, TypeVar
 
 import torch
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 
-
-def untraced(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def untraced[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Apply `torch.compiler.disable` to a function lazily, at its first call.
 
     Applying it eagerly would import the compiler, which takes seconds.
     """
 
     @wraps(function)
-    def call(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
         return _disabled(function)(*args, **kwargs)
 
     return call
 
 
 @cache
-def _disabled(function: Callable[_P, _R]) -> Callable[_P, _R]:
-    disabled: Callable[_P, _R] = torch.compiler.disable(function)
+def _disabled[**P, R](function: Callable[P, R]) -> Callable[P, R]:
+    disabled: Callable[P, R] = torch.compiler.disable(function)
     return disabled

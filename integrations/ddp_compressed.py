@@ -167,7 +167,7 @@ def compressed_hook(state: CompressedState, bucket: dist.GradBucket) -> torch.fu
         message = exchange.encode_(gradient)
     gathered = message.new_empty(size * message.numel())
     state._count(bucket, message, time.perf_counter() - start_time)
-    work = _all_gather(gathered, message, group=state.group, async_op=True)
+    work: Any = _all_gather(gathered, message, group=state.group, async_op=True)
 
     def finish(future: torch.futures.Future[Any]) -> Tensor:
         future.wait()  # Already complete; this only raises errors. The value's layout depends on the backend.

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Build and install Horovod for an environment's torch version. It uses only PyTorch and gloo, and needs no MPI or ssh.
 #
-#   bash horovod_install.sh [--build] [PYTHON [PIP OPTIONS]]        # default: python3
+#   bash horovod_install.sh [--build] [--cpu] [PYTHON [PIP OPTIONS]]        # default: python3
 #
 # --build only builds the wheel, without installing it.
+# --cpu builds for CPU tensors only. Otherwise, Horovod compiles for CUDA whenever torch is a CUDA build and finds nvcc.
 #
 # Horovod's last release predates torch 2.1 and compiles as C++14, which newer torch headers reject. The last -std
 # option wins, so a compiler wrapper that appends one is enough, and no source is patched.
@@ -12,6 +13,7 @@
 set -euo pipefail
 
 [ "${1-}" = --build ] && only_build=yes && shift
+[ "${1-}" = --cpu ] && only_cpu=-cpu && shift
 python=${1:-python3}
 version=0.28.1
 compiler=${CXX:-g++}
@@ -23,6 +25,7 @@ stop() {
 
 key=$("$python" -c 'import sys, torch; print(f"torch-{torch.__version__}-py{sys.version_info.major}.{sys.version_info.minor}")') ||
     stop "$python cannot import torch, or is not a Python interpreter. Install torch first, because Horovod is compiled against it."
+key+=${only_cpu-}
 store=${DECENT_OPT_WHEELS:-$HOME/.cache/decent-opt/wheels}/$key
 
 is_built() {
@@ -43,8 +46,15 @@ build() (
     printf '#!/bin/sh\nexec %s "$@" -std=c++20 -g0 -w $CXXFLAGS\n' "$compiler" > "$work/c++"
     # Most of the time goes into parsing the same headers, so use a unity build with four files per unit. Some larger
     # units do not compile.
-    group="-DCMAKE_UNITY_BUILD=ON -DCMAKE_UNITY_BUILD_BATCH_SIZE=4"
-    printf '#!/bin/sh\n[ "$1" = --build ] || set -- "$@" %s\nexec cmake "$@"\n' "$group" > "$work/cmake"
+    options="-DCMAKE_UNITY_BUILD=ON -DCMAKE_UNITY_BUILD_BATCH_SIZE=4"
+    if [ -n "${only_cpu-}" ]; then
+        # Horovod has no such setting. Its CMake files ask torch with `python -c`, so this wrapper changes the answer.
+        executable=$("$python" -c 'from sys import executable; print(executable)')
+        printf '#!/bin/sh\nexec "%s" -c "import torch; torch.version.cuda = None; $2"\n' "$executable" > "$work/python"
+        chmod +x "$work/python"
+        options+=" -DPYTHON_EXECUTABLE=$work/python"
+    fi
+    printf '#!/bin/sh\n[ "$1" = --build ] || set -- "$@" %s\nexec cmake "$@"\n' "$options" > "$work/cmake"
     chmod +x "$work/c++" "$work/cmake"
     export CXX=$work/c++ HOROVOD_CMAKE=$work/cmake MAKEFLAGS=-j$(nproc) CMAKE_POLICY_VERSION_MINIMUM=3.5
     export HOROVOD_WITH_PYTORCH=1 HOROVOD_WITH_GLOO=1

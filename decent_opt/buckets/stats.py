@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -13,8 +12,6 @@ from decent_opt.buckets.bucket import Bucket, indices
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Traffic
 from decent_opt.topology import Peers
-
-_Number = TypeVar("_Number", int, float)
 
 
 @dataclass
@@ -100,7 +97,7 @@ class RoundStats:
             self.spread = moved / (gain**0.5 or 1.0)
 
 
-def _add_into(total: dict[int, _Number], part: dict[int, _Number]) -> None:
+def _add_into[Number: (int, float)](total: dict[int, Number], part: dict[int, Number]) -> None:
     for key, value in part.items():
         total[key] = total[key] + value if key in total else value
 

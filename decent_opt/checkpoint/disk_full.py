@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from decent_opt.communication import Transport, gather_results
-from decent_opt.communication.transport import Item
 
 # torch does not always report why a write failed, so a disk with less room than this counts as full.
 _MIN_FREE_BYTES = 2**20
@@ -19,7 +18,7 @@ class DiskFullError(OSError):
     """Raised on every rank when the disk of any rank is full."""
 
 
-def write_together(transport: Transport, folder: Path, write: Callable[[], Item]) -> list[Item]:
+def write_together[Item](transport: Transport, folder: Path, write: Callable[[], Item]) -> list[Item]:
     """Return each rank's result of a function that writes to `folder` without communication. Collective.
 
     Raises:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from decent_opt.native import gpu
-
-_Item = TypeVar("_Item")
 
 
 class Scratch:
@@ -37,9 +34,9 @@ class Scratch:
         self._buffers.clear()
 
 
-def batched(items: Iterable[_Item], size_of: Callable[[_Item], int], limit: int) -> Iterator[list[_Item]]:
+def batched[Item](items: Iterable[Item], size_of: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
     """Yield runs of items whose sizes add up to at most `limit`. A larger item forms a batch by itself."""
-    batch: list[_Item] = []
+    batch: list[Item] = []
     total = 0
     for item in items:
         if batch and total + size_of(item) > limit:

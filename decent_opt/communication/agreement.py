@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from decent_opt._version import __version__
-from decent_opt.communication.transport import Item, Transport
+from decent_opt.communication.transport import Transport
 from decent_opt.errors import Disagreement
 
 _VERSION = "the version of decent-opt"  # Message formats may change between versions.
@@ -44,7 +44,7 @@ def agreement(transport: Transport, if_missing: str = "") -> Iterator[dict[str, 
         _compare(own, other_claims, transport.rank, rank, if_missing)
 
 
-def gather_results(transport: Transport, compute: Callable[[], Item]) -> list[Item]:
+def gather_results[Item](transport: Transport, compute: Callable[[], Item]) -> list[Item]:
     """Return what a function returns on each rank. If it raises on any, all ranks raise, as in `agreement`."""
     try:
         result = compute()

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -38,11 +38,10 @@ from decent_opt.communication.groups import (
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.stalls import Wait, Watcher, follow, locate
 from decent_opt.communication.transfer_sizes import LONG_ROUND_TRIP
-from decent_opt.communication.transport import DEFAULT_TIMEOUT, Item, Traffic, ring_all_reduce_bytes
+from decent_opt.communication.transport import DEFAULT_TIMEOUT, Traffic, ring_all_reduce_bytes
 from decent_opt.communication.watchdog import RankStatus, StatusBoard, alarm, set_alarm
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 
-_Result = TypeVar("_Result")
 # torch 2.13 has renamed them.
 all_gather_single = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
@@ -240,7 +239,7 @@ class DistributedTransport:
 
         return wait
 
-    def gather(self, item: Item) -> list[Item]:
+    def gather[Item](self, item: Item) -> list[Item]:
         return self._collective(partial(gather_by_host, item, self.rank, self._hosts, self._exchange_bytes))
 
     def close(self) -> None:
@@ -292,11 +291,11 @@ class DistributedTransport:
         for work in works:
             work.wait(timedelta(seconds=self.timeout))
 
-    def _collective(self, call: Callable[[], _Result], awaited: str = _CONTROL) -> _Result:
+    def _collective[Result](self, call: Callable[[], Result], awaited: str = _CONTROL) -> Result:
         with self._waiting_for(awaited):
             return self._guarded(call, None, -1)
 
-    def _guarded(self, call: Callable[[], _Result], peer: int | None, round: int) -> _Result:
+    def _guarded[Result](self, call: Callable[[], Result], peer: int | None, round: int) -> Result:
         """Run a torch.distributed call, and turn its failure into a `PeerLost` that names the peer and the round."""
         try:
             return call()

@@ -11,14 +11,13 @@ It also runs whatever a peer has pickled, so the package never calls it: the fun
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from decent_opt.communication.objects import decode, encode
 
-_Item = TypeVar("_Item")
 # Sends a buffer to each peer in the first mapping, fills one from each peer in the second, and waits.
 Exchange = Callable[[Mapping[int, bytearray], Mapping[int, bytearray]], None]
 
@@ -26,7 +25,7 @@ _LENGTH_BYTES = 8
 _HEAD_BYTES = 1024  # A message of up to this size takes one round trip, because its receiver need not learn its length.
 
 
-def gather_by_host(item: _Item, rank: int, hosts: Sequence[Sequence[int]], exchange: Exchange) -> list[_Item]:
+def gather_by_host[Item](item: Item, rank: int, hosts: Sequence[Sequence[int]], exchange: Exchange) -> list[Item]:
     """Return the item of every rank, in rank order, given the ranks of each host. Collective."""
     first, *others = next(ranks for ranks in hosts if rank in ranks)
     local_peers = [peer for peer in (first, *others) if peer != rank]
@@ -43,7 +42,7 @@ def gather_by_host(item: _Item, rank: int, hosts: Sequence[Sequence[int]], excha
     return [decode(items[member]) for member in sorted(items)]
 
 
-def gather_in_group(item: _Item, group: dist.ProcessGroup | None = None) -> list[_Item]:
+def gather_in_group[Item](item: Item, group: dist.ProcessGroup | None = None) -> list[Item]:
     """Return the item of every rank of a process group for which there is no transport. Collective."""
     if not dist.is_initialized():
         return [item]
@@ -56,7 +55,7 @@ def gather_in_group(item: _Item, group: dist.ProcessGroup | None = None) -> list
     return [decode(row.cpu().numpy().tobytes()) for row in rows]
 
 
-def broadcast_in_world(item: _Item, source: int) -> _Item:
+def broadcast_in_world[Item](item: Item, source: int) -> Item:
     """Return the item of one rank of the default process group. Collective."""
     data = torch.frombuffer(bytearray(encode(item)), dtype=torch.uint8).to(_device_of(None))
     length = data.new_full((1,), len(data), dtype=torch.int64)
@@ -64,7 +63,7 @@ def broadcast_in_world(item: _Item, source: int) -> _Item:
     if dist.get_rank() != source:
         data = data.new_empty(int(length))
     dist.broadcast(data, source)
-    received: _Item = decode(data.cpu().numpy().tobytes())
+    received: Item = decode(data.cpu().numpy().tobytes())
     return received
 
 

@@ -212,7 +212,7 @@ def _meet(store: dist.Store, members: Sequence[int], place: int, seconds: float,
     return name, [json.loads(text) for text in here.multi_get([f"rank {place}" for place in range(len(members))])]
 
 
-def _backends(process_group: dist.ProcessGroup | None, cpu_only: bool) -> dist.Backend:
+def _backends(process_group: dist.ProcessGroup | None, cpu_only: bool) -> str:
     """Return the backends of a group, plus gloo if it has none for the CPU, or only the one for the CPU."""
     backend = dist.get_backend(process_group)
     by_device = torch_groups.BackendConfig(dist.Backend(backend)).get_device_backend_map()

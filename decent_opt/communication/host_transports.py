@@ -13,7 +13,6 @@ from torch import Tensor
 
 from decent_opt.communication.distributed import DistributedPending, DistributedTransport
 from decent_opt.communication.groups import HOST_CHANNELS
-from decent_opt.communication.transport import Item
 
 
 def connect_hosts(
@@ -65,7 +64,7 @@ class UnequalHostsTransport(DistributedTransport):
         assert self.all_ranks is not None
         self.all_ranks.broadcast_(tensors, self.hosts[source][0])
 
-    def gather(self, item: Item) -> list[Item]:
+    def gather[Item](self, item: Item) -> list[Item]:
         if self.all_ranks is None:
             return super().gather(item)
         items = self.all_ranks.gather(item)

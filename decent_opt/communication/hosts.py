@@ -29,7 +29,7 @@ from torch import Tensor
 from decent_opt.communication.gather import gather_in_group
 from decent_opt.communication.host_broadcast import HostBroadcast
 from decent_opt.communication.message_thread import MessageThread
-from decent_opt.communication.transport import Item, Pending, Traffic, Transport, global_rank, senders_of
+from decent_opt.communication.transport import Pending, Traffic, Transport, global_rank, senders_of
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -123,7 +123,7 @@ def groups_of(hosts: list[list[int]], limit: float | None = None) -> Hosts:
             )
         options["sort_ranks"] = False
     # torch requires every rank to create every group, in the same order. Each rank keeps the two that it belongs to.
-    intra_node = [dist.new_group(ranks, **options) for ranks in hosts]
+    intra_node: list[Any] = [dist.new_group(ranks, **options) for ranks in hosts]
     inter_node = [dist.new_group(ranks, **options) for ranks in counterparts]
     rank = dist.get_rank()
     host, local_rank = next((host, ranks.index(rank)) for host, ranks in enumerate(hosts) if rank in ranks)
@@ -170,7 +170,7 @@ class HostTransport:
     def broadcast_(self, tensors: Sequence[Tensor], source: int = 0) -> None:
         self.inter_node.broadcast_(tensors, source)
 
-    def gather(self, item: Item) -> list[Item]:
+    def gather[Item](self, item: Item) -> list[Item]:
         return self.inter_node.gather(item)
 
     def close(self) -> None:

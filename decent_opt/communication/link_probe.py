@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.transport import Transport, send_and_receive
 
-MaxOverRanks: TypeAlias = Callable[[list[float]], list[float]]
+type MaxOverRanks = Callable[[list[float]], list[float]]
 """Returns the elementwise maximum over all ranks that measure together. Collective."""
 
 _SMALLEST_BYTES = 8

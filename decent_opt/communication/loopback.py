@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.communication.transport import Item, Traffic, ring_all_reduce_bytes
+from decent_opt.communication.transport import Traffic, ring_all_reduce_bytes
 from decent_opt.errors import PeerLost
 
 _ABORT = object()
@@ -139,7 +139,7 @@ class LoopbackTransport:
         for target, value in zip(tensors, first, strict=True):
             target.detach().copy_(value)
 
-    def gather(self, item: Item) -> list[Item]:
+    def gather[Item](self, item: Item) -> list[Item]:
         return self._exchange("compare notes", item)
 
     def close(self) -> None:

@@ -8,13 +8,12 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 import decent_opt.monitoring  # noqa: F401 (registers its exit hooks first, so that they run after `_finish`)
 
-_Result = TypeVar("_Result")
 _Calls = SimpleQueue[tuple[Callable[[], Any], Future[Any], int | None] | None]
 LAST_WAIT = 5.0  # seconds to wait at exit for unfinished calls, such as those that receive neighbors' messages
 _open: set[Future[Any]] = set()
@@ -34,9 +33,9 @@ class MessageThread:
         self._calls: _Calls = SimpleQueue()
         self._thread: threading.Thread | None = None
 
-    def __call__(self, call: Callable[[], _Result]) -> Future[_Result]:
+    def __call__[Result](self, call: Callable[[], Result]) -> Future[Result]:
         """Queue a call, and return a future of its result or exception."""
-        future: Future[_Result] = Future()
+        future: Future[Result] = Future()
         if self._thread is threading.current_thread():
             _do(call, future)
             return future
@@ -58,7 +57,7 @@ class MessageThread:
         self._thread, self._calls = None, SimpleQueue()
 
 
-def _do(call: Callable[[], _Result], future: Future[_Result], device: int | None = None) -> None:
+def _do[Result](call: Callable[[], Result], future: Future[Result], device: int | None = None) -> None:
     try:
         if device is not None:
             torch.cuda.set_device(device)  # the current device is thread-local and defaults to the first GPU

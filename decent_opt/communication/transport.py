@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
 DEFAULT_TIMEOUT = 300.0  # seconds, where neither the options nor a framework's process group have one
-
-Item = TypeVar("Item")
 
 
 @dataclass
@@ -71,7 +69,7 @@ class Transport(Protocol):
         """Overwrite each tensor with the source rank's."""
         ...
 
-    def gather(self, item: Item) -> list[Item]:
+    def gather[Item](self, item: Item) -> list[Item]:
         """Return the small item of every rank, in rank order. `objects.py` says what it may contain."""
         ...
 

@@ -17,11 +17,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
-from typing import TypeVar
 
 import torch.distributed as dist
 
-_Result = TypeVar("_Result")
 _STORE_TIMEOUT = 1.0  # timeout in seconds for store operations, since the store's host may be the lost one
 _POLL_SECONDS = _STORE_TIMEOUT / 20  # interval between reads of the store
 
@@ -47,25 +45,21 @@ def cancel_alarm(key: object) -> None:
     _watch.remove(key)
 
 
-def with_store_timeout(operation: Callable[[], _Result], seconds: float = _STORE_TIMEOUT) -> _Result | None:
+def with_store_timeout[Result](operation: Callable[[], Result], seconds: float = _STORE_TIMEOUT) -> Result | None:
     """Run a store operation and return its result, or None if it fails or times out.
 
     The operation runs in a thread, because a store whose host is suspended never responds. Even one that needs no
     answer would then wait behind another thread's, since a connection serves one at a time.
     """
-    results: list[_Result] = []
+    results: list[Result] = []
 
     def call() -> None:
         with suppress(RuntimeError, ValueError):  # The store or the world is gone.
             results.append(operation())
 
     thread = threading.Thread(target=call, daemon=True)
-    try:
-        thread.start()
-    except RuntimeError:  # Python 3.12.0 to 3.12.2 start no thread in an exit handler.
-        call()
-    else:
-        thread.join(seconds)
+    thread.start()
+    thread.join(seconds)
     return results[0] if results else None
 
 

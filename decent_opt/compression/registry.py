@@ -14,19 +14,18 @@ make_compressor("ternary:chunk=64")
 from __future__ import annotations
 
 import difflib
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from decent_opt.compression.base import Compressor
 from decent_opt.config.options import read_options
 from decent_opt.errors import ConfigError
 
-CompressorSpec: TypeAlias = "str | Compressor"
+type CompressorSpec = str | Compressor
 
 _registry: dict[str, type[Compressor]] = {}
-_Class = TypeVar("_Class", bound=type[Compressor])
 
 
-def register(compressor: _Class) -> _Class:
+def register[Class: type[Compressor]](compressor: Class) -> Class:
     """Register a compressor class under its `name`. Use it as a class decorator.
 
     Raises:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from pydantic import ValidationError
@@ -25,7 +25,7 @@ from decent_opt.config.shares import FIXED_SHARES, MOST_SLICES
 from decent_opt.config.sources import as_written, read, short_repr, unknown
 from decent_opt.errors import ConfigError
 
-Source: TypeAlias = "str | os.PathLike[str] | Mapping[str, Any] | DecentConfig | Layers | None"
+type Source = str | os.PathLike[str] | Mapping[str, Any] | DecentConfig | Layers | None
 
 # These options divide or count periods, so with them a preset has the default period instead of "auto".
 _NEED_FIXED_PERIOD = ("parts", "global_every", "outer_momentum")

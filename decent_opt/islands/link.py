@@ -126,7 +126,7 @@ class Link:
 
     def send(self, kind: int, view: int, body: bytes | Tensor) -> Future[None]:
         """Queue a frame. A tensor must be uint8 in host memory, and must not change until the future is done."""
-        data = memoryview(body.numpy() if isinstance(body, Tensor) else body)  # type: ignore[arg-type]
+        data = memoryview(body.numpy() if isinstance(body, Tensor) else body)
         sent: Future[None] = Future()
         self._queue.put((_HEADER.pack(data.nbytes, kind, view), data, sent))
         if self.closed:

@@ -10,14 +10,14 @@ reads it with `torch.load(weights_only=True)`.
 from __future__ import annotations
 
 import json
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from decent_opt.errors import ConfigError
 
-Message: TypeAlias = dict[str, Any]
+type Message = dict[str, Any]
 
 
 def encode_message(message: Message) -> bytes:

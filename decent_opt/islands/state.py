@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as TooLate
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -28,7 +28,7 @@ from decent_opt.islands.views import View
 from decent_opt.state.optimizer_state import OF_ROUNDS, HasState
 
 CHUNK = 4_000_000  # bytes per frame, so that other messages can be sent in between
-State: TypeAlias = dict[str, dict[Any, Any]]
+type State = dict[str, dict[Any, Any]]
 """{"model": name -> tensor, "optimizer": index of the parameter -> entries}"""
 
 
@@ -66,7 +66,8 @@ def receive_state(island: Island, view: View, progress: Callable[[int], object])
     Raises:
         MembersChanging: If no member is left.
     """
-    givers, state = list(view.names), State(model={}, optimizer={})
+    givers = list(view.names)
+    state: State = {"model": {}, "optimizer": {}}
     shares = len(givers)
     open_shares = dict(enumerate(givers))
     for share, giver in open_shares.items():
@@ -75,7 +76,7 @@ def receive_state(island: Island, view: View, progress: Callable[[int], object])
         share, giver = next(iter(open_shares.items()))
         try:
             part = _receive(partial(_next, island, Channel(share, STATE, giver), progress))
-        except (Gone, TooLate):
+        except Gone, TooLate:
             givers = [name for name in givers if name != giver]
             if not givers:
                 raise MembersChanging("all islands that were sending the run's state are gone") from None

@@ -11,7 +11,6 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeAlias
 
 from torch import nn
 
@@ -28,7 +27,7 @@ from decent_opt.state.param_groups import STEP
 
 logger = logging.getLogger(__name__)
 REPORT = 2.0  # seconds between two reports
-MakeIsland: TypeAlias = Callable[[str, int, bool], Island]
+type MakeIsland = Callable[[str, int, bool], Island]
 """Creates an island from (host, port, first). `first` starts a run, and port 0 selects any free port."""
 
 

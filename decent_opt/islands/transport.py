@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as TooLate
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -18,14 +17,11 @@ from torch import Tensor
 from decent_opt.buckets.bucket import bytes_of
 from decent_opt.communication import Traffic
 from decent_opt.communication.message_thread import MessageThread
-from decent_opt.communication.transport import Item
 from decent_opt.errors import PeerLost
 from decent_opt.islands.connections import Channel, Gone, Inbox
 from decent_opt.islands.link import COLLECTIVE, ROUND
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.views import View
-
-_Result = TypeVar("_Result")
 
 
 class IslandTransport:
@@ -83,7 +79,7 @@ class IslandTransport:
                 self._swap({}, {source: whole})
                 tensor.detach().copy_(whole.view(tensor.shape))
 
-    def gather(self, item: Item) -> list[Item]:
+    def gather[Item](self, item: Item) -> list[Item]:
         text, _ = serialize(item)
         own = dict.fromkeys(self._others(), text.encode())
         pending = self._post(COLLECTIVE, own, dict.fromkeys(self._others()), -1)
@@ -146,7 +142,7 @@ class IslandPending:
             self._result(sent, rank)
         return traffic
 
-    def _result(self, future: Future[_Result], rank: int) -> _Result:
+    def _result[Result](self, future: Future[Result], rank: int) -> Result:
         try:
             return future.result(self._transport.timeout)
         except TooLate:

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import cache, lru_cache, wraps
 from importlib.util import find_spec
 from itertools import accumulate
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -36,8 +36,6 @@ _FALLBACK = (
 )
 REQUIREMENTS = "Triton needs a C compiler and Python.h (on Debian and Ubuntu, `apt install gcc python3-dev`)."
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Operand = Sequence[Tensor]  # one tensor for each piece, or an empty list if the operand is absent
 
 
@@ -78,7 +76,7 @@ def current_stream(device: torch.device) -> object:
     return None if device.type in ("cpu", "meta") else torch.get_device_module(device).current_stream(device)
 
 
-def cached_per_stream(function: Callable[P, T]) -> Callable[P, T]:
+def cached_per_stream[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Cache a function that uploads a table to the device that is its last argument.
 
     An upload is ordered only with the stream that was current. Another stream that waits for single buckets

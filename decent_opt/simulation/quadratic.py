@@ -93,7 +93,7 @@ def noisy_quadratics(
         seed: the seed of the problem and of its noise.
     """
     rng = np.random.default_rng(seed)
-    spectrum = (np.geomspace if geometric else np.linspace)(mu, L, dimension)
+    spectrum = np.geomspace(mu, L, dimension) if geometric else np.linspace(mu, L, dimension)
     axes = np.linalg.qr(rng.standard_normal((1 if common_curvature else workers, dimension, dimension))).Q
     curvature = torch.from_numpy((axes * spectrum) @ axes.swapaxes(1, 2)).expand(workers, -1, -1)
     centre = torch.from_numpy(rng.standard_normal((workers, dimension))) * (heterogeneity / dimension**0.5)

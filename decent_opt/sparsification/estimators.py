@@ -21,7 +21,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal, TypeAlias, get_args
+from typing import ClassVar, Literal, get_args
 
 import torch
 from torch import Tensor
@@ -29,7 +29,7 @@ from torch import Tensor
 from decent_opt.errors import ConfigError
 
 EstimatorName = Literal["unbiased", "error_feedback", "control_variate"]
-Memory: TypeAlias = "dict[str, Tensor]"
+type Memory = dict[str, Tensor]
 """A worker's estimator state for one tensor: flat tensors by name, in at least float32, initially zero."""
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple, TypeAlias, cast
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -30,8 +30,8 @@ from decent_opt.state.replica import Replica, mixer_of
 
 logger = logging.getLogger(__name__)
 
-ShapeAndType: TypeAlias = tuple[tuple[int, ...], torch.dtype]
-Mix: TypeAlias = Callable[[list[Tensor]], object]
+type ShapeAndType = tuple[tuple[int, ...], torch.dtype]
+type Mix = Callable[[list[Tensor]], object]
 """A function that overwrites a worker's tensors with a weighted mean over the workers."""
 
 _BUFFER = "buffer "

@@ -140,7 +140,8 @@ class SmallCopy:
                 for one, its_copy in zip(chosen, small, strict=True):
                     self._remember(one, its_copy)
                 self._remember(group["params"], small)
-                copy = {name: self._copied(value) for name, value in options.items()} | {"params": small}
+                copy = {name: self._copied(value) for name, value in options.items()}
+                copy["params"] = small
                 if "lr" in copy:
                     copy["lr"] = copy["lr"] * 0 + _TRIAL_LR  # a tensor stays a tensor
                 self._remember(group, copy)

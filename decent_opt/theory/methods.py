@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from enum import Enum
+from enum import StrEnum
 from typing import Literal
 
 from decent_opt.theory.job import Job
@@ -11,7 +11,7 @@ from decent_opt.theory.job import Job
 Algorithm = Literal["plain", "allreduce", "cpd", "sparse"]
 
 
-class Layout(str, Enum):
+class Layout(StrEnum):
     """What holds one copy of the model: each GPU, each host, or all GPUs together."""
 
     REPLICATED = "replicated"

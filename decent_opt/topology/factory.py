@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -24,7 +24,7 @@ from decent_opt.topology.hierarchical import hierarchical
 from decent_opt.topology.weights import graph_weights, metropolis_hastings, uniform_weights
 
 # A networkx.Graph is accepted too. It is left out of annotations so that they do not require networkx.
-TopologySpec: TypeAlias = "str | ArrayLike | Topology | Sequence[Any]"
+type TopologySpec = str | ArrayLike | Topology | Sequence[Any]
 
 MAX_WORKERS = 8192
 """Mixing matrices are dense, and one of this size takes 512 MiB on every rank."""
@@ -201,7 +201,7 @@ def _as_matrices(spec: Any) -> list[np.ndarray]:
         spec = spec.detach().cpu().double()
     try:
         array = np.asarray(spec, dtype=np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         array = np.empty(())
     if array.ndim == 0:
         raise ConfigError(f"topology must be a name, a matrix or a graph, got {spec!r}; use {_allowed()}")

@@ -10,7 +10,7 @@ and 11 MB per process.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from math import isqrt
 
 import numpy as np
@@ -108,7 +108,7 @@ def random_regular(size: int, degree: int | None = None, seed: int = 0) -> np.nd
             return _linked(size, graph.edges)
 
 
-def _linked(size: int, pairs: Iterable[tuple[int, int]]) -> np.ndarray:
+def _linked(size: int, pairs: Iterable[Sequence[int]]) -> np.ndarray:
     """Return the adjacency matrix of these edges, without self-loops."""
     edges = np.zeros((size, size), dtype=bool)
     for k, j in pairs:

@@ -16,7 +16,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import torch
 
@@ -37,7 +37,7 @@ from decent_opt.topology import Topology
 
 logger = logging.getLogger(__name__)
 
-Surviving: TypeAlias = Callable[[], AbstractContextManager[None]]
+type Surviving = Callable[[], AbstractContextManager[None]]
 """Returns a context for an exchange. If a peer is lost inside it and the run is elastic, the remaining workers regroup,
 and the block ends early without an error."""
 

@@ -13,7 +13,6 @@ from torch.distributed.device_mesh import DeviceMesh
 from decent_opt.communication import Transport, agreement, connect, control, time_limit
 from decent_opt.communication.groups import set_time_limit
 from decent_opt.communication.hosts import find_hosts
-from decent_opt.communication.transport import Item
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 
@@ -55,7 +54,7 @@ def raise_on_all_ranks() -> Iterator[dict[str, str]]:
         yield fingerprint
 
 
-def all_gather_object(item: Item) -> list[Item]:
+def all_gather_object[Item](item: Item) -> list[Item]:
     """All-gather one object from every rank. Collective."""
     return control().gather(item)
 

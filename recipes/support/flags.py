@@ -3,11 +3,9 @@
 import argparse
 from collections.abc import Sequence
 from dataclasses import Field, field, fields
-from typing import Any, TypeVar
+from typing import Any
 
 from decent_opt.recipes.support.progress import hide_library_bars_in_pipes
-
-S = TypeVar("S")
 
 
 def flag(default: Any, help: str, **options: Any) -> Any:
@@ -18,7 +16,7 @@ def flag(default: Any, help: str, **options: Any) -> Any:
     return field(default=default, metadata={"help": help, **options})
 
 
-def parse(settings: type[S], program: str, about: str, arguments: Sequence[str] | None = None) -> S:
+def parse[S](settings: type[S], program: str, about: str, arguments: Sequence[str] | None = None) -> S:
     """Parse settings from a command line, by default that of this process."""
     hide_library_bars_in_pipes()  # Every recipe starts here or in `parse_flags`.
     parser = argparse.ArgumentParser(program, None, about, formatter_class=argparse.ArgumentDefaultsHelpFormatter)

@@ -49,7 +49,7 @@ def _selections(entries: list[DatasetEntry], sizes: list[int]) -> list[Sequence[
     """Return the indices of the rows that each entry's `fraction` or `weight` keeps."""
     fractions = [entry.fraction for entry in entries if entry.fraction is not None]
     if not fractions:
-        return list(map(_sample, entries, sizes))
+        return list(map(_sample, entries, sizes, strict=True))
     if len(fractions) < len(entries) or min(fractions) < 0 or not any(fractions):
         got = [entry.fraction for entry in entries]
         raise ConfigError(f"datasets must each have a share of the mixture as its fraction, or none, got {got}.")

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from functools import partial
 from itertools import cycle
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -68,6 +68,7 @@ class _Benchmark(NamedTuple):
 
 def inside_host(group: ShardGroup, config: DecentConfig, device: torch.device) -> Measurement:
     """Time the collectives among each host's ranks, on our communicators and on a plain one. Collective."""
+    plain: Any
     plain, _ = dist.new_subgroups_by_enumeration(
         group.hosts, timeout=timedelta(seconds=config.timeout or DEFAULT_TIMEOUT)
     )

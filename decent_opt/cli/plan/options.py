@@ -2,7 +2,7 @@
 
 import re
 from dataclasses import dataclass, replace
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -18,7 +18,7 @@ CLUSTER = "Cluster"
 OUTPUT = "Output"
 
 
-class Optimizer(str, Enum):
+class Optimizer(StrEnum):
     """The base optimizer: AdamW or one like it, with full or 8-bit moments, SGD with momentum, or Muon."""
 
     adamw = "adamw"

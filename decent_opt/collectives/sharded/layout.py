@@ -9,7 +9,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import accumulate, pairwise
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,8 +19,6 @@ from decent_opt.compression.tiles import Matrix, matrices_of_slice
 
 # Buckets vary with the parameters that a pass uses, as in a mixture of experts, and then they rarely repeat.
 LAYOUTS_PER_GRADIENT = 4
-
-_Entry = TypeVar("_Entry")
 
 
 class Gradient(NamedTuple):
@@ -127,21 +125,21 @@ class BufferLayout:
         return [(start, start + gradient.sizes[owner]) for start, gradient in starts]
 
 
-class LayoutCache(Generic[_Entry]):
+class LayoutCache[Entry]:
     """Caches a function, and evicts the least recently used results once the average gradient is in too many.
 
     Args:
         layout_in: Returns the layout of a result that is not itself one.
     """
 
-    def __init__(self, make: Callable[..., _Entry], layout_in: Callable[[Any], BufferLayout] = lambda one: one) -> None:
+    def __init__(self, make: Callable[..., Entry], layout_in: Callable[[Any], BufferLayout] = lambda one: one) -> None:
         self._make = make
         self._layout_in = layout_in
-        self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()
+        self._entries: OrderedDict[Hashable, Entry] = OrderedDict()
         self._keys: set[Hashable] = set()  # of all gradients so far
         self._gradients = 0  # summed over the entries
 
-    def __call__(self, *arguments: Hashable) -> _Entry:
+    def __call__(self, *arguments: Hashable) -> Entry:
         if arguments in self._entries:
             self._entries.move_to_end(arguments)
             return self._entries[arguments]

@@ -67,7 +67,7 @@ class ShardGroups:
         self.is_hidden = False
         _shard_groups.add(self.intra_node)
         # Each rank forms its own model-parallel group.
-        self._model_parallel_group = dist.new_group([dist.get_rank()], use_local_synchronization=True)
+        self._model_parallel_group: Any = dist.new_group([dist.get_rank()], use_local_synchronization=True)
 
     def get_data_parallel_group(self) -> dist.ProcessGroup:
         return cast(dist.ProcessGroup, dist.group.WORLD) if self.is_hidden else self.intra_node

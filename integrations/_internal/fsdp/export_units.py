@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from itertools import accumulate, compress, pairwise
 from typing import Any, Protocol
 
@@ -20,7 +20,7 @@ from decent_opt.integrations._internal.fsdp.groups import fsdp_groups
 Place = tuple[nn.Module, str]  # a module, and the name of its attribute
 
 
-class Unit(Protocol):
+class Unit(Hashable, Protocol):
     """Parameters that one all-gather fetches."""
 
     device: torch.device

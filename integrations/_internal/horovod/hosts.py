@@ -15,7 +15,7 @@ from torch import Tensor
 
 from decent_opt.communication import Traffic, Transport
 from decent_opt.communication.hosts import find_hosts
-from decent_opt.communication.transport import Item, Pending
+from decent_opt.communication.transport import Pending
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class Subgroup:
         for tensor in tensors:
             tensor.copy_(self._stack(tensor)[source])
 
-    def gather(self, item: Item) -> list[Item]:
+    def gather[Item](self, item: Item) -> list[Item]:
         items = self._everyone.gather(item)
         return [items[member] for member in self._members]
 

@@ -26,7 +26,6 @@ from torch import Tensor
 from decent_opt.buckets.bucket import bytes_of
 from decent_opt.communication import Traffic, ring_all_reduce_bytes
 from decent_opt.communication.objects import decode, encode
-from decent_opt.communication.transport import Item
 from decent_opt.errors import ConfigError, PeerLost
 
 try:
@@ -132,7 +131,7 @@ class HorovodTransport:
             self.wait(self.start(start, f"broadcast.{value.nbytes}"))
             tensor.detach().copy_(value.view(tensor.shape))
 
-    def gather(self, item: Item) -> list[Item]:
+    def gather[Item](self, item: Item) -> list[Item]:
         data = torch.frombuffer(bytearray(encode(item)), dtype=torch.uint8)
         sizes = self.wait(self.start(partial(hvd.allgather_async, torch.tensor([data.numel()])), "gather.sizes"))
         rows = self.wait(self.start(partial(hvd.allgather_async, data), "gather.data"))

@@ -34,7 +34,6 @@ from decent_opt._compile import untraced
 from decent_opt._debug import debug
 from decent_opt.communication import DistributedTransport, Transport, time_limit
 from decent_opt.communication.groups import GROUP_DESCRIPTION
-from decent_opt.communication.transport import Item
 from decent_opt.communication.watchdog import with_store_timeout
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations._internal.launcher_state import script
@@ -229,7 +228,7 @@ class Rendezvous:
 
         return wait
 
-    def gather(self, item: Item) -> list[Item]:
+    def gather[Item](self, item: Item) -> list[Item]:
         """Return the item of each rank, after all have arrived at a point."""
         return self._transport.gather(item)
 
