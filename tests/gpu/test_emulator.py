@@ -347,6 +347,6 @@ def test_the_pinned_torch_is_supported():
     assert f"\ntorch=={build.TORCH_VERSION}." in Path(PACKAGE.parent, "constraints.txt").read_text("utf-8")
 
 
-def test_a_gpu_build_is_named_as_the_reason_to_skip(monkeypatch):
-    monkeypatch.setattr(torch.version, "cuda", "13.0")
-    assert "needs a CPU build of torch" in build.why_unavailable()
+def test_a_cpu_build_is_named_as_the_reason_to_skip(monkeypatch):
+    monkeypatch.setitem(build._BUILD, "cuda", None)
+    assert "needs a CUDA build of torch" in build.why_unavailable()

@@ -1,4 +1,4 @@
-"""An emulated CUDA device for CPU builds of torch, with an `nccl` backend and a race checker.
+"""An emulated CUDA device for machines without a GPU, with an `nccl` backend and a race checker.
 
     PYTHONPATH=$PWD/tests/emulator decent-opt run -- torchrun --nproc-per-node 2 train.py
 

@@ -27,7 +27,7 @@ def is_active() -> bool:
 
 def activate_with_torch() -> None:
     if os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1"):
-        after_import("torch", _install)
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder("torch", _install, _replace_cuda_library))
         # One of these can be the first to import torch. It is then still incomplete while `_install` runs.
         for name in KERNEL_PATCHES:
             after_import(name, _patch_kernels)
@@ -43,8 +43,11 @@ def after_import(name: str, change: Callable[[ModuleType], None]) -> None:
 
 
 class _Finder:
-    def __init__(self, name: str, change: Callable[[ModuleType], None]) -> None:
+    def __init__(
+        self, name: str, change: Callable[[ModuleType], None], prepare: Callable[[], None] = lambda: None
+    ) -> None:
         self._name = name
+        self._prepare = prepare
         self._change = change
 
     def find_spec(self, name: str, path: list[str] | None = None, target: object = None) -> ModuleSpec | None:
@@ -53,11 +56,21 @@ class _Finder:
             load = spec.loader.exec_module  # A file's loader serves only that module, so it can be changed.
 
             def load_and_change(module: ModuleType) -> None:
+                self._prepare()
                 load(module)
                 self._change(module)
 
             spec.loader.exec_module = load_and_change
         return spec
+
+
+def _replace_cuda_library() -> None:
+    from emulated_gpu import build
+
+    if not build.why_unavailable():
+        build.replace_cuda_library()
+        # torch's import would wrap some of the CUDA kernels that are now missing.
+        after_import("torch._native.registry", lambda module: setattr(module, "_register_all_overrides", lambda: None))
 
 
 def _install(torch: ModuleType) -> None:

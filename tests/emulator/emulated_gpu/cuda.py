@@ -1,4 +1,4 @@
-"""Make `torch.cuda` work. Its Python code stays, and gets the functions of `torch._C` that a CPU build lacks."""
+"""Make `torch.cuda` work. Its Python code stays, and the functions of `torch._C` that call CUDA are replaced."""
 
 from __future__ import annotations
 

@@ -161,12 +161,10 @@ class Communicator:
 def install() -> None:
     backend = native().ProcessGroupNCCL
     backend.Options = Options
-    dist.ProcessGroupNCCL = backend
-    distributed_c10d.ProcessGroupNCCL = backend
-    distributed_c10d._NCCL_AVAILABLE = True
-    distributed_c10d.default_pg_nccl_timeout = _DEFAULT_TIMEOUT
-    dist.constants.default_pg_nccl_timeout = _DEFAULT_TIMEOUT
-    dist.Logger.set_runtime_stats_and_log = lambda logger: None  # DDP's timer exists only in CUDA builds.
+    for module in (dist, distributed_c10d):
+        vars(module).update(ProcessGroupNCCL=backend, ProcessGroupNCCL2=backend)
+    distributed_c10d._release_nvshmem_team_pool = lambda name: None
+    dist.Logger.set_runtime_stats_and_log = lambda logger: None  # DDP's timer is in libtorch_cuda.so.
 
 
 def _reduced(parts: list[Tensor], reduction: ReduceOp) -> Tensor:

@@ -257,7 +257,7 @@ struct Nccl final : c10d::Backend {
   uint64_t getSequenceNumberForGroup() override { return 0; }
 };
 
-// A CPU build lacks gloo's all-reduce of CUDA tensors, which its reduce-scatters use too. It has streams of its own.
+// The stub of libtorch_cuda.so lacks gloo's all-reduce of CUDA tensors, which its reduce-scatters use too. It has streams of its own.
 inline void reduce_with_gloo(const c10::OperatorHandle& op, c10::DispatchKeySet keys, torch::jit::Stack* stack) {
   auto arguments = std::span(*stack).last(op.schema().arguments().size());
   auto group = arguments[*op.schema().argumentIndexWithName("process_group")].toCustomClass<c10d::ProcessGroup>();

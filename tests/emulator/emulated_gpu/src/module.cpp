@@ -45,12 +45,11 @@ PYBIND11_MODULE(_emulated_gpu, module) {
   module.def("printed_findings", [] { return state.printed.size(); });
 
   py::class_<Nccl, c10d::Backend, c10::intrusive_ptr<Nccl>>(module, "ProcessGroupNCCL")
-      .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, py::object options) {
+      .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, py::object options,
+                       std::optional<c10::Device>) {
         return c10::make_intrusive<Nccl>(store, rank, size, options);
       }))
       .def_property_readonly("options", [](Nccl& self) { return self.communicator.attr("options"); })
       .def("_set_default_timeout", &Nccl::setTimeout)
-      .def("perform_nocolor_split", [](Nccl&, c10::Device) {})
-      .def("_group_start", [](Nccl&) {})
-      .def("_group_end", [](Nccl&) {});
+      .def("perform_nocolor_split", [](Nccl&, c10::Device) {});
 }
