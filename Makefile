@@ -27,8 +27,7 @@ help-all:  ## list all targets
 
 venv: $(STAMP)  ## create .venv with an editable install, its extras and the pinned versions in constraints.txt
 
-# torch is installed first, at its exact version: a range would select the newest release, usually a CUDA build of
-# several gigabytes, even if a CPU build of this version is available.
+# torch is installed first, because Horovod and the emulated GPU are compiled against it while the rest is installed.
 venv-torch: $(TORCH)
 
 $(TORCH): $(CONSTRAINTS)

@@ -1,5 +1,6 @@
 """Save a checkpoint on all ranks and exit when any of them receives SIGTERM, the schedulers' preemption notice."""
 
+import multiprocessing
 import os
 import signal
 import threading
@@ -17,12 +18,16 @@ from decent_opt.communication import Transport, control
 from decent_opt.communication.distributed import DistributedTransport
 
 _LONG_STEP_SECONDS = 5.0  # A round trip of 100 ms adds at most 2% to such a step.
+_CAN_SHIELD_WORKERS = hasattr(signal, "sigwaitinfo")  # macOS lacks it, and does not fork its workers.
 
 
 @contextmanager
 def saving_on_notice(trainer: Any) -> Iterator[None]:
     """Handle SIGTERM while the Trainer trains in this block. All ranks must call this."""
     with ExitStack() as cleanup:
+        if _CAN_SHIELD_WORKERS:  # Python's default is a fork server, whose children the notice would kill.
+            cleanup.callback(multiprocessing.set_start_method, multiprocessing.get_start_method(), force=True)
+            multiprocessing.set_start_method("fork", force=True)
         callback = _SaveOnNotice(control(trainer.args.ddp_timeout), cleanup)
         trainer.add_callback(callback)
         cleanup.callback(trainer.remove_callback, callback)
@@ -98,5 +103,5 @@ def _exit_when_terminated_by(parent: int) -> None:
     os._exit(0)
 
 
-if hasattr(signal, "sigwaitinfo"):  # macOS lacks it, and does not fork its workers.
+if _CAN_SHIELD_WORKERS:
     os.register_at_fork(after_in_child=_shield_forked_worker)
