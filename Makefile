@@ -8,6 +8,8 @@ STAMP := $(VENV)/.installed
 TORCH := $(VENV)/.torch
 DEMO := $(VENV)/.demo
 HOROVOD := $(VENV)/.horovod
+# The oldest Python that pyproject.toml allows. Unless you name one that you have, micromamba or conda installs it.
+OLDEST_PYTHON ?= .venv-python/bin/python
 
 # Tests start hundreds of processes. If this is set, as in many containers, each one recompiles the package.
 export PYTHONDONTWRITEBYTECODE :=
@@ -15,7 +17,7 @@ export PYTHONDONTWRITEBYTECODE :=
 .DEFAULT_GOAL := help
 .PHONY: help help-all venv demo bench test test-rest test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
 .PHONY: test-gpu-emulated test-installs test-short test-docs test-long-cpu test-long-docs test-long-emulated test-long-horovod venv-oldest venv-newest
-.PHONY: bench-hosts venv-torch kernels budget test-quantized
+.PHONY: bench-hosts venv-torch venv-programs kernels budget test-quantized
 
 MAIN := demo test test-short lint docs bench test-gpu help-all
 
@@ -60,11 +62,11 @@ bench: $(STAMP)  ## print the benchmarks of quality; with RESULTS=FOLDER, measur
 	$(BIN)/python -m benchmarks.time_to_quality report --output $(RESULTS)/time_to_quality.jsonl
 	$(BIN)/python -m benchmarks.sft --output $(RESULTS)/sft.jsonl
 
-# torchft cannot be imported with OpenTelemetry 1.46.
-bench-hosts: $(STAMP)  ## time two and four hosts against one; needs root, an idle machine and an estimated 13 hours
-	$(PIP) install -c $(CONSTRAINTS) torchft==0.2.0 'opentelemetry-sdk==1.43.*'
-	$(BIN)/python -m benchmarks.second_host all --output $(RESULTS)/second_host.jsonl
-	$(BIN)/python -m benchmarks.second_host report --output $(RESULTS)/second_host.jsonl
+# torchft cannot be imported with OpenTelemetry 1.46, and has no wheel for Python 3.14 or later.
+bench-hosts: venv-programs  ## time two and four hosts against one; needs root, an idle machine and an estimated 13 hours
+	$(SHARED)/bin/pip install -c $(CONSTRAINTS) torchft==0.2.0 'opentelemetry-sdk==1.43.*'
+	$(SHARED)/bin/python -m benchmarks.second_host all --output $(RESULTS)/second_host.jsonl
+	$(SHARED)/bin/python -m benchmarks.second_host report --output $(RESULTS)/second_host.jsonl
 
 # $(call shard,FILES) keeps every third file, beginning with the second, if SHARD is 2/3.
 SHARD := 1/1
@@ -141,8 +143,11 @@ test-oldest: venv-oldest  ## run the integration tests with the oldest versions 
 test-newest: venv-newest  ## run those tests and tests/released with the newest torch and frameworks, in .venv-newest
 	.venv-newest/bin/python $(PYTEST) --all-cases $(call shard,$(call test_files,$(OLDEST) tests/released))
 
-venv-oldest:
-	$(MAKE) venv VENV=.venv-oldest CONSTRAINTS=constraints-oldest.txt
+.venv-python/bin/python:
+	$$(command -v micromamba || echo conda) create -y -p $(CURDIR)/.venv-python --override-channels -c conda-forge python=3.12
+
+venv-oldest: $(OLDEST_PYTHON)
+	$(MAKE) venv VENV=.venv-oldest CONSTRAINTS=constraints-oldest.txt PYTHON=$<
 
 # The upgrade keeps an existing environment current.
 venv-newest:
@@ -150,21 +155,25 @@ venv-newest:
 	.venv-newest/bin/python -m pip --disable-pip-version-check install --quiet --upgrade -r requirements-newest.txt
 	@.venv-newest/bin/python -m pip --disable-pip-version-check list | grep -E '^(torch|accelerate|deepspeed|peft|transformers|trl) '
 
-# The programs require conflicting versions of transformers and other packages. Each gets a folder that its test puts
-# before .venv on PYTHONPATH, so torch and DeepSpeed are installed only once. TRL is in .venv.
+# Some programs need the oldest Python, so they share a second environment with the pinned versions, which has TRL. They
+# require conflicting versions of transformers and other packages, so each gets a folder that its test puts on PYTHONPATH.
+SHARED := .venv-programs/shared
 PROGRAMS := $(patsubst tests/programs/requirements/%.txt,.venv-programs/%/.installed,$(wildcard tests/programs/requirements/*.txt))
 EXAMPLES := .venv-programs/llamafactory/source/.unpacked
 
 programs: $(PROGRAMS) $(EXAMPLES)  ## install LLaMA-Factory, ms-swift, Lightning, Ray and verl into .venv-programs
 
-.venv-programs/%/.installed: tests/programs/requirements/%.txt | $(STAMP)
+venv-programs: $(OLDEST_PYTHON)
+	$(MAKE) venv VENV=$(SHARED) PYTHON=$<
+
+.venv-programs/%/.installed: tests/programs/requirements/%.txt | venv-programs
 	rm -rf $(@D)
-	$(PIP) install --no-compile --no-deps --target $(@D) -r $<
+	$(SHARED)/bin/pip install --no-compile --no-deps --target $(@D) -r $<
 	touch $@
 
 # Only LLaMA-Factory's source distribution has its example configurations and their data.
 $(EXAMPLES): .venv-programs/llamafactory/.installed
-	$(PIP) download --no-deps --no-binary llamafactory --dest $(@D) -c tests/programs/requirements/llamafactory.txt llamafactory
+	$(SHARED)/bin/pip download --no-deps --no-binary llamafactory --dest $(@D) -c tests/programs/requirements/llamafactory.txt llamafactory
 	tar -xzf $(@D)/llamafactory-*.tar.gz -C $(@D) --strip-components 1
 	touch $@
 
@@ -172,12 +181,12 @@ $(EXAMPLES): .venv-programs/llamafactory/.installed
 KEYWORDS :=
 
 test-programs: programs  ## train with those programs and TRL on two emulated hosts, with and without decent-opt (needs root)
-	$(BIN)/python -m pytest $(call report,$(if $(KEYWORDS),-$(shell printf %s '$(KEYWORDS)' | tr -cs a-z0-9 _))) \
+	$(SHARED)/bin/python -m pytest $(call report,$(if $(KEYWORDS),-$(shell printf %s '$(KEYWORDS)' | tr -cs a-z0-9 _))) \
 		-k '$(KEYWORDS)' -m long -rsP tests/programs
 
 # These tests are skipped in .venv, which lacks both libraries, as most users' environments do.
 test-quantized: .venv-programs/optimizers/.installed  ## run the tests of QLoRA and fp8, with bitsandbytes and torchao
-	PYTHONPATH="$(CURDIR)/$(<D)" $(BIN)/python $(PYTEST) -m long -rsfE -k 'quantized or fp8' \
+	PYTHONPATH="$(CURDIR)/$(<D)" $(SHARED)/bin/python $(PYTEST) -m long -rsfE -k 'quantized or fp8' \
 		tests/differential/test_pretrained.py tests/integrations/hugging_face/test_own_layout.py
 
 # Each Python downloads torch's CUDA build, which takes 7 GB of disk.

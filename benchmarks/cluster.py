@@ -271,7 +271,7 @@ class Cluster:
         try:
             pid = int((self.folder / "switch.pid").read_text())
             return pid if Path(f"/proc/{pid}/comm").read_text().strip() == "switch" else None
-        except OSError, ValueError:
+        except (OSError, ValueError):
             return None
 
 

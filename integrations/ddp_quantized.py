@@ -91,7 +91,7 @@ class QuantizedState:
         self._is_subgroup = dist.is_initialized() and self._allreduce.size < dist.get_world_size()
 
     @classmethod
-    def around(cls, allreduce: QuantizedAllReduce, config: DecentConfig | None = None) -> QuantizedState:
+    def around(cls, allreduce: QuantizedAllReduce, config: DecentConfig | None = None) -> "QuantizedState":
         """Return a state for an existing all-reduce. A copy of it can connect again only if it has the options."""
         state = cls.__new__(cls)
         state.config = config

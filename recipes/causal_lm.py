@@ -133,7 +133,7 @@ def suited(settings: Settings) -> Settings:
     return replace(settings, optimizer=optimizer, lr=lr, warmup_steps=warmup)
 
 
-def train(settings: Settings, corpus: Corpus, progress: str | tqdm[Any] | None = "training") -> Result:
+def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None" = "training") -> Result:
     """Train the model. All ranks must call this with the same arguments.
 
     `progress` is the title of rank 0's progress bar, a bar to continue, or None for no bar.

@@ -232,7 +232,7 @@ class Rank:
         average = allreduce.average_flat_ if isinstance(self._parameters[0], DTensor) else allreduce.start
         for buffer, tensors in self._buckets:
             offsets = accumulate(map(Tensor.numel, tensors), initial=0)
-            average(buffer, list(map(matrix_of, tensors, offsets, strict=False)))
+            average(buffer, list(map(matrix_of, tensors, offsets)))
         allreduce.end_step()
 
     def _take_work(self) -> tuple[Work, float]:

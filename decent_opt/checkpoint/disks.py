@@ -178,5 +178,5 @@ def _better_order(needed: list[set[str]], found: list[dict[str, _File]], disk_of
 def _copied(folder: Path) -> dict[str, int]:
     try:
         return dict(json.loads((folder / _COPIES).read_bytes()))
-    except OSError, TypeError, ValueError:
+    except (OSError, TypeError, ValueError):
         return {}

@@ -70,7 +70,7 @@ def read_manifest(folder: Path) -> Manifest | None:
     """Return a folder's manifest, or None if it is missing, empty or damaged."""
     try:
         return Manifest.model_validate_json((folder / MANIFEST).read_bytes())
-    except OSError, ValueError:
+    except (OSError, ValueError):
         return None
 
 

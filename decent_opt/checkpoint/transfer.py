@@ -100,7 +100,7 @@ def _scan_folder(folder: Path) -> _Seen:
     try:
         about = Part(folder, known[0], ranks).about if known else None
         identities = {rank: identity(part_of(folder, rank, ranks)) for rank in known}
-    except ConfigError, OSError:  # reported later, by the rank that needs this part
+    except (ConfigError, OSError):  # reported later, by the rank that needs this part
         return _Seen(parts, {}, PartMetadata([known[0]]))
     return _Seen(parts, identities, about)
 

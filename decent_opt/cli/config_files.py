@@ -93,7 +93,7 @@ def _mentions(file: str, *keys: str) -> bool:
     """Search a file's text for keys, so that one with a syntax error or in UTF-16 is still recognized."""
     try:
         text = Path(file).read_bytes() if Path(file).stat().st_size <= LARGEST else b""
-    except OSError, ValueError:
+    except (OSError, ValueError):
         return False
     without_comments = re.sub(rb"(?<!\S)(?:#|//)[^\r\n]*", b"", text.replace(b"\0", b""))
     return re.search(rf"""\b(?:{"|".join(keys)})["']?\s*:""".encode(), without_comments) is not None

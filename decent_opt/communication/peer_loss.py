@@ -118,7 +118,7 @@ class RollCall:
                     return None
             limit = timedelta(seconds=self.reach)
             return dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=limit)
-        except OSError, RuntimeError:
+        except (OSError, RuntimeError):
             return None
 
     def _register(self, store: dist.Store, leader: int) -> list[int]:

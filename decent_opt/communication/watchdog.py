@@ -58,8 +58,12 @@ def with_store_timeout[Result](operation: Callable[[], Result], seconds: float =
             results.append(operation())
 
     thread = threading.Thread(target=call, daemon=True)
-    thread.start()
-    thread.join(seconds)
+    try:
+        thread.start()
+    except RuntimeError:  # Python 3.12.0 to 3.12.2 start no thread in an exit handler.
+        call()
+    else:
+        thread.join(seconds)
     return results[0] if results else None
 
 

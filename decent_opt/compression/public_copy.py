@@ -147,7 +147,7 @@ def _self_test(device: torch.device) -> bool:
         weights, residuals, before = gpu.samples(3, device, dtype)
         probes = [old[positions(len(old), PROBE, device)] for old in before]
         probes[-1].add_(100)
-        segments = list(map(Segment, weights, map(Tensor.bfloat16, residuals), probes, strict=True))
+        segments = list(map(Segment, weights, map(Tensor.bfloat16, residuals), probes))
         publish(segments, torch.cat(before), 4.9, 0.3)
         return torch.cat([tensor.float() for segment in segments for tensor in segment])
 

@@ -124,7 +124,7 @@ def _parse_json(field: str, name: str, text: str, section: str | None = None) ->
         reason = f"{error.msg[:1].lower()}{error.msg[1:]} in line {error.lineno}, column {error.colno}"
     except IndexError:
         reason = "a comment or string is not closed"
-    except ValueError, OverflowError, RecursionError:
+    except (ValueError, OverflowError, RecursionError):
         reason = "a number is too long or the nesting is too deep"
     else:
         ours = value.get(section) if isinstance(value, dict) else None

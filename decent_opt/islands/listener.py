@@ -138,7 +138,7 @@ class Listener:
         try:
             connection.settimeout(PATIENCE)
             link = Link(connection, handshake(connection, self._secret, calls=False))
-        except Refused, OSError:
+        except (Refused, OSError):
             connection.close()
             return
         finally:

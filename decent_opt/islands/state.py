@@ -76,7 +76,7 @@ def receive_state(island: Island, view: View, progress: Callable[[int], object])
         share, giver = next(iter(open_shares.items()))
         try:
             part = _receive(partial(_next, island, Channel(share, STATE, giver), progress))
-        except Gone, TooLate:
+        except (Gone, TooLate):
             givers = [name for name in givers if name != giver]
             if not givers:
                 raise MembersChanging("all islands that were sending the run's state are gone") from None

@@ -121,5 +121,5 @@ def _read_counters() -> dict[str, int]:
     """Return the bytes that each interface has transmitted, or nothing if the system does not tell."""
     try:
         return {name: counts.bytes_sent for name, counts in psutil.net_io_counters(pernic=True, nowrap=False).items()}
-    except OSError, ValueError:
+    except (OSError, ValueError):
         return {}

@@ -201,7 +201,7 @@ def _as_matrices(spec: Any) -> list[np.ndarray]:
         spec = spec.detach().cpu().double()
     try:
         array = np.asarray(spec, dtype=np.float64)
-    except TypeError, ValueError:
+    except (TypeError, ValueError):
         array = np.empty(())
     if array.ndim == 0:
         raise ConfigError(f"topology must be a name, a matrix or a graph, got {spec!r}; use {_allowed()}")

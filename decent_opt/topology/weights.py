@@ -66,7 +66,7 @@ def graph_weights(graph: nx.Graph) -> np.ndarray:
         )
     try:
         edges = nx.to_numpy_array(graph, nodelist=range(size), dtype=np.float64)
-    except TypeError, ValueError:
+    except (TypeError, ValueError):
         raise ConfigError(f"topology edge weights must be numbers, got {_few(weights)}") from None
     np.fill_diagonal(edges, 0.0)
     return _with_self_weights(edges)

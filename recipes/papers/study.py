@@ -63,7 +63,7 @@ def read(path: Path) -> dict[str, Row]:
         try:
             name, results = json.loads(line)
             kept[_key(name)] = {**results}
-        except ValueError, TypeError:
+        except (ValueError, TypeError):
             raise ConfigError(f"Line {number} of {path} is not a result of this command. Delete it.") from None
     return kept
 

@@ -138,7 +138,7 @@ def _replace_template(tokenizer: Any, source: str) -> None:
             return
         other = AutoTokenizer.from_pretrained(source)
         tokenizer.chat_template = other.get_chat_template()
-    except OSError, ValueError:
+    except (OSError, ValueError):
         raise ConfigError(
             f"--chat_template_path must be an existing .jinja file or a chat model's name, got {source!r}."
         ) from None

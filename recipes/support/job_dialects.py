@@ -106,7 +106,7 @@ def _translate_warmup(job: Job) -> None:
 def _is_share(value: Any) -> bool:
     try:
         return 0 <= float(value) <= 1  # YAML reads 1e-2 as a string.
-    except TypeError, ValueError:
+    except (TypeError, ValueError):
         return False
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 from datasets import DownloadManager, ReadInstruction, load_dataset, load_dataset_builder
+from datasets.exceptions import DatasetGenerationError
 from datasets.packaged_modules.csv.csv import Csv
 from datasets.packaged_modules.json.json import Json
 
@@ -49,7 +50,7 @@ def _selections(entries: list[DatasetEntry], sizes: list[int]) -> list[Sequence[
     """Return the indices of the rows that each entry's `fraction` or `weight` keeps."""
     fractions = [entry.fraction for entry in entries if entry.fraction is not None]
     if not fractions:
-        return list(map(_sample, entries, sizes, strict=True))
+        return list(map(_sample, entries, sizes))
     if len(fractions) < len(entries) or min(fractions) < 0 or not any(fractions):
         got = [entry.fraction for entry in entries]
         raise ConfigError(f"datasets must each have a share of the mixture as its fraction, or none, got {got}.")
@@ -72,7 +73,12 @@ def _load(entry: DatasetEntry) -> Any:
         builder = load_dataset_builder(**source) if is_own else None
         if isinstance(builder, Csv):
             return _own_rows(entry, builder.config.data_files, lambda file: csv_objects(Path(file)))
-        table = load_dataset(**source, split=entry.split)
+        try:
+            table = load_dataset(**source, split=entry.split)
+        except DatasetGenerationError as error:
+            if isinstance(builder, Json) and "BIGINT_ERROR" in str(error.__cause__):  # an integer beyond 64 bits
+                return _own_rows(entry, builder.config.data_files, each_object)
+            raise
         types = [kind for name, kind in table.features.items() if name.strip().lower() in _TEXT_COLUMNS]
         if isinstance(builder, Json) and _CHANGES_TEXT.search(str(types)):
             return _own_rows(entry, builder.config.data_files, each_object)

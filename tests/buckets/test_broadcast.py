@@ -23,7 +23,7 @@ def test_integer_tensors_share_a_broadcast() -> None:
         transport = mock.Mock(wraps=connect(), rank=rank, size=2)
         tensors = tensors_of(rank)
         broadcast_(transport, tensors, 1000, source=1)
-        assert all(map(torch.equal, tensors, tensors_of(1), strict=True))
+        assert all(map(torch.equal, tensors, tensors_of(1)))
         return [call.args[0][0].nbytes for call in transport.broadcast_.call_args_list]
 
     assert run_ranks(run, 2, "loopback") == [[400, 15, 6, 1000, 1000]] * 2

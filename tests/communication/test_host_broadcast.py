@@ -103,6 +103,6 @@ def train_on_hosts(rank: int, shared_from: int) -> tuple[Tensor, int, int]:
 def test_hosts_train_identically_either_way_and_one_rank_can_save_alone(ranks: RankPool) -> None:
     shared, inside, across = zip(*ranks.run(train_on_hosts, 4, (1,)), strict=True)
     forwarded, inside_before, _ = zip(*ranks.run(train_on_hosts, 4, (2**40,)), strict=True)
-    assert all(map(torch.equal, shared, forwarded, strict=True))
+    assert all(map(torch.equal, shared, forwarded))
     assert torch.equal(shared[0], shared[1]) and torch.equal(shared[2], shared[3])
     assert 500 * sum(inside) < sum(across) <= sum(inside_before)

@@ -60,7 +60,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("period", [(0, 4, 1)], "[(0, 4, 1)]"),
     ("period", [0, 4], "[0, 4]"),
     ("period", {"0": 4}, "{'0': 4}"),
-    ("period", 10**5000, "a int with a number too long to show"),
+    ("period", 10**5000, "int "),  # The rest depends on the version of Python.
     ("topology", None, "None"),
     ("topology", "", "''"),
     ("topology", 4, "4"),

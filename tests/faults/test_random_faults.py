@@ -151,7 +151,7 @@ def test_without_the_guard_twenty_plans_fail(monkeypatch: pytest.MonkeyPatch) ->
         if failed < 20 and {"nan", "inf"} & {fault.kind for fault in plan.faults}:
             try:
                 check(plan)
-            except AssertionError, RankFailed:
+            except (AssertionError, RankFailed):
                 failed += 1
     assert failed == 20
     for module, stub in stubs.items():

@@ -91,7 +91,7 @@ def block_mean(rank: int, device: str, aggregation: str) -> Tensor:
 def test_blocks_on_a_gpu_travel_over_gloo(ranks: RankPool, aggregation: str) -> None:
     """gloo's send and receive do not support CUDA tensors."""
     found, expected = (ranks.run(block_mean, 3, (device, aggregation)) for device in ("cuda", "cpu"))
-    assert all(map(torch.equal, found, expected, strict=True))
+    assert all(map(torch.equal, found, expected))
 
 
 def test_waits_for_late_rank(run_with: RunWith) -> None:

@@ -60,5 +60,5 @@ def test_128_pieces_take_as_many_launches_as_4(round_trip: Any) -> None:
         with counted() as counts:
             found = round_trip(count, "cuda")
         launches.append(counts.launches)
-        assert all(map(torch.equal, found, round_trip(count, "cpu"), strict=True))
+        assert all(map(torch.equal, found, round_trip(count, "cpu")))
     assert launches[0] == launches[1]

@@ -86,6 +86,7 @@ def _main(arguments: Sequence[str], folder: Path, environment: Mapping[str, str]
         with path.open("a") as file:
             os.dup2(file.fileno(), stream.fileno())
     multiprocessing.set_start_method(None, force=True)  # Data loaders get the platform's default.
+    preload.restore_exit_handlers()
     torch.set_num_threads(1)
     # As in new interpreters, the ranks draw different numbers unless the program sets a seed.
     torch.seed()
@@ -100,4 +101,4 @@ def _main(arguments: Sequence[str], folder: Path, environment: Mapping[str, str]
             sys.path.insert(0, str(Path(arguments[0]).resolve().parent))
             runpy.run_path(arguments[0], run_name="__main__")
     finally:
-        atexit._run_exitfuncs()  # multiprocessing ends the process with `os._exit`.
+        atexit._run_exitfuncs()  # Before Python 3.12.4, multiprocessing skips them.

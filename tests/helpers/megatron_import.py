@@ -1,10 +1,17 @@
-"""Import Megatron-Core without its warnings."""
+"""Import Megatron-Core so that its DDP also runs on CPUs."""
 
 import warnings
-from importlib import import_module
+from functools import cache
+from unittest import mock
+
+import torch
 
 
+@cache
 def import_megatron():
     """Import `megatron.core`, so that its modules can then be imported as usual."""
     with warnings.catch_warnings(action="ignore"):  # about Apex and Transformer Engine
-        import_module("megatron.core")
+        from megatron.core.distributed.param_and_grad_buffer import _ParamAndGradBucketGroup as Buckets
+
+    if not torch.cuda.is_available():  # It asks for the stream, but uses it only after a CUDA graph.
+        Buckets.start_grad_sync = mock.patch("torch.cuda.current_stream", lambda: None)(Buckets.start_grad_sync)

@@ -6,14 +6,17 @@ Our own integrations are left out, because importing them patches the frameworks
 
 from __future__ import annotations
 
+import atexit
 import gc
 import multiprocessing.forkserver
 import os
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from inspect import isroutine
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -39,6 +42,7 @@ FRAMEWORKS = [
 ]
 _VARIABLE = "FORK_SERVER_MODULES"
 _functions_at_fork: list[tuple[object, str, object]] = []
+_exit_handlers: list[Callable[[], object]] = []
 
 
 def start_fork_server(modules: list[str]) -> None:
@@ -60,6 +64,13 @@ def replaced_functions(rank: int) -> list[str]:
     return [name for owner, name, function in _functions_at_fork if vars(owner).get(name) is not function]
 
 
+def restore_exit_handlers() -> None:
+    """Register the handlers of decent-opt's preloaded modules again, because multiprocessing clears them in a child."""
+    for handler in _exit_handlers:
+        atexit.unregister(handler)
+        atexit.register(handler)
+
+
 def _remember_functions() -> None:
     import torch
 
@@ -72,10 +83,13 @@ def _remember_functions() -> None:
 def _preload(modules: list[str]) -> None:
     gc.disable()  # Collections would take a fifth of the time and find almost nothing.
     import_module("tests.helpers.gloo_average").repair_reduce_scatter()
-    for module in modules:
-        # An optional package may be missing or broken. The tests that need it report that when they import it.
-        with suppress(Exception):
-            import_module(module)
+    with mock.patch.object(atexit, "register", wraps=atexit.register) as register:
+        for module in modules:
+            # An optional package may be missing or broken. The tests that need it report that when they import it.
+            with suppress(Exception):
+                import_module(module)
+    handlers = [call.args[0] for call in register.call_args_list]
+    _exit_handlers.extend(one for one in handlers if str(getattr(one, "__module__", "")).startswith("decent_opt"))
     # The first access to this attribute runs the C compiler to probe for libraries, which takes a second.
     with suppress(Exception):
         _ = sys.modules["deepspeed"].ops.__compatible_ops__

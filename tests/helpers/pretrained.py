@@ -19,7 +19,7 @@ def check_pretrained(folder, scenarios, hosts, gpu=False):
     )
     for scenario in scenarios:
         for own, expected in zip(ours.results[scenario], plain.results[scenario], strict=True):
-            assert all(map(_same_bits, own["initial"], expected["initial"], strict=True)), scenario
+            assert all(map(_same_bits, own["initial"], expected["initial"])), scenario
             assert torch.equal(own["random"], expected["random"]), scenario
 
         if scenario.startswith("zero3") and "quantized" not in scenario:

@@ -41,7 +41,7 @@ def segments_of(kind: str, dtype: torch.dtype, device: torch.device) -> tuple[li
         for probe, edit in zip(probes, (torch.nan, 1.0, 0.02), strict=True):  # The last one keeps the residual.
             probe[-1] += edit
     residuals = residual.to(device, torch.bfloat16).split(sizes)
-    return list(map(Segment, weights.to(device, dtype).split(sizes), residuals, probes, strict=True)), before
+    return list(map(Segment, weights.to(device, dtype).split(sizes), residuals, probes)), before
 
 
 def assert_matches_torch(

@@ -10,7 +10,7 @@ from tests.packaging.extras import EXAMPLES, Shell, command, dpo_with_lora
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-PYTHONS = {"oldest": "python=3.14", "newest": "python"}
+PYTHONS = {"oldest": "python=3.12", "newest": "python"}
 
 
 def install(folder, what):

@@ -21,14 +21,14 @@ TOOLS = ("g++", "cmake", "make")
 PYTHON = """#!/usr/bin/env bash
 echo "$@" >> "$CALLS"
 case "$*" in
-    "-c import sys, torch"*) [ -n "$TORCH" ] && echo "torch-$TORCH-py3.14" ;;
+    "-c import sys, torch"*) [ -n "$TORCH" ] && echo "torch-$TORCH-py3.15" ;;
     *Python.h*) [ -z "$WITHOUT_HEADERS" ] ;;
     *"pip wheel"*)
         while [ "$1" != -w ]; do shift; done
         "$CXX" first -std=c++14 >> "$CALLS"
         "$HOROVOD_CMAKE" source -DX=1 >> "$CALLS"
         "$HOROVOD_CMAKE" --build . >> "$CALLS"
-        echo wheel > "$2/horovod-0.28.1-cp314-cp314-linux_x86_64.whl" ;;
+        echo wheel > "$2/horovod-0.28.1-cp315-cp315-linux_x86_64.whl" ;;
 esac
 """
 
@@ -68,13 +68,13 @@ def install(
 def test_the_wheel_is_built_once_for_each_torch(desk: Path) -> None:
     done, calls = install(desk)
     assert done.returncode == 0, done.stderr
-    assert "horovod 0.28.1 for torch-9.9.0-py3.14 is installed" in done.stdout
+    assert "horovod 0.28.1 for torch-9.9.0-py3.15 is installed" in done.stdout
     assert [call for call in calls if "pip wheel" in call]
     assert "g++ first -std=c++14 -std=c++20 -g0 -w" in calls
     assert "cmake source -DX=1 -DCMAKE_UNITY_BUILD=ON -DCMAKE_UNITY_BUILD_BATCH_SIZE=4" in calls
     assert "cmake --build ." in calls
     assert any("pip install --quiet -c pins.txt setuptools" in call for call in calls)
-    wheel = desk / "wheels" / "torch-9.9.0-py3.14" / "horovod-0.28.1-cp314-cp314-linux_x86_64.whl"
+    wheel = desk / "wheels" / "torch-9.9.0-py3.15" / "horovod-0.28.1-cp315-cp315-linux_x86_64.whl"
     assert wheel.exists()
 
     shutil.rmtree(desk / "bin")  # the second time no compiler is needed
@@ -104,7 +104,7 @@ def test_can_build_first_and_install_later(desk: Path) -> None:
 
 def test_a_wheel_for_cpus_is_not_reused_for_gpus(desk: Path) -> None:
     done, calls = install(desk, flags=("--cpu",))
-    assert "for torch-9.9.0-py3.14-cpu is installed" in done.stdout
+    assert "for torch-9.9.0-py3.15-cpu is installed" in done.stdout
     assert any(call.startswith("cmake source") and "-DPYTHON_EXECUTABLE=" in call for call in calls)
     _, calls = install(desk)
     assert any(call.startswith("cmake source") and "-DPYTHON_EXECUTABLE=" not in call for call in calls)

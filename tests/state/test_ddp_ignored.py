@@ -52,12 +52,12 @@ def trained(rank: int, options: dict[str, Any]) -> tuple[list[bool], Tensor]:
             one.zero_grad()
             one(x).square().mean().backward()
             other.step()
-    same = [all(map(torch.equal, own_values(model), own_values(alone), strict=True))]
+    same = [all(map(torch.equal, own_values(model), own_values(alone)))]
     with optimizer.averaged():
-        same.append(all(map(torch.equal, own_values(model), own_values(alone), strict=True)))
+        same.append(all(map(torch.equal, own_values(model), own_values(alone))))
     distance = optimizer.consensus_distance()
     optimizer.consensus_()
-    same.append(all(map(torch.equal, own_values(model), own_values(alone), strict=True)))
+    same.append(all(map(torch.equal, own_values(model), own_values(alone))))
     return [*same, distance < 1e-6], model.dense.weight.detach()
 
 
@@ -85,7 +85,7 @@ def with_another_optimizer_for_the_expert(rank: int) -> bool:
         optimizer.step()
         plain.step()
     optimizer.consensus_()
-    return all(map(torch.equal, own_values(model), before, strict=True))
+    return all(map(torch.equal, own_values(model), before))
 
 
 def test_an_expert_that_another_optimizer_steps() -> None:

@@ -222,7 +222,7 @@ class ModelBuckets:
 
     def restore_entries(self) -> None:
         """Put the tensors that a round has just updated back into the state, if the script has offloaded it since."""
-        if all(map(operator.is_, self._entries_of(self._trainable), self._entries, strict=False)):
+        if all(map(operator.is_, self._entries_of(self._trainable), self._entries)):
             return
         for (parameter, key), entry in zip(product(self._trainable.values(), _KEYS), self._entries, strict=True):
             state = self._replica.optimizer.state.get(parameter, {})

@@ -117,7 +117,7 @@ def _time_sparse_updates(device: torch.device) -> str:
     public_copy.publish_in_torch_([expected], before, look_ahead=1.0, share=0.1)
     update = partial(public_copy.publish_, [segment], before, look_ahead=1.0, share=0.1)
     update()
-    if not all(map(torch.equal, segment, expected, strict=True)):
+    if not all(map(torch.equal, segment, expected)):
         raise CheckFailed("the updated weights should be bit-identical to those of the torch operations, but differ")
     return _speeds(after, update=update)
 

@@ -159,9 +159,7 @@ class ShardedCollectives:
             sharding_advice.note_memory(report, self.memory.device, self.memory.nbytes + carry, _used_bytes())
         elif self._records == EARLY_STEPS:
             if self._has_gradients:
-                sharding_advice.advise_replicas(
-                    report, *map(sub, self._sent_bytes(), self._first_step_bytes, strict=True)
-                )
+                sharding_advice.advise_replicas(report, *map(sub, self._sent_bytes(), self._first_step_bytes))
             if device.type == "cuda" and self.memory.device.type == "cpu":
                 sharding_advice.advise_gpu_memory(report, device, _used_bytes())
 

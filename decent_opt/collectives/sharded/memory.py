@@ -179,7 +179,7 @@ def available_host_bytes(root: Path = Path("/")) -> int:
     """Return the host memory that is available now, within the limits of this process's cgroups."""
     try:
         available = 1024 * _counters(root / "proc/meminfo")["MemAvailable:"]
-    except OSError, KeyError:  # not Linux
+    except (OSError, KeyError):  # not Linux
         available = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
     with suppress(OSError):
         available = min([available, *_cgroup_headrooms(root)])
@@ -230,7 +230,7 @@ def _total(counters: dict[str, int], names: str) -> int:
 def _number(file: Path) -> int | None:
     try:
         return int(file.read_text("utf-8"))
-    except OSError, ValueError:  # an older kernel, or a limit of "max"
+    except (OSError, ValueError):  # an older kernel, or a limit of "max"
         return None
 
 

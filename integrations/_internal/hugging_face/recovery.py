@@ -152,7 +152,7 @@ class Recovery:
         manifest = max(manifests, key=lambda one: one.time)
         try:
             sharing = ranks_on_disk(folder.parent, transport)
-        except OSError, Disagreement:  # on all ranks, if a folder is read-only
+        except (OSError, Disagreement):  # on all ranks, if a folder is read-only
             sharing = next(tuple(ranks) for ranks in find_hosts(transport) if transport.rank in ranks)
         checksums = file_checksums(folder, manifest.names, sharing, transport)
         intact = {name for name, checksum in checksums.items() if manifest.matches(name, checksum)}

@@ -220,7 +220,7 @@ def is_complete(checkpoint: Path) -> bool:
     """Return whether a checkpoint contains the whole of the file that the Trainer writes last."""
     try:
         json.loads((checkpoint / STATE_FILE).read_bytes())
-    except OSError, ValueError:
+    except (OSError, ValueError):
         return False
     return True
 

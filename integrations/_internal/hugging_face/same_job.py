@@ -202,7 +202,7 @@ def _read_disk(folder: Path) -> Disk:
     found = {step: _read_save(path) for path in folder.glob(f"{PREFIX}*") if (step := step_of(path)) and path.is_dir()}
     try:
         latest = Launch.model_validate_json((folder / _LAUNCH_FILE).read_bytes())
-    except OSError, ValueError:
+    except (OSError, ValueError):
         latest = None
     launches: dict[tuple[str, str], Launch] = {}  # Saves that share the object are sent with one copy of it.
     saves = [
@@ -223,7 +223,7 @@ def _read_save(folder: Path) -> Save | None:
         state = json.loads(data)
         run = manifest.run if manifest else ""
         return Save(state["global_step"], _launch_in(state.get("stateful_callbacks") or {}, run))
-    except OSError, KeyError, ValueError:
+    except (OSError, KeyError, ValueError):
         return None
 
 

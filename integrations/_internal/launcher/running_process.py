@@ -7,6 +7,7 @@ by name, initialized its process group, or wrapped its model. Only the last cann
 from __future__ import annotations
 
 import atexit
+import ctypes
 import gc
 import inspect
 import multiprocessing
@@ -176,9 +177,11 @@ def updating_imported_names() -> Iterator[None]:
     names = {name for (_, name), old in before.items() if old in changes}
     frame = inspect.currentframe()
     while frame is not None:
-        # Only the functions that mention a patched name can have imported it.
+        # Reading `f_locals` keeps the values alive, so it is limited to the functions that mention a patched name.
         if not names.isdisjoint(frame.f_code.co_names + frame.f_code.co_freevars):
             _update(frame.f_locals, frame.f_globals.get("__name__"), changes)
+            if sys.version_info < (3, 13):  # `f_locals` is a copy there.
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
         frame = frame.f_back
 
 

@@ -159,7 +159,7 @@ def _exit_descriptor(pid: int) -> int | None:
             queue.control([select.kevent(pid, select.KQ_FILTER_PROC, fflags=select.KQ_NOTE_EXIT)], 0)
             return os.dup(queue.fileno())
         return os.pidfd_open(pid)
-    except AttributeError, OSError:
+    except (AttributeError, OSError):
         return None
 
 

@@ -55,7 +55,7 @@ class Peaks:
     def end(self, phase):
         sys.setprofile(None)
         peaks = torch.cuda.max_memory_allocated() - self._before[0], self._host - self._before[1]
-        self.results[phase] = tuple(map(max, peaks, self.results.get(phase, peaks), strict=True))
+        self.results[phase] = tuple(map(max, peaks, self.results.get(phase, peaks)))
         self.begin()
 
     def _sample(self, frame, event, _):

@@ -221,7 +221,7 @@ def _publish_(segments: Sequence[Any], before: Tensor, look_ahead: float, share:
     from decent_opt.compression.public_copy import Segment, publish_
 
     def publish(before: Tensor, *tensors: Tensor) -> None:
-        publish_(list(map(Segment, tensors[::3], tensors[1::3], tensors[2::3], strict=True)), before, look_ahead, share)
+        publish_(list(map(Segment, tensors[::3], tensors[1::3], tensors[2::3])), before, look_ahead, share)
 
     tensors = [tensor for segment in segments for tensor in segment]
     _on_cpu(publish, before, *tensors)

@@ -297,8 +297,8 @@ def overflow(rank: int, bad: float, options: dict[str, Any]) -> tuple[list[Tenso
         if step == 2:
             bad_ones = [name for name, p in model.module.named_parameters() if not bool(p.grad.isfinite().all())]
             assert bad_ones and "first.weight" not in bad_ones
-            assert all(map(torch.equal, before["last.bias"], memories("last.bias"), strict=True))
-            assert not any(map(torch.equal, before["first.weight"], memories("first.weight"), strict=True))
+            assert all(map(torch.equal, before["last.bias"], memories("last.bias")))
+            assert not any(map(torch.equal, before["first.weight"], memories("first.weight")))
             model.module.last.bias._backward_hooks.clear() if rank == 1 else None
         scaler.step(optimizer)
         scaler.update()

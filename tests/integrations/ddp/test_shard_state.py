@@ -197,7 +197,7 @@ def changed(rank: int, does: str, on: bool, folder: Path) -> tuple[Tensor, list[
 def test_change_on_one_shard_owner_reaches_all_ranks(ranks: RankPool, tmp_path: Path, does: str) -> None:
     sharded, whole = (ranks.run(changed, 4, (does, on, tmp_path / str(on))) for on in (True, False))
     (first, counts), (second, others), (wanted, all_counts) = *sharded[:2], whole[0]
-    assert torch.equal(first, second) and list(map(max, counts, others, strict=True)) == all_counts
+    assert torch.equal(first, second) and list(map(max, counts, others)) == all_counts
     assert (first - wanted).norm() < 0.02 * (wanted - flat(net())).norm()  # see the test with clipping
 
 
@@ -408,4 +408,4 @@ def test_invalid_arguments_raise(ranks: RankPool) -> None:
         *["state_dict must be a full state or shard 2 of 2, got shard 1 of 2"] * 2,
     ]
     for rank, texts in enumerate(ranks.run(refusals, 4)):
-        assert all(map(str.__contains__, texts, wanted, strict=True)) and len(texts) == 7 + rank % 2
+        assert all(map(str.__contains__, texts, wanted)) and len(texts) == 7 + rank % 2

@@ -38,7 +38,7 @@ def mesh_of(world, shape):
 
 def whole_model(widths=ODD, seed=0):
     torch.manual_seed(seed)
-    return nn.Sequential(*map(nn.Linear, widths, widths[1:], strict=False))
+    return nn.Sequential(*map(nn.Linear, widths, widths[1:]))
 
 
 def shard_with_mesh_dims(model, layout):

@@ -261,7 +261,7 @@ def saved_and_resumed(rank: int, folder: str, config: dict[str, Any], cut: int) 
         parts = start()
         parts[0].load_state(folder)
         resumed = run(parts, range(cut, total))
-    same = {"model": all(map(torch.equal, whole["model"], resumed["model"], strict=True))}
+    same = {"model": all(map(torch.equal, whole["model"], resumed["model"]))}
     same |= {name: torch.equal(whole[name], resumed[name]) for name in ("optimizer", "generator")}
     same |= {name: whole[name] == resumed[name] for name in ("groups", "scale", "schedule", "bytes")}
     return same

@@ -106,7 +106,7 @@ def main(output, entry, kind):
     with in_integration():  # The launcher leaves this model alone.
         plain = with_ddp(kind)
     ((hook, _),) = ddp._comm_hooks
-    is_plain = all(map(torch.equal, ddp.parameters(), plain.parameters(), strict=True))
+    is_plain = all(map(torch.equal, ddp.parameters(), plain.parameters()))
     total = sum(p.sum() for p in ddp.parameters()).item()
     print(json.dumps({"hook": hook.__name__, "is_plain": is_plain, "total": total}))
 
