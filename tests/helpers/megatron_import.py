@@ -14,4 +14,4 @@ def import_megatron():
         from megatron.core.distributed.param_and_grad_buffer import _ParamAndGradBucketGroup as Buckets
 
     if not torch.cuda.is_available():  # It asks for the stream, but uses it only after a CUDA graph.
-        Buckets.start_grad_sync = mock.patch("torch.cuda.current_stream", lambda: None)(Buckets.start_grad_sync)
+        Buckets.start_grad_sync = mock.patch("torch.cuda.current_stream", mock.Mock())(Buckets.start_grad_sync)

@@ -193,7 +193,7 @@ def test_letter_case_and_quotes_do_not_change_a_value() -> None:
     "text",
     [
         "lr_scheduler_type:",
-        "packing:",
+        "remove_unused_columns:",
         "lora:",
         "optim: true",
         "max_length: true",
