@@ -145,7 +145,7 @@ class DDPAdapter(EngineAdapter):
     def follow_exchanges(self, attachment: Attachment) -> None:
         attachment.step_hooks.set(_slots[self._ddp()], attachment=attachment)
 
-    def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
+    def prepare_sparse(self, sparse: "Sparse", hooks: Replacements) -> None:
         """Name the parameters now, because a model that starts paused must count its steps before any exchange."""
         spans = {p: [slice(None)] for p in self._ddp().parameters() if p.requires_grad and not is_ddp_ignored(p)}
         locate_exchanged = sparse.weights.locate
