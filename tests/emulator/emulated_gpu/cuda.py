@@ -79,6 +79,7 @@ def install() -> None:
         "_cuda_getArchFlags": lambda: "sm_90",
         "_cuda_canDeviceAccessPeer": lambda device, peer: True,
         "_cuda_emptyCache": _do_nothing,
+        "_cuda_clearCublasWorkspaces": _do_nothing,
         "_cuda_ipc_collect": _do_nothing,
         "_host_emptyCache": _do_nothing,
         "_accelerator_emptyHostCache": _do_nothing,
