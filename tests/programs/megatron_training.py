@@ -22,9 +22,6 @@ with warnings.catch_warnings():
     from megatron.core.pipeline_parallel import get_forward_backward_func
     from megatron.core.transformer import TransformerConfig
     from megatron.core.transformer.module import Float16Module
-    from megatron.core.transformer.moe import moe_utils
-
-vars(moe_utils).setdefault("te_general_gemm", None)  # Version 0.16 does not define it without Transformer Engine.
 
 VOCABULARY = 256
 LENGTH = 16
