@@ -58,4 +58,5 @@ set_platform(PlatformCPU())
 os.environ["VERL_ENGINE_DEVICE"] = "cuda"  # The engines are registered only for accelerators.
 _init_utils._check_module_states_for_sync_module_states = lambda states: None  # FSDP1 refuses to broadcast on CPUs.
 torch.Tensor.pin_memory = lambda tensor: tensor.clone()  # for the offloaded reference model
+sys.modules["megatron"] = None  # After its import, torch 2.16 cannot unpickle the tensors that Ray sends.
 sys.modules["trl"] = None  # verl needs TRL 0.27 if any TRL is installed.

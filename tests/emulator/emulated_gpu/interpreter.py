@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
+from importlib import import_module
 from types import ModuleType
 from typing import Any
 from unittest import mock
@@ -39,6 +41,14 @@ def install(interpreter: ModuleType) -> None:
     # The interpreter would copy the arguments to the host and back, but their memory is already there.
     executor._init_args_hst = lambda kernel, arguments, options: (arguments, options)
     executor._restore_args_dev = lambda *_: None
+    # TRL's kernels call these functions of CUDA's math library, which the interpreter lacks.
+    libdevice = import_module("triton.language.extra.libdevice")
+    for name in ("expm1", "log1p"):
+        setattr(libdevice, name, partial(_elementwise, interpreter, getattr(np, name)))
+
+
+def _elementwise(interpreter: ModuleType, function: np.ufunc, values: Any) -> Any:
+    return type(values)(interpreter.interpreter_builder.unary_op(values.handle, function), values.type)
 
 
 def _accesses_of(interpreter: ModuleType, run: Callable[[], None]) -> tuple[list[np.ndarray], list[np.ndarray]]:

@@ -26,7 +26,15 @@ def limit_bandwidth_test(module: Any) -> None:
     module._SIZES = module._SIZES[:1]
 
 
+def restore_jit_script(swift: Any) -> None:
+    """ms-swift 4.6 decorates a function of its ring attention with `torch.jit.script`, which torch 2.16 lacks."""
+    import torch
+
+    torch.jit.script = lambda function: function
+
+
 if __name__ == "sitecustomize":
     activate_with_torch()
     after_import("transformers.trainer_callback", record_logs)
+    after_import("swift", restore_jit_script)
     after_import("decent_opt.communication.bandwidth_test", limit_bandwidth_test)
