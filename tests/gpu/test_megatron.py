@@ -95,13 +95,15 @@ def test_training_past_the_strict_steps_matches_the_plain_run(ranks, algorithm, 
 
 
 def left_plain(settings, fp4):
-    from megatron.core.distributed import DistributedDataParallelConfig
+    from decent_opt.integrations._internal.megatron import adapter
+
+    def check_settings(model, buffers, check=adapter._check_settings):
+        # Only this check sees the setting, because Megatron's optimizer would need Transformer Engine for it.
+        with mock.patch.object(model.ddp_config, "fp4_param_gather", fp4):
+            check(model, buffers)
 
     expected, _, _ = trained(settings)
-    with (
-        launcher(host_size=None) as output,
-        mock.patch.object(DistributedDataParallelConfig, "fp4_param_gather", fp4, create=True),
-    ):
+    with launcher(host_size=None) as output, mock.patch.object(adapter, "_check_settings", check_settings):
         update, _, sent = trained(settings)
     assert sent is None and torch.equal(update, expected)
     return output.getvalue()

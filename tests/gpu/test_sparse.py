@@ -287,8 +287,8 @@ def megatron_beside_the_default(settings):
     return beside_the_default(partial(with_megatron, settings, copies)), copies
 
 
-OFFLOAD = {"optimizer_cpu_offload": True, "optimizer_offload_fraction": 0.5}
-OVERLAPPED_OFFLOAD = OFFLOAD | {"use_precision_aware_optimizer": True, "overlap_cpu_optimizer_d2h_h2d": True}
+OFFLOAD = {"optimizer_cpu_offload": True, "optimizer_offload_fraction": 0.5, "use_precision_aware_optimizer": True}
+OVERLAPPED_OFFLOAD = OFFLOAD | {"overlap_cpu_optimizer_d2h_h2d": True}
 
 
 @pytest.mark.parametrize(

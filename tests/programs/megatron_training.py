@@ -22,6 +22,17 @@ with warnings.catch_warnings():
     from megatron.core.pipeline_parallel import get_forward_backward_func
     from megatron.core.transformer import TransformerConfig
     from megatron.core.transformer.module import Float16Module
+    from megatron.core.transformer.moe import moe_utils, token_dispatcher
+
+
+def _download(tensor, as_numpy=False, record_stream=False):
+    """Wait for the copy. Megatron calls `numpy()` before it does, which the emulated GPU would take for a read."""
+    copy = moe_utils.maybe_move_tensor_to_cpu(tensor)
+    torch.cuda.current_stream().synchronize()
+    return copy.numpy() if as_numpy and torch.is_tensor(copy) else copy
+
+
+token_dispatcher.maybe_move_tensor_to_cpu = _download
 
 VOCABULARY = 256
 LENGTH = 16
@@ -125,11 +136,6 @@ def load(model, optimizer, folder):
     saved = torch.load(folder / "model.pt", weights_only=False)
     model.load_state_dict(saved["model"])
     optimizer.load_state_dict(saved["optimizer"])
-    # With torch's Adam, version 0.16 misses the step count in this file, although it has just restored it.
-    (inner,) = optimizer.chained_optimizers
-    get = inner._get_main_param_and_optimizer_states
-    put = inner._set_main_param_and_optimizer_states
-    inner._set_main_param_and_optimizer_states = lambda parameter, tensors: put(parameter, get(parameter) | tensors)
     optimizer.load_parameter_state(str(folder / "moments.pt"))
 
 

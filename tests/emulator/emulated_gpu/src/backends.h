@@ -233,6 +233,8 @@ struct Nccl final : c10d::Backend {
                                     const c10::intrusive_ptr<Options>& options) override {
     auto own = std::ranges::find(ranks, rank_);
     if (own == ranks.end()) return {};
+    auto parent = getBackendOptions()->global_ranks_in_group;  // empty for the world
+    options->global_ranks_in_group = c10::fmap(ranks, [&](int rank) { return parent.empty() ? uint64_t(rank) : parent[rank]; });
     py::gil_scoped_acquire gil;
     return c10::make_intrusive<Nccl>(store, own - ranks.begin(), ranks.size(), py::cast(options));
   }
