@@ -133,7 +133,7 @@ test-long-horovod: $(HOROVOD)  ## run Horovod's long tests
 
 test-all: test-short test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs, test-quantized and test-installs
 
-# The tests that depend on other packages. For Linux x86-64, PyPI has torch 2.8 only with CUDA, which takes 7 GB of disk.
+# The tests that depend on other packages.
 OLDEST := tests/integrations tests/differential tests/optim/test_contract.py tests/cli tests/config tests/monitoring \
 	tests/test_private_api.py tests/native/test_triton_compilation.py
 

@@ -1,6 +1,6 @@
 """Run what .ci/run leaves out: the manual's build, the newest and oldest versions, the long tests and other programs.
 
-Besides the needs of .ci/run, the further environments take 15 GB of disk, and the programs need root and iproute2.
+Besides the needs of .ci/run, the further environments take 21 GB of disk, and the programs need root and iproute2.
 The long network tests also need `apt install nftables wireguard-tools wireguard-go iputils-ping`, or they are skipped.
 """
 
