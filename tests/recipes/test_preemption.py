@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import uuid
@@ -52,9 +53,8 @@ def test_a_preempted_job_saves_resumes_and_stays_finished(name: str, host: int, 
         if reason := build.why_unavailable():
             pytest.skip(reason)
         # Compiling can take minutes, which must not count against the time limit of the first launch.
-        subprocess.run(
-            [sys.executable, "-c", f"import runpy; runpy.run_path({build.__file__!r})['native']()"], check=True
-        )
+        emulated = os.environ | {"PYTHONPATH": str(Path(build.__file__).parents[1])}
+        subprocess.run([sys.executable, "-c", "import torch"], env=emulated, check=True)
     copy_small_job(name, tmp_path)
     model = tmp_path / "host0" / "model.safetensors"
 
