@@ -27,8 +27,9 @@ _TRANSFORMERS_ZERO = "transformers.integrations.deepspeed"
 _MEGATRON = "megatron.core.distributed"
 _HOROVOD_OPS = "horovod.torch.mpi_ops"
 COLLECTIVES_OF_SCRIPTS = (
-    "all_reduce reduce broadcast all_gather all_gather_into_tensor all_gather_object broadcast_object_list "
-    "destroy_process_group"
+    "all_reduce reduce broadcast broadcast_object_list all_gather all_gather_into_tensor all_gather_single "
+    "all_gather_object gather gather_into_tensor gather_single gather_object scatter scatter_object_list "
+    "reduce_scatter reduce_scatter_tensor reduce_scatter_single all_to_all all_to_all_single destroy_process_group"
 )
 _TRL_METRICS = "_metrics _total_train_tokens"
 _FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
@@ -57,6 +58,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.distributed.distributed_c10d", "init_process_group", "Cover another import path."),
         ("torch.distributed.device_mesh", "init_process_group", "Cover another import path."),
         ("torch.multiprocessing", "spawn", "Apply the patches in spawned processes."),
+        ("multiprocessing.popen_forkserver.Popen", "__init__", "Pass on the options, only after enable()."),
         (DDP, "__init__", "Track the model and connect its ranks."),
         ("torch.distributed.utils", "_sync_params_and_buffers", "Broadcast only the weights that differ."),
         (DDP, "_lazy_init join_hook", "Register our communication hook before the first backward pass."),

@@ -19,7 +19,7 @@ ROOT = "the package itself"  # `import decent_opt`: its public names, for those 
 # Low to high. Folders of the same layer do not import each other.
 LAYERS: list[set[str]] = [
     {"_debug"},
-    {"_version", "_compile", "_marker", "_patching", "_warnings", "errors"},
+    {"_version", "_compile", "_exit", "_marker", "_patching", "_signatures", "_warnings", "errors"},
     {"_private_api", "_upgrades"},
     {"config", "native"},
     {"monitoring"},

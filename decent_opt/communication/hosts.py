@@ -20,12 +20,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache
-from inspect import signature
 from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt._signatures import signature
 from decent_opt.communication.gather import gather_in_group
 from decent_opt.communication.host_broadcast import HostBroadcast
 from decent_opt.communication.message_thread import MessageThread

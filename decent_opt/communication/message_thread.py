@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import threading
 import weakref
 from collections.abc import Callable
@@ -13,6 +12,7 @@ from typing import Any
 import torch
 
 import decent_opt.monitoring  # noqa: F401 (registers its exit hooks first, so that they run after `_finish`)
+from decent_opt._exit import at_exit
 
 _Calls = SimpleQueue[tuple[Callable[[], Any], Future[Any], int | None] | None]
 LAST_WAIT = 5.0  # seconds to wait at exit for unfinished calls, such as those that receive neighbors' messages
@@ -74,7 +74,7 @@ def _serve(calls: _Calls) -> None:
         del item, call, future  # while the thread waits for the next call it must not keep tensors alive
 
 
-@atexit.register
+@at_exit
 def _finish() -> None:
     """Wait for unfinished calls, because a thread that returns from torch during shutdown aborts the process."""
     wait(tuple(_open), LAST_WAIT)

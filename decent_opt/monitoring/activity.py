@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 import torch.distributed as dist
 
+from decent_opt._exit import restore_exit_handlers
 from decent_opt._marker import MARKER, create_marker
 from decent_opt.config.switches import why_off
 from decent_opt.monitoring.process import process
@@ -39,6 +40,7 @@ def record_active() -> None:
         )
     process.is_active = True
     mark_active()
+    restore_exit_handlers()
 
 
 @contextmanager

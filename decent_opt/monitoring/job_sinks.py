@@ -6,7 +6,6 @@ system. The metrics file is never truncated, and each line is written at once, s
 
 from __future__ import annotations
 
-import atexit
 import json
 import math
 import os
@@ -17,6 +16,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 
+from decent_opt._exit import at_exit
 from decent_opt.config.switches import Switch
 from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.process import process
@@ -53,7 +53,7 @@ def _give_up(error: Exception) -> None:
         say(f"cannot write to TensorBoard in {Switch.TENSORBOARD.text}: {error}. Training continues without it.")
 
 
-@atexit.register
+@at_exit
 def _close_boards() -> None:
     # A writer whose thread has failed would wait forever for its queue.
     while process.boards and not process.has_board_failed:

@@ -10,7 +10,6 @@ report of the first to communicate is the leader: it includes the costs of the o
 
 from __future__ import annotations
 
-import atexit
 import sys
 import threading
 import time
@@ -18,6 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from statistics import median
 
+from decent_opt._exit import at_exit
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import REQUESTED, TITLES, options_to_save
 from decent_opt.config.method_rules import SHARDING_OPTIONS, is_active
@@ -483,7 +483,7 @@ class RunReport:
         return self._measurement.has_times and not self._has_only_weights
 
 
-@atexit.register
+@at_exit
 def _finish_at_exit() -> None:
     # No signal handler is needed: Ctrl-C raises KeyboardInterrupt in the script, after which Python runs this hook.
     leader = process.leader

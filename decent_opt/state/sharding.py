@@ -16,13 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence, Sized
 from contextlib import contextmanager
-from inspect import signature
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from decent_opt._signatures import signature
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport
 from decent_opt.communication.transport import senders_of, weights_of, world_of

@@ -16,12 +16,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from inspect import signature
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+
+from decent_opt._signatures import signature
 
 _STEPS = 24  # steps per trial; Lookahead resets to its slow weights every 5 to 10 steps
 _KNOWN = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)  # these have no weight-like state and need no probe

@@ -37,6 +37,7 @@ class LauncherState:
 
         # local steps, in `launcher/averaging.py`
         self.registered: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # optimizers, loops, engines; oldest first
+        self.pid: int | None = None  # the process that trains them, which may be a fork, and may fork data loaders
         # Those whose average is due. Ranks collect garbage at different times, so they must not be freed before it.
         self.stepped: set[Any] = set()
         self.rendezvous: Any = None  # None with one worker, or if training continues after the loss of a peer

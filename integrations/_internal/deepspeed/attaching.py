@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from inspect import signature
 from typing import Any
 
+from decent_opt._signatures import signature
 from decent_opt.communication import connect
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import RESUMED, resolve_method

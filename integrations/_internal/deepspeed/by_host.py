@@ -20,6 +20,7 @@ import torch.distributed as dist
 
 from decent_opt._patching import once, patch
 from decent_opt._private_api import DEEPSPEED
+from decent_opt._signatures import signature
 from decent_opt.communication import time_limit
 from decent_opt.communication.hosts import groups_of
 from decent_opt.config import DecentConfig
@@ -81,7 +82,7 @@ def initialize_by_host(
     """
     DEEPSPEED.check()
     original = _original_initialize()
-    given = dict(inspect.signature(original).bind(*args, **kwargs).arguments)
+    given = dict(signature(original).bind(*args, **kwargs).arguments)
     init_distributed_for(given)
     with raise_on_all_ranks() as fingerprint:
         is_kept = not stage_of(settings_in(given)) and call_keeps_layout(given, config)
@@ -186,7 +187,7 @@ def _patch_zero_init() -> None:
 
     @wraps(construct)
     def construct_by_host(*args: Any, **kwargs: Any) -> None:
-        call = inspect.signature(construct).bind(*args, **kwargs)
+        call = signature(construct).bind(*args, **kwargs)
         given = call.arguments
         placed = any(given.get(name) for name in ("data_parallel_group", "sequence_data_parallel_group", "mpu"))
         config = None

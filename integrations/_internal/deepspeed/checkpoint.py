@@ -16,13 +16,14 @@ import os
 import secrets
 from collections.abc import Callable
 from contextlib import nullcontext
-from inspect import BoundArguments, signature
+from inspect import BoundArguments
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from decent_opt._signatures import signature
 from decent_opt._upgrades import add_missing_options
 from decent_opt.checkpoint.disk_full import write_together
 from decent_opt.checkpoint.disks import fetch_matching

@@ -16,7 +16,6 @@ from contextlib import contextmanager
 from copy import deepcopy
 from functools import wraps
 from hashlib import blake2b
-from inspect import signature
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,6 +24,7 @@ import torch.distributed as dist
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import DEEPSPEED_REPARTITIONING
+from decent_opt._signatures import signature
 from decent_opt.communication import agreement, control
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import saved_files

@@ -11,7 +11,6 @@ long link, a unit's result may also arrive later in the same pass (`deferred_gra
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -26,6 +25,7 @@ from torch.distributed.fsdp._fully_shard import _fsdp_param_group
 
 from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_ALLREDUCE, FSDP_COLLECTIVES
+from decent_opt._signatures import signature
 from decent_opt.collectives.attachment import Attachment, EngineAdapter, Layout, distinct_groups
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.collectives.sharded.collectives import Collectives
@@ -439,7 +439,7 @@ def _patch_reduce() -> None:
 
 def _routed(original: Callable[..., Any], method: Callable[..., Any]) -> Callable[..., Any]:
     """Pass a function's calls to their parameters' adapter, with arguments by name, because their order varies."""
-    names = list(inspect.signature(original).parameters)
+    names = list(signature(original).parameters)
     method = torch.compiler.disable(method)
 
     @wraps(original)

@@ -7,7 +7,6 @@ local steps take its place with a `Decentralized` optimizer that has Horovod's m
 
 from __future__ import annotations
 
-import inspect
 import os
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
@@ -19,6 +18,7 @@ from torch import Tensor, nn
 
 from decent_opt._patching import once, patch, patch_everywhere
 from decent_opt._private_api import HOROVOD
+from decent_opt._signatures import signature
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication.objects import sendable
 from decent_opt.config import DecentConfig, resolve
@@ -139,7 +139,7 @@ def patch_horovod_optimizer() -> None:
     original_broadcast = hvd.broadcast_optimizer_state
 
     def new(cls: Any, *args: Any, **kwargs: Any) -> Any:
-        given = inspect.signature(original_init).bind_partial(None, *args, **kwargs).arguments
+        given = signature(original_init).bind_partial(None, *args, **kwargs).arguments
         method = _method_of(given.get("compression"))
         if method is None or isinstance(method, SparseCompression) or not given["process_set"].included():
             return object.__new__(cls)

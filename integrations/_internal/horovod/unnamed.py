@@ -11,10 +11,10 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from functools import wraps
-from inspect import signature
 from typing import Any
 
 from decent_opt._patching import once, patch
+from decent_opt._signatures import signature
 
 _MODULE = "horovod.torch.mpi_ops"
 _OPERATIONS = (

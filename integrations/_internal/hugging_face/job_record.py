@@ -5,13 +5,13 @@ A description maps names to text, or to sketches of weights. It omits paths, the
 
 from __future__ import annotations
 
-import inspect
 import json
 from typing import Any
 
 import torch
 from transformers import PretrainedConfig
 
+from decent_opt._signatures import get_annotations, signature
 from decent_opt.communication import Transport, agreement, gather_results
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
@@ -150,7 +150,7 @@ def _architecture(config: object) -> dict[str, Any]:
         return {}
     declared = {"rope_theta", "rope_scaling", "rope_parameters"}
     for kind in type(config).__mro__:
-        declared |= {*inspect.get_annotations(kind), *inspect.signature(kind.__init__).parameters}  # type: ignore[misc]
+        declared |= {*get_annotations(kind), *signature(kind.__init__).parameters}  # type: ignore[misc]
     return {name: value for name, value in vars(config).items() if name in declared}
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 import sys
 import threading
 import traceback
@@ -47,6 +48,7 @@ def register_for_averaging(mixing: Any) -> None:
     if mixing in script.registered:
         return
     script.registered[mixing] = None
+    script.pid = os.getpid()
     rounds = rounds_of(mixing)
     Replacements().after(rounds, "after_step", functools.partial(_note_step, mixing))
     if script.rendezvous is not None:

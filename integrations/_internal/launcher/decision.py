@@ -12,7 +12,6 @@ a part of its forward pass have answered.
 
 from __future__ import annotations
 
-import atexit
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -25,6 +24,7 @@ from weakref import WeakKeyDictionary, ref
 import torch.distributed as dist
 from torch import nn
 
+from decent_opt._exit import at_exit
 from decent_opt._patching import on_revert
 from decent_opt._private_api import PROCESS_GROUPS
 from decent_opt.collectives.attachment import Attachment
@@ -50,8 +50,7 @@ def install_decisions() -> None:
     """Decide on every model that is attached from now on."""
     process.on_attach = lambda attachment: current_job().add(attachment)
     on_revert(lambda: setattr(process, "on_attach", None))
-    atexit.register(report_unfinished_comparison)
-    on_revert(lambda: atexit.unregister(report_unfinished_comparison))
+    at_exit(report_unfinished_comparison)
     current_job()
 
 

@@ -7,13 +7,13 @@ By default a ZeRO engine is built as the script asks, and only its collectives a
 from __future__ import annotations
 
 from functools import wraps
-from inspect import signature
 from typing import Any
 
 import torch.distributed as dist
 
 from decent_opt._patching import patch
 from decent_opt._private_api import DEEPSPEED, PROCESS_GROUPS
+from decent_opt._signatures import signature
 from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import merge

@@ -14,7 +14,6 @@ take it if the replicas are averaged in that step, for example at a barrier.
 
 from __future__ import annotations
 
-import atexit
 import logging
 import threading
 import time
@@ -28,6 +27,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt._exit import at_exit
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.buckets.host_copy import copying
 from decent_opt.communication import DistributedTransport
@@ -280,7 +280,7 @@ def _ending(requests: Requests) -> Iterator[None]:
                 requests.transport.close()
 
 
-@atexit.register
+@at_exit
 def _stop_threads() -> None:
     """Wait for the threads, because one that returns from torch during shutdown aborts the process."""
     for requests in list(_threads.values()):

@@ -58,7 +58,6 @@ logger = logging.getLogger(__name__)
 
 # A call is a habit if it is the third in a row after at most this many steps, counting the start as the first.
 _HABIT_STEPS = {"eval": 4, "state_dict": 16, "copy": 16, "load": 16, "callback": 4, "pass": 4}
-_PROCESS = os.getpid()
 
 
 class Reads:
@@ -261,7 +260,7 @@ def read(alone: bool = True) -> None:
 
 
 def _may_read() -> bool:
-    is_script = threading.current_thread() is threading.main_thread() and os.getpid() == _PROCESS
+    is_script = threading.current_thread() is threading.main_thread() and os.getpid() == script.pid
     return is_script and dist.is_initialized() and not is_own_wanted()
 
 

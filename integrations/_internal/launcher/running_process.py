@@ -22,7 +22,7 @@ from typing import Any
 import torch.distributed as dist
 
 from decent_opt._marker import MARKER
-from decent_opt._patching import TARGETS
+from decent_opt._patching import TARGETS, once
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.layers import Layer, Priority, export_layers, process_layers, spell_source
 from decent_opt.config.merge import merge, merge_layers
@@ -31,6 +31,7 @@ from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import activation, environment
 from decent_opt.integrations._internal.launcher.environment import NO_FLAGS, export_flags
+from decent_opt.integrations._internal.launcher.fork_server import pass_options
 from decent_opt.integrations._internal.launcher.install import is_installed
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_off
 from decent_opt.integrations._internal.launcher.process_group import join_ranks
@@ -79,6 +80,7 @@ def enable_here(config: Source) -> None:
         environment.export_bootstrap()
     with updating_imported_names():
         activation.activate()
+    _reach_fork_server()
     if is_first and dist.is_initialized():
         join_ranks(is_new_group=False)
 
@@ -91,12 +93,28 @@ def _switch_off() -> None:
         print_rank0(f"ignoring {name}, in favor of {command.name}")
         enable_here(None)
         return
-    if is_installed():
+    if was_installed := is_installed():
         _require_no_wrapper(f"{name} must be called")
     export_layers([*layers, Layer(Priority.ENABLE, name, OFF)])
     with updating_imported_names():
         activation.switch_off()
+    if was_installed:  # A fork server may still have the patches.
+        _reach_fork_server()
     tell_off(name)
+
+
+@once
+def _reach_fork_server() -> None:
+    pass_options(_follow_parent)
+
+
+def _follow_parent() -> None:
+    """Apply the options that a process of the fork server has received from its parent."""
+    with updating_imported_names():
+        if why_off():
+            activation.switch_off()
+        else:
+            activation.activate()
 
 
 def _check_change(old: DecentConfig, new: DecentConfig) -> None:
@@ -164,7 +182,7 @@ def updating_imported_names() -> Iterator[None]:
     """Apply the patches of this context also to global variables, and to the local variables of the callers."""
     before = _patchable_functions()
     yield
-    after = _patchable_functions()
+    after = {(owner, name): vars(sys.modules[owner])[name] for owner, name in before}  # `sys.exit` reverts to C code.
     changes = {old: after[target] for target, old in before.items() if after[target] is not old}
     if not changes:
         return

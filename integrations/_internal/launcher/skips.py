@@ -11,7 +11,6 @@ DDP allows on one rank. Only the next collective or barrier shows whether that r
 
 from __future__ import annotations
 
-import inspect
 import threading
 from collections.abc import Callable
 from functools import wraps
@@ -25,6 +24,7 @@ from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
 from decent_opt._patching import COLLECTIVES_OF_SCRIPTS, patch
+from decent_opt._signatures import signature
 from decent_opt.integrations._internal.launcher.rendezvous import COLLECTIVES, FIRST_PASSES, PASSES, Rendezvous
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.optimizer_events import Order, subscribe
@@ -87,7 +87,8 @@ def skip_tracker() -> SkipTracker:
 
 def patch_skips() -> None:
     """Follow the script's collectives, and its calls of `zero_grad`."""
-    patch("torch.distributed", **{name: _counted(getattr(dist, name)) for name in COLLECTIVES_OF_SCRIPTS.split()})
+    names = [name for name in COLLECTIVES_OF_SCRIPTS.split() if hasattr(dist, name)]  # Older versions lack some.
+    patch("torch.distributed", **{name: _counted(getattr(dist, name)) for name in names})
     subscribe("zero_grad", Order.METHOD, lambda owner: skip_tracker().before_zero_grad(owner))
 
 
@@ -132,7 +133,7 @@ def end_open_steps() -> None:
 
 
 def _counted(collective: Callable[..., Any]) -> Callable[..., Any]:
-    names = list(inspect.signature(collective).parameters)
+    names = list(signature(collective).parameters)
 
     @wraps(collective)
     def call(*args: Any, **kwargs: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tracemalloc
 from argparse import Namespace
 from dataclasses import make_dataclass
@@ -121,6 +122,14 @@ def test_only_the_declared_fields_of_a_config_describe_the_model():
     assert _architecture(config)["rms_norm_eps"] == 1e-3
     assert not {"rank", "local_rank"} & _architecture(config).keys()
     assert not _architecture(Namespace(rank=1))
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="Earlier versions evaluate annotations at once.")
+def test_the_annotations_of_a_config_may_name_what_only_a_type_checker_imports():
+    namespace = {"LlamaConfig": LlamaConfig, "__name__": __name__}
+    source = "class Config(LlamaConfig):\n    taps: Sequence[int] = (1,)"
+    exec(compile(source, "config.py", "exec", dont_inherit=True), namespace)
+    assert _architecture(namespace["Config"](taps=(2,)))["taps"] == (2,)
 
 
 def test_the_digest_ignores_storage_and_computed_floats():

@@ -35,6 +35,7 @@ from tests.integrations.launcher.commands import RUN_LINE
 from tests.recipes.launching import run
 
 NOTEBOOK = str(Path(__file__).parent / "scripts" / "notebook.py")
+PROCESSES = str(Path(__file__).parent / "scripts" / "processes.py")
 BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
 OPTIONS = {"bits": 3, "host_size": 1}
 
@@ -340,6 +341,26 @@ def test_forked_and_spawned_ranks_inherit_the_call(tmp_path: Path) -> None:
     assert [messages.count(BANNER.format(bits)) for bits in (4, 3, 2)] == [1, 1, 1], messages
     assert "never became active" not in messages
     assert "in favor of" not in messages
+
+
+def saved_by_ranks(folder: Path, config: str) -> list[dict[str, torch.Tensor]]:
+    return [torch.load(folder / f"{config}-{rank}.pt") for rank in range(2)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start_method", ["fork", "forkserver"])
+def test_forked_ranks_get_the_latest_config_save_the_average_and_report(tmp_path: Path, start_method: str) -> None:
+    messages = python(tmp_path, PROCESSES, start_method, "allreduce", "cpd", "off")
+    assert messages.count(BANNER.format(4)) == 1, messages
+    assert messages.count("20 steps in total") == 2, messages
+    torch.testing.assert_close(*saved_by_ranks(tmp_path, "cpd"), rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_a_fork_server_with_the_patches_follows_a_later_off(tmp_path: Path) -> None:
+    messages = python(tmp_path, "-m", "decent_opt.cli", "run", "--", "python", PROCESSES, "forkserver", "cpd", "off")
+    assert messages.count("20 steps in total") == 1, messages
+    torch.testing.assert_close(*saved_by_ranks(tmp_path, "cpd"), rtol=0, atol=0)
 
 
 @pytest.mark.long

@@ -187,6 +187,18 @@ def test_a_new_optimizer_restarts_from_the_average(ranks, engine, kind, method):
 # -- skipped steps -------------------------------------------------------------------------------------------------
 
 
+ALL_GATHER = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
+COLLECTIVES = {
+    "log": lambda: dist.all_reduce(torch.zeros(1)),
+    "one member": lambda: dist.all_reduce(torch.zeros(1)),
+    "all-gather": lambda: getattr(dist, "all_gather_single", dist.all_gather_into_tensor)(
+        torch.zeros(2), torch.zeros(1)
+    ),
+    "all-to-all": lambda: dist.all_to_all_single(torch.zeros(2), torch.zeros(2)),
+    "gather": lambda: dist.gather_object(0, [None, None] if dist.get_rank() == 1 else None, dst=1),
+}
+
+
 def train_with_skips(model, optimizers, kind, clip, skip):
     """Skip steps 3, 4 and the last one on the second host."""
     for step in range(8):
@@ -203,8 +215,8 @@ def train_with_skips(model, optimizers, kind, clip, skip):
                 skip(optimizer)
             else:
                 optimizer.step()
-        if kind in ("log", "one member"):
-            dist.all_reduce(torch.zeros(1))
+        if kind in COLLECTIVES:
+            COLLECTIVES[kind]()
 
 
 def skipping_host(rank, engine, kind, method):
@@ -222,6 +234,11 @@ def skipping_host(rank, engine, kind, method):
 @cases(["plain", "one member", "clip", "log", "empty step"], ("DDP", "log"), ("FSDP2", "clip"))
 def test_a_host_that_skips_a_step_joins_its_round(ranks, engine, kind, method):
     ranks.run(skipping_host, 2, (engine, kind, method))
+
+
+@pytest.mark.parametrize("kind", ["all-gather", "all-to-all", "gather"])
+def test_any_collective_of_all_ranks_completes_a_skipped_step(ranks, kind):
+    ranks.run(skipping_host, 2, ("DDP", kind, "pd"))
 
 
 def passes_without_backward(rank, is_skip, log_every):

@@ -11,7 +11,6 @@ import fnmatch
 import os
 from collections.abc import Callable
 from functools import partial
-from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ import torch.distributed as dist
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO_CHECKPOINTS
+from decent_opt._signatures import signature
 from decent_opt.checkpoint.disks import fetch_files, files_anywhere
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication import control

@@ -6,7 +6,6 @@ then construct a handle, which does. Persistent parameters and `GatheredParamete
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from itertools import groupby
@@ -17,6 +16,7 @@ from torch import Tensor
 
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import ZERO3_WEIGHTS
+from decent_opt._signatures import signature
 from decent_opt.collectives.attachment import Attachment
 from decent_opt.collectives.scratch import batched
 from decent_opt.collectives.sharded.cache import CHUNK_BYTES
@@ -141,7 +141,7 @@ def _patch_all_gathers() -> None:
 
 def _starting(construct: Callable[..., None]) -> Callable[..., None]:
     """Wrap the constructor of a handle, whose first arguments are the all-gather and one or several parameters."""
-    names = list(inspect.signature(construct).parameters)
+    names = list(signature(construct).parameters)
 
     @wraps(construct)
     def construct_and_start(*args: Any, **kwargs: Any) -> None:
