@@ -147,18 +147,19 @@ def test_exact_average_streams_beside_a_round(ranks: RankPool) -> None:
 def added_sockets(rank: int) -> list[int]:
     """Return the connections that a short and a long link have added, while they are open and afterward."""
 
-    def count() -> int:
+    def connections() -> set[tuple[object, object]]:
         dist.barrier()
-        found = sum(one.status != psutil.CONN_LISTEN for one in psutil.Process().net_connections())
+        found = {(one.laddr, one.raddr) for one in psutil.Process().net_connections() if one.raddr}
         dist.barrier()
         return found
 
-    counts = [count()]
+    before = connections()  # Those of earlier tests may be closed at any time, by the garbage collector.
+    counts = []
     for round_trip in (1e-3, 0.1):
         with closing(connect_as_hosts(round_trip)):
-            counts.append(count())
-        counts.append(count())
-    return [found - counts[0] for found in counts[1:]]
+            counts.append(len(connections() - before))
+        counts.append(len(connections() - before))
+    return counts
 
 
 def test_only_a_long_link_gets_lanes_and_closing_ends_them(ranks: RankPool) -> None:
