@@ -34,7 +34,7 @@ def table_rows() -> list[tuple[str, str]]:
 def test_doctor_matches_table() -> None:
     from decent_opt.cli import app
 
-    output = CliRunner().invoke(app, ["doctor", "--patches"], env={"COLUMNS": "300"}).output
+    output = CliRunner().invoke(app, ["doctor", "--patches"], env={"COLUMNS": "500"}).output
     assert re.findall(r"^[│|] (\S+: .*?) +[│|] (.*?) +[│|]$", output, re.MULTILINE) == table_rows()
 
 

@@ -23,7 +23,7 @@ def pass_options(apply: Callable[[], None]) -> None:
     @functools.wraps(construct)
     def __init__(self: Any, process_obj: Any) -> None:
         if BOOTSTRAP in os.environ.get("PYTHONPATH", "").split(os.pathsep):  # A rank leaves its children alone.
-            process_obj._decent_opt_options = _Options(apply)
+            process_obj.decent_opt_options = _Options(apply)
         construct(self, process_obj)
 
     patch("multiprocessing.popen_forkserver.Popen", __init__=__init__)
