@@ -84,7 +84,10 @@ def test_torchrun_turned_off(tmp_path: Path, words: list[str]) -> None:
 @pytest.mark.long
 def test_both_forms_at_once(tmp_path: Path) -> None:
     inner = ["-m", "decent_opt.run", "--config", '{"algorithm": "allreduce", "bits": 2}', DDP, "."]
-    check_active(*launch(tmp_path, "--config", "onebit", "--", *TORCHRUN, *inner), bits=2)
+    printed, messages = launch(tmp_path, "--config", "onebit", "--", *TORCHRUN, *inner)
+    warning, _, messages = messages.partition("\n")
+    assert warning.startswith("decent-opt: Ignoring algorithm='onebit' from --config onebit")
+    check_active(printed, messages, bits=2)
 
 
 @pytest.mark.long
