@@ -109,8 +109,9 @@ def test_a_job_trains_saves_resumes_and_loads(name, tmp_path):
         assert not any(module.startswith("trl.") for module in rank["gatherers"])
         assert rank.get("caches_reference", False) == name.startswith("dpo")
     if "fsdp" in job or "deepspeed" in job:
-        check_only_rank_0_holds_the_model(trained)
-        check_only_rank_0_holds_the_model(resumed)
+        if hosts != (1, 1) or job["decent_opt"]["algorithm"] != "cpd":  # Otherwise each shard is the whole model.
+            check_only_rank_0_holds_the_model(trained)
+            check_only_rank_0_holds_the_model(resumed)
         assert list(tmp_path.glob(f"host1/checkpoint-{SAVED_STEP}/*/*")), "The second host has no shards."
 
 
