@@ -50,7 +50,7 @@ def make_step(engine: str) -> Callable[[Tensor], None]:
         from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
         for module in (*blocks, model):
-            fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+            fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.bfloat16))
     else:
         model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), 2e-5)

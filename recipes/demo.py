@@ -130,7 +130,7 @@ def train(rank: int, row: Row, pretrained: nn.Module, batches: Tensor, held_out:
     model = copy.deepcopy(pretrained).train()  # The processes share the memory of their arguments.
     if row.is_sharded:
         mesh = init_device_mesh("cpu", (row.hosts,))
-        fully_shard(model, mesh=mesh, mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16))
+        fully_shard(model, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.bfloat16))
     optimizer: torch.optim.Optimizer = torch.optim.AdamW(model.parameters(), lr=RATE, fused=True)
     if row.options is not None:
         optimizer = decentralize(model, optimizer, host_size=1, report=False, **row.options)

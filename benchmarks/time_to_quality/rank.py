@@ -41,7 +41,7 @@ def train(run: Run, model: nn.Module, batches: Tensor) -> tuple[Row, dict[int, l
 
     if uses_fsdp:
         for module in (*model.bert.encoder.layer, model):
-            fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+            fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.bfloat16))
     optimizer = torch.optim.AdamW(model.parameters(), run.lr, (run.beta1, 0.999), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, len(batches)))
     wrapped = model

@@ -137,7 +137,7 @@ class Job:
 
     @property
     def scattered_bytes(self) -> float:
-        """The bytes of the gradients in the compute dtype, in which FSDP and ZeRO-3 reduce them by default."""
+        """The bytes of the gradients in the compute dtype, in which ZeRO-3 and Accelerate's FSDP reduce them."""
         return (FLOAT32 if self.precision == "fp32" else BFLOAT16) * self.trained
 
     @property

@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from decent_opt.integrations._internal.fsdp.groups import plain_scale_of
 from decent_opt.theory.job import Job
 from tests.integrations.deepspeed import small_deepspeed as small
 
@@ -53,7 +54,7 @@ def planned_and_counted(rank, engine, trainer, lora):
 
     if engine == "fsdp2":
         for module in (*model.model.layers, model):
-            fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+            fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.bfloat16))
     else:
         zero = {"stage": int(engine[-1]), "stage3_param_persistence_threshold": 10 * WIDTH, "reduce_bucket_size": 50000}
         options = {"train_micro_batch_size_per_gpu": 1, "gradient_accumulation_steps": MICRO_BATCHES}
@@ -86,3 +87,20 @@ def test_the_collectives_have_the_planned_size(deepspeed_ranks, engine, trainer,
         pytest.skip("the planner follows DeepSpeed 0.20 in when it releases recomputed weights")
     planned, counted = deepspeed_ranks.run(planned_and_counted, 2, (engine, trainer, lora))[0]
     assert planned == pytest.approx(counted, rel=0.05)  # ZeRO-3 gathers small parameters only once per step.
+
+
+def reported_and_counted(rank, reduce_dtype):
+    model = torch.nn.Linear(WIDTH, WIDTH, bias=False)
+    fully_shard(model, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype), reshard_after_forward=False)
+    reported = plain_scale_of(model) * 4 * WIDTH**2
+    loss = model(torch.ones(1, WIDTH)).sum()
+    with RingBytes() as counter:
+        loss.backward()
+    return reported, counter.nbytes
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reduce_dtype", [None, torch.bfloat16, torch.float32])
+def test_the_report_counts_plain_gradients_in_the_dtype_that_fsdp2_reduces(deepspeed_ranks, reduce_dtype):
+    reported, counted = deepspeed_ranks.run(reported_and_counted, 2, (reduce_dtype,))[0]
+    assert reported == counted

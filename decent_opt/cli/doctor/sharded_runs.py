@@ -37,7 +37,7 @@ def prepare_fsdp(device: torch.device, config: DecentConfig | None, make_optimiz
         replicas = fewest_parts(ranks)
         mesh = init_device_mesh(device.type, (replicas, ranks // replicas), mesh_dim_names=("replicate", "shard"))
     for module in (*model.layers, model):
-        fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+        fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.bfloat16))
     optimizer = make_optimizer(model.parameters())
     if config is not None:
         optimizer = decentralize(model, optimizer, config=config)

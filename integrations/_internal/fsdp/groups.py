@@ -179,7 +179,8 @@ def plain_scale_of(model: nn.Module) -> float:
     for parameter in fsdp_parameters(fsdp_groups(model)):
         weight = parameter.sharded_param
         if weight.requires_grad and not is_ddp_ignored(weight):
-            dtype = parameter.mp_policy.reduce_dtype or parameter.mp_policy.param_dtype or weight.dtype
+            default = parameter.mp_policy.param_dtype if torch.__version__ < "2.15" else weight.grad_dtype
+            dtype = parameter.mp_policy.reduce_dtype or default or weight.dtype
             stored += weight.numel() * weight.dtype.itemsize
             reduced += weight.numel() * dtype.itemsize
     return reduced / stored if stored else 1.0
