@@ -120,7 +120,7 @@ def follows_drawn_actions(rank, engine, period, seeds):
     ("engine", "period", "ranks"), [("ddp", 2, 4), ("ddp", 4, 2), ("fsdp2", 2, 2), ("fsdp2", 4, 2)]
 )
 def test_no_gradient_is_applied_twice_and_only_a_discard_loses_any(own_ranks, engine, period, ranks, seeds):
-    own_ranks.run(follows_drawn_actions, ranks, (engine, period, seeds))
+    own_ranks.run(follows_drawn_actions, ranks, (engine, period, seeds), timeout=250)  # for up to 27 seeds
 
 
 def one_rank_skips(rank):
