@@ -101,4 +101,4 @@ def _main(arguments: Sequence[str], folder: Path, environment: Mapping[str, str]
             sys.path.insert(0, str(Path(arguments[0]).resolve().parent))
             runpy.run_path(arguments[0], run_name="__main__")
     finally:
-        atexit._run_exitfuncs()  # Before Python 3.12.4, multiprocessing skips them.
+        atexit._run_exitfuncs()  # Before Python 3.13, multiprocessing skips them.

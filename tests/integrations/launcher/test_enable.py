@@ -36,6 +36,7 @@ from tests.recipes.launching import run
 
 NOTEBOOK = str(Path(__file__).parent / "scripts" / "notebook.py")
 PROCESSES = str(Path(__file__).parent / "scripts" / "processes.py")
+FORKS_RUN_EXIT_HANDLERS = sys.version_info >= (3, 13)
 BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
 OPTIONS = {"bits": 3, "host_size": 1}
 
@@ -352,14 +353,14 @@ def saved_by_ranks(folder: Path, config: str) -> list[dict[str, torch.Tensor]]:
 def test_forked_ranks_get_the_latest_config_save_the_average_and_report(tmp_path: Path, start_method: str) -> None:
     messages = python(tmp_path, PROCESSES, start_method, "allreduce", "cpd", "off")
     assert messages.count(BANNER.format(4)) == 1, messages
-    assert messages.count("20 steps in total") == 2, messages
+    assert messages.count("20 steps in total") == 2 * FORKS_RUN_EXIT_HANDLERS, messages
     torch.testing.assert_close(*saved_by_ranks(tmp_path, "cpd"), rtol=0, atol=0)
 
 
 @pytest.mark.long
 def test_a_fork_server_with_the_patches_follows_a_later_off(tmp_path: Path) -> None:
     messages = python(tmp_path, "-m", "decent_opt.cli", "run", "--", "python", PROCESSES, "forkserver", "cpd", "off")
-    assert messages.count("20 steps in total") == 1, messages
+    assert messages.count("CPD-SGDM") == 1, messages
     torch.testing.assert_close(*saved_by_ranks(tmp_path, "cpd"), rtol=0, atol=0)
 
 
