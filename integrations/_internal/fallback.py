@@ -15,7 +15,7 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.config.merge import merge
 from decent_opt.config.method import options_to_save
 from decent_opt.config.switches import Switch
-from decent_opt.errors import Disagreement, Unsupported
+from decent_opt.errors import ConfigError, Disagreement, Unsupported
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank, record_active
@@ -36,11 +36,12 @@ def fall_back(what: str, error: Unsupported, source: Source = None) -> None:
         source: The user's options, if there are others than those of this process.
 
     Raises:
-        Unsupported: `error` itself, under `--require` or if the options choose a method or a layout.
+        ConfigError: With the message of `error`, under `--require` or if the options choose a method or a layout.
         Disagreement: If other ranks have another version of the package that is at fault, and so may compress.
     """
     if Switch.REQUIRE.is_on or not is_default_method(source):
-        raise error
+        # The manual names only `ConfigError`, and no enclosing patch may take this refusal for a reason to fall back.
+        raise ConfigError(str(error)).with_traceback(error.__traceback__) from None
     if error.package in script.differing_versions:
         versions = script.differing_versions[error.package]
         raise Disagreement(

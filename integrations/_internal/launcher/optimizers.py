@@ -105,7 +105,7 @@ def _report_unserved(optimizer: Optimizer) -> None:
     """Handle an optimizer that trains no DDP model.
 
     Raises:
-        Unsupported: If nothing else in this process uses decent-opt, and `fall_back` does not allow that.
+        ConfigError: If nothing else in this process uses decent-opt, and `fall_back` does not allow that.
     """
     name = type(optimizer).__name__
     # DeepSpeed and torch's checkpoint loader step an optimizer before the integration has connected.
