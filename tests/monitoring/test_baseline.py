@@ -78,7 +78,7 @@ def with_policy(rank: int, dtype: torch.dtype, policy: MixedPrecisionPolicy) -> 
 @pytest.mark.parametrize(
     ("dtype", "policy", "itemsize"),
     [
-        (torch.float32, MixedPrecisionPolicy(torch.bfloat16), 2),
+        (torch.float32, MixedPrecisionPolicy(torch.bfloat16), 2 if torch.__version__ < "2.15" else 4),
         (torch.float32, MixedPrecisionPolicy(torch.bfloat16, torch.float32), 4),
         (torch.bfloat16, MixedPrecisionPolicy(reduce_dtype=torch.float32), 4),
     ],
