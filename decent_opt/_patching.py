@@ -29,7 +29,8 @@ _HOROVOD_OPS = "horovod.torch.mpi_ops"
 COLLECTIVES_OF_SCRIPTS = (
     "all_reduce reduce broadcast broadcast_object_list all_gather all_gather_into_tensor all_gather_single "
     "all_gather_object gather gather_into_tensor gather_single gather_object scatter scatter_object_list "
-    "reduce_scatter reduce_scatter_tensor reduce_scatter_single all_to_all all_to_all_single destroy_process_group"
+    "reduce_scatter reduce_scatter_tensor reduce_scatter_single all_to_all all_to_all_single "
+    "all_reduce_coalesced all_gather_coalesced"
 )
 _TRL_METRICS = "_metrics _total_train_tokens"
 _FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
@@ -112,7 +113,8 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("safetensors.torch", "storage_ptr", "Do the same for safetensors."),
         ("torch.distributed", "destroy_process_group", "Average them while the ranks are still connected."),
         ("sys", "exit", "Do not wait for the other ranks after a failure."),
-        ("torch.distributed", "barrier", "Average the replicas at barriers."),
+        ("multiprocessing.process.BaseProcess", "_bootstrap", "Do the same in a forked rank."),
+        ("torch.distributed", "barrier monitored_barrier", "Average the replicas at barriers."),
         ("torch.distributed.checkpoint", "save async_save", "Average FSDP2's replicas before their shards are saved."),
         ("torch.distributed.checkpoint.state_dict_saver", "save async_save", "Cover another import path."),
         (DDP, "_pre_forward", "Keep the gradients local."),
@@ -124,6 +126,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.optim.Optimizer", "__init__", "Find a model's optimizers before their first step."),
         ("torch.nn.utils", "get_total_norm clip_grads_with_norm_", "Let all ranks decide on the same norm."),
         ("torch.distributed", COLLECTIVES_OF_SCRIPTS, "First join the round of a step that this rank has skipped."),
+        ("torch.distributed", "destroy_process_group", "Do the same after the last step."),
         ("torch.optim.Optimizer", "zero_grad", "Notice a skipped step."),
         ("torch.nn.Module", "zero_grad", "Notice a skipped step."),
         ("torch.utils.data.DataLoader", "__iter__", "Average the replicas at epoch boundaries."),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from itertools import count
 from typing import Any
@@ -38,6 +39,7 @@ class LauncherState:
         # local steps, in `launcher/averaging.py`
         self.registered: WeakKeyDictionary[Any, None] = WeakKeyDictionary()  # optimizers, loops, engines; oldest first
         self.pid: int | None = None  # the process that trains them, which may be a fork, and may fork data loaders
+        self.thread: threading.Thread | None = None  # the one that has taken the last step
         # Those whose average is due. Ranks collect garbage at different times, so they must not be freed before it.
         self.stepped: set[Any] = set()
         self.rendezvous: Any = None  # None with one worker, or if training continues after the loss of a peer
@@ -48,7 +50,7 @@ class LauncherState:
         self.numbers = count()
         self.habits: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # the steps of the last reads, by kind
         self.has_used_own_replica = False
-        self.failed_at: int | None = None  # the step after which the script has called `sys.exit` with an error
+        self.failed_at: int | None = None  # the step after which the script has ended with an error
 
         # local steps, in `launcher/stages.py` and `launcher/skips.py`
         self.optimizers: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # oldest first
@@ -67,6 +69,16 @@ class LauncherState:
         self.sharded_loops: WeakSet[Any] = WeakSet()
         self.replica_transports: dict[Any, Any] = {}  # by mesh, to the ranks that hold the same shards
         self.hidden_meshes: set[Any] = set()  # those that replace the script's without its knowledge
+
+    @property
+    def threads(self) -> set[threading.Thread]:
+        """The threads in which the script runs. Others work beside its training, as in a background save."""
+        return {threading.main_thread(), self.thread or threading.main_thread()}
+
+    @property
+    def is_own_thread(self) -> bool:
+        """Whether the caller is one of `threads`."""
+        return threading.current_thread() in self.threads
 
     def reset(self) -> None:
         """Forget the script, but not the patches."""

@@ -26,7 +26,13 @@ from decent_opt.collectives.replacements import Replacements
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.merge import merge
 from decent_opt.integrations._internal.launcher.rendezvous import BARRIERS, Point, Rendezvous
-from decent_opt.integrations._internal.launcher.skips import end_open_steps, reach, skip_tracker
+from decent_opt.integrations._internal.launcher.skips import (
+    end_open_steps,
+    has_all_ranks,
+    is_default,
+    reach,
+    skip_tracker,
+)
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.state.initial_sync import differing
 from decent_opt.state.param_groups import STEP, WARMUP
@@ -49,6 +55,7 @@ def register_for_averaging(mixing: Any) -> None:
         return
     script.registered[mixing] = None
     script.pid = os.getpid()
+    script.thread = threading.current_thread()
     rounds = rounds_of(mixing)
     Replacements().after(rounds, "after_step", functools.partial(_note_step, mixing))
     if script.rendezvous is not None:
@@ -86,7 +93,7 @@ def average_replicas() -> None:
 def average_for_saving() -> bool:
     """Average the replicas before shards are saved, and return whether all ranks are here for further collectives."""
     rendezvous = script.rendezvous
-    if not dist.is_initialized() or threading.current_thread() is not threading.main_thread():
+    if not dist.is_initialized() or not script.is_own_thread:
         return False
     end_open_steps()
     if rendezvous is None:
@@ -126,25 +133,28 @@ def average_if_all_arrive(is_swapped: bool = False) -> bool:
 
 
 def patch_averaging_points() -> None:
-    """Patch `dist.barrier` and the saves of `torch.distributed.checkpoint` to average the replicas."""
+    """Patch the barriers and the saves of `torch.distributed.checkpoint` to average the replicas."""
     after_import("torch.distributed.checkpoint", _patch_checkpoint)
     for package in ("lightning.pytorch", "pytorch_lightning"):
         after_import(f"{package}.strategies.strategy", _patch_lightning)
-    barrier = dist.barrier
-
-    @functools.wraps(barrier)
-    def average_at_barrier(group: dist.ProcessGroup | None = None, *args: Any, **kwargs: Any) -> Any:
-        if group is None or group is dist.group.WORLD:
-            average_replicas()
-        return barrier(group, *args, **kwargs)
-
-    patch("torch.distributed", barrier=average_at_barrier)
+    patch("torch.distributed", barrier=_averaging(dist.barrier), monitored_barrier=_averaging(dist.monitored_barrier))
 
 
 def rounds_of(mixing: Any) -> Worker:
     """Return the worker of an optimizer or an engine."""
     rounds: Worker = getattr(mixing, "decent", mixing).rounds
     return rounds
+
+
+def _averaging(barrier: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(barrier)
+    def average_at_barrier(group: dist.ProcessGroup | None = None, *args: Any, **kwargs: Any) -> Any:
+        # Background saves use a further group while the script trains.
+        if is_default(group) or (script.is_own_thread and has_all_ranks(group)):
+            average_replicas()
+        return barrier(group, *args, **kwargs)
+
+    return average_at_barrier
 
 
 @untraced
@@ -163,6 +173,7 @@ def _stepped() -> list[Any]:
 @untraced
 def _note_step(mixing: Any) -> None:
     script.stepped.add(mixing)
+    script.thread = threading.current_thread()
 
 
 def _average() -> None:

@@ -41,7 +41,7 @@ from decent_opt.integrations._internal.launcher.loops import (
     loops_of,
     start_loop,
 )
-from decent_opt.integrations._internal.launcher.skips import count_pass
+from decent_opt.integrations._internal.launcher.skips import count_pass, has_all_ranks
 from decent_opt.integrations._internal.launcher.stages import choose_members
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.optimizer_events import Order, subscribe
@@ -138,7 +138,7 @@ def patch_ddp_passes() -> None:
     @functools.wraps(all_reduce)
     def counted_all_reduce(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
         group = args[1] if args[1:] else kwargs.get("group")
-        if not torch.compiler.is_compiling() and (group is None or group is dist.group.WORLD):
+        if not torch.compiler.is_compiling() and has_all_ranks(group):
             script.all_reduced += tensor.numel()
         return all_reduce(tensor, *args, **kwargs)
 

@@ -7,6 +7,9 @@ over a distributed data loader. What follows depends on where the other ranks ar
   weights (`edits.py`), the method does not restart from those, because they may be swapped out again.
 * Some ranks do not read: this one sees the average until its next training pass (`lone_average.py`).
 
+Only the script's own threads can read. A background thread or a forked child cannot change a model that may be training
+meanwhile, so it gets a warning.
+
 A script that calls a method every few steps uses it for training, for example to update a moving average. Averaging
 there would send more than the rounds do, so such calls are not reads. Serializing a parameter always is.
 """
@@ -18,11 +21,11 @@ import functools
 import logging
 import os
 import sys
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from itertools import compress, pairwise
+from multiprocessing.process import BaseProcess
 from typing import Any
 
 import torch
@@ -48,7 +51,7 @@ from decent_opt.integrations._internal.launcher.lone_average import LoneAverage
 from decent_opt.integrations._internal.launcher.masks import Masks
 from decent_opt.integrations._internal.launcher.rendezvous import PASSES
 from decent_opt.integrations._internal.launcher.shared_updates import SharedUpdates
-from decent_opt.integrations._internal.launcher.skips import count_pass, end_open_steps, settle
+from decent_opt.integrations._internal.launcher.skips import count_pass, end_open_steps, is_default, settle
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.state.initial_sync import differing, parameters_of
 from decent_opt.state.param_groups import STEP
@@ -102,9 +105,17 @@ class Reads:
         """Return whether the weights are still those of the last read."""
         return self._last_read is not None and torch.equal(self._last_read, self.samples().edited.nan_to_num())
 
+    def is_own_replica(self) -> bool:
+        """Return whether a step has followed the last read. This uses no device, so a forked child may ask."""
+        return self.mixing in script.stepped and self._last_read is None
+
+    def index_of(self, storage: UntypedStorage) -> int | None:
+        """Return the index of the parameter that a storage holds, if any."""
+        return next((i for i, p in enumerate(self.edits.parameters) if p.untyped_storage() is storage), None)
+
     def has_unread(self, storage: UntypedStorage) -> bool:
         """Return whether a storage holds weights that no read has left there. A save asks this for each tensor."""
-        index = next((i for i, p in enumerate(self.edits.parameters) if p.untyped_storage() is storage), None)
+        index = self.index_of(storage)
         if index is None or self._last_read is None:
             return index is not None
         return not torch.equal(self._last_read[index], sample([self.edits.parameters[index]])[0].cpu().float())
@@ -260,8 +271,11 @@ def read(alone: bool = True) -> None:
 
 
 def _may_read() -> bool:
-    is_script = threading.current_thread() is threading.main_thread() and os.getpid() == script.pid
-    return is_script and dist.is_initialized() and not is_own_wanted()
+    return script.is_own_thread and os.getpid() == script.pid and _wants_average()
+
+
+def _wants_average() -> bool:
+    return dist.is_initialized() and not is_own_wanted()
 
 
 def _has_lost_peer() -> bool:
@@ -271,13 +285,24 @@ def _has_lost_peer() -> bool:
 
 def _read_alone(unequal: list[Reads]) -> None:
     shown = {reads.mixing for reads in unequal if reads.lone is not None and reads.lone.show()}
-    if not (script.stepped <= shown or script.has_used_own_replica):
-        script.has_used_own_replica = True
-        logger.warning(
-            "Rank %d evaluates or saves its own replica, because the other ranks can neither join it nor send their "
-            "weights. To use the average, call a barrier on all ranks first.",
-            dist.get_rank(),
+    if not script.stepped <= shown:
+        _warn_of_own_replica(
+            "the other ranks can neither join it nor send their weights", "call a barrier on all ranks first"
         )
+
+
+def _read_in_background(followed: Iterable[Reads]) -> None:
+    if any(reads.is_own_replica() for reads in followed):
+        _warn_of_own_replica(
+            "it does so in a background thread or process", "pass that a copy of state_dict() from the training loop"
+        )
+
+
+def _warn_of_own_replica(reason: str, advice: str) -> None:
+    if not script.has_used_own_replica:
+        script.has_used_own_replica = True
+        message = "Rank %d evaluates or saves its own replica, because %s. To use the average, %s."
+        logger.warning(message, dist.get_rank(), reason, advice)
 
 
 # -- patches ---------------------------------------------------------------------------------------------------------
@@ -308,7 +333,7 @@ def patch_reads() -> None:
 
     @functools.wraps(destroy)
     def read_and_destroy(group: dist.ProcessGroup | None = None) -> Any:
-        if script.rendezvous is not None and (group is None or group is dist.group.WORLD):
+        if script.rendezvous is not None and is_default(group):
             if script.stepped and script.reads and _is_ending_normally():  # The script may save afterward.
                 read(alone=dist.get_rank() == 0)
             _end_script()
@@ -324,6 +349,15 @@ def patch_reads() -> None:
         sys_exit(status)
 
     patch("sys", exit=note_and_exit)
+    run_process = BaseProcess._bootstrap  # type: ignore[attr-defined]
+
+    @functools.wraps(run_process)
+    def run_and_note(*args: Any, **kwargs: Any) -> Any:
+        if status := run_process(*args, **kwargs):  # A forked process then runs the exit handlers without `sys.exit`.
+            script.failed_at = _steps()
+        return status
+
+    patch("multiprocessing.process.BaseProcess", _bootstrap=run_and_note)
 
 
 def _end_script() -> None:
@@ -343,9 +377,11 @@ def _is_ending_normally() -> bool:
 def _reading(method: Callable[..., Any], kind: str, alone: bool = True) -> Callable[..., Any]:
     @functools.wraps(method)
     def call(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        if torch.compiler.is_compiling() or self not in script.habits or not _may_read():
+        if torch.compiler.is_compiling() or self not in script.habits or not _wants_average():
             return method(self, *args, **kwargs)
-        if not _is_habit(script.habits[self], kind, _steps()) and (alone or script.stepped):
+        if not _may_read():
+            _read_in_background(list(script.reads) if alone else [])
+        elif not _is_habit(script.habits[self], kind, _steps()) and (alone or script.stepped):
             read(alone)
         with own_is_wanted():  # The method calls itself for the submodules.
             return method(self, *args, **kwargs)
@@ -368,8 +404,12 @@ def _is_habit(habits: dict[str, deque[int]], kind: str, step: int) -> bool:
 def _serializing(function: Callable[[Any], Any], storage_of: Callable[[Any], Any]) -> Callable[[Any], Any]:
     @functools.wraps(function)
     def call(item: Any) -> Any:
-        if _may_read() and any(reads.lone and reads.has_unread(storage_of(item)) for reads in list(script.reads)):
-            read()
+        followed = [reads for reads in list(script.reads) if reads.lone]
+        if _may_read():
+            if any(reads.has_unread(storage_of(item)) for reads in followed):
+                read()
+        elif _wants_average():
+            _read_in_background(reads for reads in followed if reads.index_of(storage_of(item)) is not None)
         return function(item)
 
     return call

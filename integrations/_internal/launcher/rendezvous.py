@@ -17,6 +17,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -360,10 +361,10 @@ class Rendezvous:
     def _exit_if_deadlocked(self, own: Position) -> None:
         """End the process if it waits in a collective that another rank will only join after a further step.
 
-        That step needs this rank's message. No exception can interrupt the main thread's wait.
+        That step needs this rank's message. No exception can interrupt the script's wait.
         """
         # gloo also counts point-to-point messages, so its counters alone do not prove that this rank is waiting.
-        if own.point != Point.NONE or (self._is_on_gloo and not _main_thread_is_in_collective()):
+        if own.point != Point.NONE or (self._is_on_gloo and not any(map(_is_in_collective, script.threads))):
             return
         for rank, other in enumerate(self._read()):
             if other.steps > own.steps and other.total < own.total:
@@ -418,6 +419,9 @@ def _collectives(groups: WeakSet[Any]) -> int:
     return sum(backend._get_sequence_number_for_group() for backend in backends if backend.name() in _COUNTING)
 
 
-def _main_thread_is_in_collective() -> bool:
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    return frame is not None and frame.f_globals.get("__name__") in (distributed_c10d.__name__, __name__)
+def _is_in_collective(thread: threading.Thread) -> bool:
+    if (top := sys._current_frames().get(thread.ident or 0)) is None:
+        return False
+    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(top)]
+    # A functional collective waits inside an operator.
+    return modules[0] in (distributed_c10d.__name__, __name__) or "torch.distributed._functional_collectives" in modules

@@ -11,7 +11,6 @@ DDP allows on one rank. Only the next collective or barrier shows whether that r
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
@@ -25,6 +24,7 @@ from torch.optim import Optimizer
 from decent_opt._compile import untraced
 from decent_opt._patching import COLLECTIVES_OF_SCRIPTS, patch
 from decent_opt._signatures import signature
+from decent_opt.communication.groups import GROUP_DESCRIPTION
 from decent_opt.integrations._internal.launcher.rendezvous import COLLECTIVES, FIRST_PASSES, PASSES, Rendezvous
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.optimizer_events import Order, subscribe
@@ -88,7 +88,9 @@ def skip_tracker() -> SkipTracker:
 def patch_skips() -> None:
     """Follow the script's collectives, and its calls of `zero_grad`."""
     names = [name for name in COLLECTIVES_OF_SCRIPTS.split() if hasattr(dist, name)]  # Older versions lack some.
-    patch("torch.distributed", **{name: _counted(getattr(dist, name)) for name in names})
+    patch("torch.distributed", **{name: _counted(getattr(dist, name), has_all_ranks) for name in names})
+    # A rank may destroy a further group at any time.
+    patch("torch.distributed", destroy_process_group=_counted(dist.destroy_process_group, is_default))
     subscribe("zero_grad", Order.METHOD, lambda owner: skip_tracker().before_zero_grad(owner))
 
 
@@ -132,14 +134,26 @@ def end_open_steps() -> None:
         end_step()
 
 
-def _counted(collective: Callable[..., Any]) -> Callable[..., Any]:
+def is_default(group: object) -> bool:
+    """Return whether a collective's `group` is the default one."""
+    return group is None or group is dist.group.WORLD
+
+
+def has_all_ranks(group: object) -> bool:
+    """Return whether a collective's `group` is the default one, or another group of the script with all ranks."""
+    if not isinstance(group, dist.ProcessGroup):
+        return group is None
+    return group.group_desc != GROUP_DESCRIPTION and dist.is_initialized() and group.size() == dist.get_world_size()
+
+
+def _counted(collective: Callable[..., Any], counts: Callable[[object], bool]) -> Callable[..., Any]:
     names = list(signature(collective).parameters)
 
     @wraps(collective)
     def call(*args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_compiling() and threading.current_thread() is threading.main_thread():
+        if not torch.compiler.is_compiling() and script.is_own_thread:
             group = dict(zip(names, args, strict=False), **kwargs).get("group")
-            if group is None or group is dist.group.WORLD:
+            if counts(group):
                 reach(COLLECTIVES)
         return collective(*args, **kwargs)
 

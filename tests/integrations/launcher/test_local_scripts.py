@@ -3,7 +3,7 @@
 Each must end with the weights of an equivalent run, which calls `decentralize` or leaves the model where it is.
 """
 
-from functools import partial
+from functools import cache, partial
 from unittest import mock
 
 import pytest
@@ -187,7 +187,6 @@ def test_a_new_optimizer_restarts_from_the_average(ranks, engine, kind, method):
 # -- skipped steps -------------------------------------------------------------------------------------------------
 
 
-ALL_GATHER = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
 COLLECTIVES = {
     "log": lambda: dist.all_reduce(torch.zeros(1)),
     "one member": lambda: dist.all_reduce(torch.zeros(1)),
@@ -196,7 +195,10 @@ COLLECTIVES = {
     ),
     "all-to-all": lambda: dist.all_to_all_single(torch.zeros(2), torch.zeros(2)),
     "gather": lambda: dist.gather_object(0, [None, None] if dist.get_rank() == 1 else None, dst=1),
+    "coalesced": lambda: dist.all_reduce_coalesced([torch.zeros(1)]),
+    "further group": lambda: dist.all_reduce(torch.zeros(1), group=further_group()),
 }
+further_group = cache(dist.new_group)
 
 
 def train_with_skips(model, optimizers, kind, clip, skip):
@@ -220,6 +222,8 @@ def train_with_skips(model, optimizers, kind, clip, skip):
 
 
 def skipping_host(rank, engine, kind, method):
+    if kind == "further group":
+        further_group()
     with launched(method):
         reference = build(engine)
         wrappers = decentralize(reference, pair(reference))
@@ -236,7 +240,7 @@ def test_a_host_that_skips_a_step_joins_its_round(ranks, engine, kind, method):
     ranks.run(skipping_host, 2, (engine, kind, method))
 
 
-@pytest.mark.parametrize("kind", ["all-gather", "all-to-all", "gather"])
+@pytest.mark.parametrize("kind", ["all-gather", "all-to-all", "gather", "coalesced", "further group"])
 def test_any_collective_of_all_ranks_completes_a_skipped_step(ranks, kind):
     ranks.run(skipping_host, 2, ("DDP", kind, "pd"))
 

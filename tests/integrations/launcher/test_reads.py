@@ -1,6 +1,7 @@
 """Whatever an unmodified script evaluates or saves is the average of the replicas, on one rank or on all."""
 
 import copy
+import multiprocessing
 import random
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decent_opt.algorithms.base import Algorithm
-from decent_opt.integrations._internal.launcher import lone_average, rendezvous
+from decent_opt.integrations._internal.launcher import lone_average, reads, rendezvous
 from decent_opt.monitoring.report import RunReport
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
@@ -74,11 +75,11 @@ def test_rank_0_reads_the_average_that_a_barrier_then_adopts(ranks, method, size
 def read_while_others_train(rank, readers):
     results = []
     with launched("bare cpd"), quickly():
-        for reads in (False, rank in readers):
+        for is_reader in (False, rank in readers):
             script = Script()
             script.clamps = True
             script.train(20)
-            seen = script.read("state_dict") if reads else None
+            seen = script.read("state_dict") if is_reader else None
             script.train(6)
             dist.barrier()
             results.append(script.weights())
@@ -121,6 +122,12 @@ def run_last_save(ending, tmp_path):
 
 
 @pytest.mark.long
+def test_a_forked_rank_that_fails_does_not_wait_for_the_others():
+    script = str(Path(__file__).with_name("scripts") / "failing_fork.py")
+    subprocess.run([sys.executable, "-m", "decent_opt.run", "--config", "cpd", script], check=True, timeout=200)
+
+
+@pytest.mark.long
 def test_a_rank_that_fails_does_not_wait_for_the_others(tmp_path):
     assert run_last_save("failure", tmp_path) == 1
     assert (tmp_path / "1.pt").exists()
@@ -156,6 +163,80 @@ def resume_from_rank_0(rank):
 def test_a_resume_from_the_file_of_rank_0_needs_no_exact_average(ranks):
     first, second = ranks.run(resume_from_rank_0, 2)
     assert (first + second).norm() < 1e-3 * first.norm()  # Otherwise every round would move the average.
+
+
+# -- barriers and threads ------------------------------------------------------------------------------------------
+
+
+def barriers(rank):
+    results = []
+    group = dist.new_group()
+    with launched("bare cpd"), ThreadPoolExecutor(1) as thread:
+        script = Script()
+        for wait in (dist.monitored_barrier, lambda: dist.barrier(group), lambda: dist.monitored_barrier(group=group)):
+            script.train(5)
+            own = script.weights()
+            thread.submit(dist.barrier, group).result()  # as in a background save
+            assert torch.equal(script.weights(), own)
+            wait()
+            results.append((own, script.weights()))
+    dist.destroy_process_group(group)
+    return results
+
+
+def test_every_barrier_of_all_ranks_averages_unless_it_is_in_the_background(ranks):
+    for of_ranks in zip(*ranks.run(barriers, 2), strict=True):
+        replicas, after = zip(*of_ranks, strict=True)
+        assert torch.equal(*after)
+        assert_is_average(after[0], replicas)
+
+
+def train_in_a_thread(rank):
+    def train():
+        script = Script()
+        script.train(5)
+        seen = script.read("state_dict") if rank == 0 else None
+        dist.all_reduce(torch.zeros(1))
+        script.train(5)
+        return script, seen
+
+    with launched("bare cpd"), quickly(), ThreadPoolExecutor(1) as thread:
+        script, seen = thread.submit(train).result()
+        return script.history[5], seen, script.history[10], script.read("torch.save")
+
+
+def test_a_script_that_trains_in_a_thread_reads_the_average_there_and_in_the_main_thread(ranks):
+    replicas, (seen, _), last_replicas, saved = zip(*ranks.run(train_in_a_thread, 2), strict=True)
+    assert_is_average(seen, replicas)
+    assert torch.equal(*saved)
+    assert_is_average(saved[0], last_replicas)
+
+
+def read_in_the_background(rank, how, forks):
+    def warns():
+        script.read(how)
+        return warning.called
+
+    def warns_in_the_background():
+        if not forks:
+            return thread.submit(warns).result()
+        child = multiprocessing.get_context("fork").Process(target=lambda: sys.exit(10 * warns()))
+        child.start()
+        child.join()
+        return {0: False, 10: True}[child.exitcode]
+
+    with launched("bare cpd"), mock.patch.object(reads.logger, "warning") as warning, ThreadPoolExecutor(1) as thread:
+        script = Script()
+        script.train(5)
+        script.module.state_dict()
+        of_average = warns_in_the_background()
+        script.train(5)
+        return of_average, warns_in_the_background()
+
+
+@pytest.mark.parametrize(("how", "forks"), [("state_dict", False), ("torch.save", False), ("state_dict", True)])
+def test_a_background_read_of_one_replica_warns(ranks, how, forks):
+    assert ranks.run(read_in_the_background, 2, (how, forks)) == [(False, True)] * 2
 
 
 # -- swapped weights and habits ------------------------------------------------------------------------------------

@@ -589,7 +589,14 @@ def test_a_rank_that_stops_early_is_reported_at_the_next_barrier(ranks: RankPool
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kind", "where"), [("skip_alone", "a barrier"), ("skip_alone_and_reduce", "a collective")])
+@pytest.mark.parametrize(
+    ("kind", "where"),
+    [
+        ("skip_alone", "a barrier"),
+        ("skip_alone_and_reduce", "a collective"),
+        ("skip_alone_and_reduce_functionally", "a collective"),
+    ],
+)
 def test_a_rank_that_stops_early_ends_the_job(kind: str, where: str) -> None:
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
     script = ["-m", "decent_opt.run", "--config", "onebit", str(SCRIPTS / "decisions.py"), kind]

@@ -7,6 +7,7 @@ import sys
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed import _functional_collectives
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -193,6 +194,11 @@ def skip_alone(training):
 def skip_alone_and_reduce(training):
     training.steps(8 - 3 * training.rank)  # One more step would not wait, because its message overlaps.
     dist.all_reduce(torch.zeros(1))
+
+
+def skip_alone_and_reduce_functionally(training):
+    training.steps(8 - 3 * training.rank)
+    _functional_collectives.all_reduce(torch.zeros(1), "sum", dist.group.WORLD).item()
 
 
 def save_state_on_rank_0(training, accelerator, folder):
