@@ -26,10 +26,15 @@ with warnings.catch_warnings():
 
 
 def _download(tensor, as_numpy=False, record_stream=False):
-    """Wait for the copy. Megatron calls `numpy()` before it does, which the emulated GPU would take for a read."""
-    copy = moe_utils.maybe_move_tensor_to_cpu(tensor)
-    torch.cuda.current_stream().synchronize()
-    return copy.numpy() if as_numpy and torch.is_tensor(copy) else copy
+    """Call `numpy()` before the copy. Megatron calls it during the copy, which the emulated GPU takes for a read."""
+    if not (as_numpy and torch.is_tensor(tensor) and tensor.is_cuda):
+        return moe_utils.maybe_move_tensor_to_cpu(tensor, as_numpy, record_stream)
+    copy = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True)
+    array = copy.numpy()
+    copy.copy_(tensor, non_blocking=True)
+    if record_stream:
+        tensor.record_stream(torch.cuda.current_stream())
+    return array
 
 
 token_dispatcher.maybe_move_tensor_to_cpu = _download
