@@ -183,7 +183,7 @@ def apply_and_revert() -> None:
     from decent_opt._patching import PATCHES, replaced, revert_patches
 
     # tests/programs and the tests of the exports cover the patches of these packages. Only Ray's workers patch os,
-    # and those of `enable` cover multiprocessing.
+    # and the tests of forked ranks cover multiprocessing.
     left_out = {"ray", "verl", "trl", "lightning", "pytorch_lightning", "os", "multiprocessing"}
     left_out |= set() if HAS_HOROVOD else {"horovod"}
     *permanent, temporary = (
