@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from textwrap import shorten
+
 __all__ = ["ConfigError", "DecentError", "Disagreement", "NotFinite", "PeerLost"]
 
 
@@ -63,6 +65,21 @@ class NotFinite(DecentError):
 
     def __str__(self) -> str:
         return str(self.args[0])
+
+
+def describe_error(error: BaseException) -> str:
+    """Return a library's error and its root cause in one line.
+
+    The outer message can be a guess: transformers says "check your internet connection" if the Hub answers with 403.
+    """
+    causes = [error]
+    while (cause := causes[-1].__cause__) is not None and cause not in causes:
+        causes.append(cause)
+    outer, root = (
+        shorten(f"{type(one).__name__}: {one}", 400, placeholder=" ...").removesuffix(".")
+        for one in (error, causes[-1])
+    )
+    return outer if str(error) == str(causes[-1]) else f"{outer} (caused by {root})"
 
 
 def _rebuild_peer_lost(message: str, rank: int | None, round: int) -> PeerLost:

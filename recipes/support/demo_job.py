@@ -2,13 +2,12 @@
 
 from typing import Any
 
-import huggingface_hub
 import torch
 import transformers
 from torch import Tensor, nn
 from transformers import AutoTokenizer, BertForMaskedLM
 
-from decent_opt.errors import ConfigError
+from decent_opt.recipes.support.models import pretrained
 from decent_opt.recipes.support.text import read_text
 
 MODEL = "google/bert_uncased_L-2_H-128_A-2"
@@ -43,16 +42,13 @@ def load_job() -> tuple[MaskedLM, Tensor]:
     """Return the pretrained model, and the text as shuffled sequences (count, context).
 
     Raises:
-        ConfigError: If the text is not installed, or the model cannot be downloaded.
+        ConfigError: If the text is not installed, or the model cannot be loaded.
     """
     text = read_text()[:CHARACTERS]
-    # The libraries would list every retry, and the weights that this job does not use.
-    huggingface_hub.logging.set_verbosity_error()
-    transformers.logging.set_verbosity_error()
+    transformers.logging.set_verbosity_error()  # It would list the weights that this job does not use.
     transformers.logging.disable_progress_bar()
-    folder = _download()
-    bert = BertForMaskedLM.from_pretrained(folder, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)
-    tokenizer = AutoTokenizer.from_pretrained(folder)
+    bert = pretrained(BertForMaskedLM, MODEL, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)
+    tokenizer = pretrained(AutoTokenizer, MODEL)
 
     ids = torch.tensor(tokenizer(text, add_special_tokens=False, verbose=False).input_ids)
     sequences = nn.functional.pad(ids.unfold(0, CONTEXT - 2, CONTEXT - 2), (1, 1), value=tokenizer.sep_token_id)
@@ -60,17 +56,6 @@ def load_job() -> tuple[MaskedLM, Tensor]:
     tokens = torch.cat([sequences.flatten(), torch.tensor(tokenizer.all_special_ids)]).unique()
     order = torch.randperm(len(sequences), generator=torch.Generator().manual_seed(0))
     return MaskedLM(bert, tokens, tokenizer.mask_token_id), torch.searchsorted(tokens, sequences[order])
-
-
-def _download() -> str:
-    """Return the model's folder in the cache. Without a network, `from_pretrained` would retry for a minute."""
-    try:
-        return huggingface_hub.snapshot_download(MODEL, allow_patterns=["config.json", "*.safetensors", "vocab.txt"])
-    except Exception as error:  # The Hub's client lets through the errors of its HTTP library, which varies.
-        raise ConfigError(
-            f"Could not download {MODEL} (18 MB) from the Hugging Face Hub ({type(error).__name__}), so check your "
-            "connection and try again."
-        ) from error
 
 
 def _in_float32(module: nn.Module, inputs: Tensor) -> Any:

@@ -15,7 +15,7 @@ from trl.chat_template_utils import get_training_chat_template
 from decent_opt.communication.gather import gather_in_group
 from decent_opt.config import DecentConfig
 from decent_opt.config.sources import is_off
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, describe_error
 from decent_opt.integrations._internal.hugging_face.job_record import ROWS_DIGEST
 from decent_opt.integrations._internal.hugging_face.reference_cache import share_reference_cache
 from decent_opt.monitoring.activity import active_on_error
@@ -138,10 +138,8 @@ def _replace_template(tokenizer: Any, source: str) -> None:
             return
         other = AutoTokenizer.from_pretrained(source)
         tokenizer.chat_template = other.get_chat_template()
-    except (OSError, ValueError):
-        raise ConfigError(
-            f"--chat_template_path must be an existing .jinja file or a chat model's name, got {source!r}."
-        ) from None
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"--chat_template_path {source!r} cannot be loaded: {describe_error(error)}") from error
     vocabulary = tokenizer.get_vocab()
     tokenizer.add_tokens([token for token in other.added_tokens_decoder.values() if token.content not in vocabulary])
     tokenizer.eos_token = other.eos_token

@@ -1,14 +1,13 @@
 """Try the kernels that a job needs, which would otherwise fail in its first step, after the model has been loaded."""
 
 from importlib.util import find_spec
-from textwrap import shorten
 from typing import Any
 
 import torch
 from torch import Tensor
 from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, LlamaConfig, LlamaModel
 
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, describe_error
 from decent_opt.native.gpu import REQUIREMENTS
 from decent_opt.recipes.support.job_model import hub_options
 from decent_opt.recipes.support.job_options import Settings
@@ -41,7 +40,7 @@ def _check_triton(device: torch.device) -> None:
 
         launch_probe(device)
     except Exception as error:  # Triton, its compiler and the driver raise many types.
-        raise ConfigError(f"Triton must work for TRL's loss, got {_describe(error)}. {REQUIREMENTS}") from None
+        raise ConfigError(f"Triton must work for TRL's loss, got {describe_error(error)}. {REQUIREMENTS}") from None
 
 
 def _check_attention(name: str, config: Any, arguments: Any) -> None:
@@ -52,7 +51,7 @@ def _check_attention(name: str, config: Any, arguments: Any) -> None:
             return
         reason = "its gradients differ from those of eager attention"
     except Exception as error:  # a missing package, a failed download, an unsupported GPU or a faulty build
-        reason = _describe(error)
+        reason = describe_error(error)
     remedy = f"Pass --attn_implementation {'eager' if name == 'sdpa' else 'sdpa'}"
     if "flash" in name and arguments.device.type == "cuda" and not (find_spec("kernels") or find_spec("flash_attn")):
         remedy += ", or run `pip install 'transformers[kernels]'`"
@@ -84,7 +83,3 @@ def _attention_gradients(name: str, config: Any, arguments: Any) -> list[Tensor]
     for positions in (tokens, tokens % (_TOKENS // 2)):
         model(tokens, position_ids=positions, use_cache=False).last_hidden_state[..., 0].float().sum().backward()
     return [parameter.grad.float() for parameter in model.layers[0].self_attn.parameters()]
-
-
-def _describe(error: Exception) -> str:
-    return shorten(f"{type(error).__name__}: {error}", 300).removesuffix(".")

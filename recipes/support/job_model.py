@@ -4,7 +4,6 @@ import gc
 import os
 from copy import copy
 from importlib.util import find_spec
-from textwrap import shorten
 from typing import Any
 
 import torch
@@ -12,7 +11,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, TrainerCallback
 from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 from trl import ModelConfig, get_peft_config, get_quantization_config
 
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, describe_error
 from decent_opt.integrations._internal.hugging_face.recovery_copy import frozen_adapters
 from decent_opt.recipes.support.job_options import Settings
 from decent_opt.recipes.support.models import pretrained
@@ -71,7 +70,7 @@ def load_model(settings: Settings, arguments: Any) -> Any:
     try:
         return AutoModelForCausalLM.from_pretrained(settings.model, **options)
     except (ImportError, OSError, TypeError, ValueError) as error:  # such as missing weights, or an unknown option
-        raise ConfigError(f"--model {settings.model!r} cannot be loaded: {shorten(str(error), 400)}") from None
+        raise ConfigError(f"--model {settings.model!r} cannot be loaded: {describe_error(error)}") from error
 
 
 def adapter_config(settings: Settings) -> Any:

@@ -16,7 +16,7 @@ from transformers import (
     ViTConfig,
 )
 
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, describe_error
 
 # The name of an adapter's random factor, and of the one that starts at zero and must therefore be trained.
 _LORA_FACTORS = {
@@ -180,16 +180,12 @@ def side_of(name: str) -> int:
 
 
 def pretrained(kind: Any, name: str, **options: Any) -> Any:
-    """Call `kind.from_pretrained(name, **options)`, and shorten its errors.
+    """Call `kind.from_pretrained(name, **options)`, and report its errors in one line.
 
     Raises:
-        ConfigError: If the folder or Hub name does not exist or holds no such model. The original error would print
-            about ten lines on every worker.
+        ConfigError: With the loader's error and its cause, whose traceback would be printed by every worker.
     """
     try:
         return kind.from_pretrained(name, **options)
-    except (OSError, ValueError) as error:
-        reason = shorten(str(error), 150, placeholder=" ...")
-        raise ConfigError(
-            f"--model must be a folder in the Hugging Face format or a Hub name, got {name!r} ({reason})"
-        ) from None
+    except Exception as error:  # transformers lets through the errors of its HTTP library and of safetensors.
+        raise ConfigError(f"Could not load {name!r} from a folder or the Hub: {describe_error(error)}") from error

@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, describe_error
 from decent_opt.recipes.support.files import ending, find, is_compressed, stream_text, text_of
 from decent_opt.recipes.support.rows import (
     Row,
@@ -118,7 +118,7 @@ def load_split(name: str, place: str, split: str) -> Any:
     Raises:
         ConfigError: If the split does not exist, or the `datasets` package is not installed.
     """
-    return _load(name, "not a file, a folder or a dataset on the Hub", place, split=split)
+    return _load(name, "not a file or a folder, and could not be loaded from the Hub", place, split=split)
 
 
 def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
@@ -132,8 +132,7 @@ def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
     try:
         return load_dataset(kind, **options)
     except Exception as error:  # many types: no network, an unknown name or split, a dataset that needs a script
-        reason = " ".join(str(error).split())
-        raise ConfigError(f"{name} is {otherwise} ({reason:.150})") from None
+        raise ConfigError(f"{name} is {otherwise}: {describe_error(error)}") from error
 
 
 def _file(file: Path, detail: str, columns: Sequence[str]) -> Iterator[Row]:

@@ -187,12 +187,12 @@ def test_a_bad_folder_is_explained(text: str | None, message: str, tmp_path: Pat
     [
         ("You are trying to access a gated repo.", "is gated"),
         ("a/b is not a local folder and is not a valid model identifier listed on", "is neither a folder nor a model"),
-        ("We couldn't connect to 'https://huggingface.co' to load the files", "is not cached"),
+        ("We couldn't connect to 'https://huggingface.co' to load the files", "could not be read.*403 Forbidden"),
     ],
 )
 def test_a_failed_download_is_explained(raised: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> None:
-        raise OSError(raised)
+        raise OSError(raised) from RuntimeError("403 Forbidden")
 
     monkeypatch.setattr(transformers.AutoConfig, "from_pretrained", fail)
     with pytest.raises(ConfigError, match=f"--model 'a/b' {message}.*--parameters"):

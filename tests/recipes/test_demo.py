@@ -1,15 +1,17 @@
-"""The demo with a toy model in place of the download, and the arithmetic of its table."""
+"""The demo with a toy model, the download of its real one, and the arithmetic of its table."""
 
 from __future__ import annotations
 
 import io
 import json
+import os
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
-import huggingface_hub
 import pytest
 import torch
 import transformers
@@ -26,12 +28,11 @@ SPECIAL_TOKENS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]"]
 
 @pytest.fixture(autouse=True)
 def restored_logging() -> Iterator[None]:
-    """Undo the demo's silencing of the libraries."""
-    levels = {library: library.logging.get_verbosity() for library in (huggingface_hub, transformers)}
+    """Undo the demo's silencing of transformers."""
+    level = transformers.logging.get_verbosity()
     had_bars = transformers.logging.is_progress_bar_enabled()
     yield
-    for library, level in levels.items():
-        library.logging.set_verbosity(level)
+    transformers.logging.set_verbosity(level)
     if had_bars:
         transformers.logging.enable_progress_bar()
 
@@ -40,7 +41,7 @@ def restored_logging() -> Iterator[None]:
 def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Path:
     """Make the demo load a new, small BERT from a folder, and return that folder."""
     folder = tmp_path / "toy"
-    monkeypatch.setattr(demo_job, "_download", lambda: str(folder))
+    monkeypatch.setattr(demo_job, "MODEL", str(folder))
     monkeypatch.setattr(demo_job, "CHARACTERS", 30_000)
     words = sorted(set(re.findall(r"\w+|\S", read_text()[:30_000].lower())))
     vocabulary = ["unused", *SPECIAL_TOKENS, "unused2", *words]
@@ -114,14 +115,25 @@ def test_the_demo_writes_everything(
         assert decrease[name] == pytest.approx(decrease[demo.PLAIN.name], rel=0.02)
 
 
-@pytest.mark.parametrize("fault", ["offline", "disconnected"])
-def test_a_failed_download_gets_one_sentence(
-    fault: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_the_demo_downloads_its_model_into_an_empty_cache(tmp_path: Path) -> None:
+    """Downloads 18 MB. It needs a new process, because the Hub's client reads its variables on import."""
+    code = "from decent_opt.recipes.support.demo_job import load_job; load_job()"
+    environment = os.environ | {"HF_HUB_OFFLINE": "0", "HF_HUB_CACHE": str(tmp_path)}
+    subprocess.run([sys.executable, "-c", code], env=environment, check=True)
+    assert list(tmp_path.rglob("model.safetensors"))
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_failed_download_shows_its_cause_in_one_line(
+    is_wrapped: bool, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(demo_job, "MODEL", "nobody/nothing")
-    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
-    if fault == "disconnected":  # httpx's errors are not OSErrors.
-        monkeypatch.setattr(huggingface_hub, "snapshot_download", mock.Mock(side_effect=Exception("Disconnected.")))
-    with pytest.raises(SystemExit, match=r"^demo: Could not download nobody/nothing [^.\n]*\.$"):
+    cause = OverflowError("timeout is\ntoo large")
+    guess = OSError("Check your internet connection.")
+    guess.__cause__ = cause
+    loader = mock.Mock(side_effect=guess if is_wrapped else cause)
+    monkeypatch.setattr(transformers.BertForMaskedLM, "from_pretrained", loader)
+    with pytest.raises(SystemExit, match=r"^demo: Could not load 'google/.*OverflowError: timeout is too large\)?$"):
         demo.main([])
     assert not capfd.readouterr().err

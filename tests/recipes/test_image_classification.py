@@ -126,7 +126,7 @@ def test_images_take_the_size_of_the_model_and_a_pipeline_answers_as_the_recipe_
     ("changes", "sentence"),
     [
         ({"patch": 3}, "--patch must divide the image size, and images must be square, got 3 for 8 x 8"),
-        ({"model": "no/such"}, "--model must be a folder in the Hugging Face format or a Hub name, got 'no/such'"),
+        ({"model": "no/such"}, "Could not load 'no/such' from a folder or the Hub"),
         ({"data": "nowhere"}, "nowhere is not a file"),
         ({"shards": 1}, "--shards must be 0 or at least the number of workers (2), got 1"),
         ({"topology": "rnig"}, "topology must be a known name, got 'rnig'"),

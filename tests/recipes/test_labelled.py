@@ -121,9 +121,7 @@ def test_a_table_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
         read_columns("owner/hidden:test", ("text", "label"))
     with pytest.raises(ConfigError, match=r"^owner/reviews:test: there is no column 'source', only id, text, label"):
         read_columns("owner/reviews:test", ("source", "text"))
-    with pytest.raises(
-        ConfigError, match=r"reviews:all is not a file, a folder or a dataset on the Hub \(Unknown split all\)"
-    ):
+    with pytest.raises(ConfigError, match=r"reviews:all is not a file .* from the Hub: \w+: Unknown split all"):
         read_columns("owner/reviews:all", ("text", "label"))
     monkeypatch.setitem(sys.modules, "datasets", None)
     with pytest.raises(ConfigError, match=r"^a:b is not a file .* run `pip install datasets`"):

@@ -108,7 +108,7 @@ def test_copied_recipe_runs_with_its_launch_flags(toy: dict[str, str], tmp_path:
 @pytest.mark.parametrize(
     ("gossip", "changes", "sentence"),
     [
-        (GOSSIP, {"model": "no/such"}, "lora: --model must be a folder in the Hugging Face format or a Hub name"),
+        (GOSSIP, {"model": "no/such"}, "lora: Could not load 'no/such' from a folder or the Hub"),
         (GOSSIP, {"data": "no.csv"}, "lora: no.csv cannot be read"),
         ({"perod": 4}, {}, "lora: "),
         ({"period": 0}, {}, "lora: period must be "),

@@ -107,7 +107,7 @@ def test_continues_from_saved_model(ranks: RankPool, toy: dict[str, str], tmp_pa
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"model": "no/such"}, "seq2seq: --model must be a folder in the Hugging Face format or a Hub name"),
+        ({"model": "no/such"}, "seq2seq: Could not load 'no/such' from a folder or the Hub"),
         ({"data": "no.csv"}, "seq2seq: no.csv cannot be read"),
         ({"test": ""}, "seq2seq: --data and --test must be given together"),
     ],

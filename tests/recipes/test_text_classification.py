@@ -98,8 +98,7 @@ def test_copied_recipe_runs_under_torchrun(toy: dict[str, str], tmp_path: Path) 
     ("changes", "sentence"),
     [
         ({"period": 0}, "2"),  # argparse's status; it has printed the sentence itself
-        ({"model": "no/such"},
-         "text_classification: --model must be a folder in the Hugging Face format or a Hub name"),
+        ({"model": "no/such"}, "text_classification: Could not load 'no/such' from a folder or the Hub"),
         ({"data": "no.csv"}, "text_classification: no.csv cannot be read"),
         ({"test": ""}, "text_classification: --data and --test must be given together"),
         ({"shards": 1}, "text_classification: --shards must be 0 or at least the number of workers (2), got 1"),

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from decent_opt.config.sources import short_repr
-from decent_opt.errors import ConfigError
+from decent_opt.errors import ConfigError, describe_error
 from decent_opt.theory.workload import ModelShape
 
 ALTERNATIVE = "Or pass the model's size instead, such as --parameters 8B."
@@ -57,16 +57,13 @@ def _problem(error: Exception) -> str:
     text = str(error)
     if "gated repo" in text:
         return "is gated. Request access on its Hugging Face page, and run `hf auth login`."
-    if "couldn't connect" in text:
-        return "is not cached, and the Hugging Face Hub is unreachable or denies access. Pass a local folder."
     if "not a valid model identifier" in text or "Repo id must" in text:
         return "is neither a folder nor a model on the Hugging Face Hub. For a private one, run `hf auth login`."
     if "trust_remote_code" in text:
         return "needs code from its repository, which this command never runs."
     if "does not recognize this architecture" in text:
         return "has an architecture that the installed transformers does not know. Upgrade transformers."
-    reason = text.strip().partition("\n")[0][:200].rstrip(".")
-    return f"could not be read: {reason}."
+    return f"could not be read: {describe_error(error)}."
 
 
 def _empty_model(config: Any) -> Any:
