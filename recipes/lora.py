@@ -40,7 +40,7 @@ from decent_opt.recipes.api import (
 class Settings:
     """The model and the data."""
 
-    model: str = field(default="", metadata={"help": "folder or Hub name of an encoder; default: MiniLM"})
+    model: str = field(default="", metadata={"help": f"folder or Hub name of an encoder; default: {default_model()}"})
     data: str = field(default="", metadata={"help": "table with the columns text and label; default: Reuters R8"})
     test: str = field(default="", metadata={"help": "test data in the same format"})
     all_reduce: bool = field(default=False, metadata={"help": "train with the plain Trainer, as a baseline"})

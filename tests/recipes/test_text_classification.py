@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -119,3 +122,15 @@ def test_numbers_that_make_no_sense_are_named(capsys: pytest.CaptureFixture[str]
             main([flag])
         name, _, value = flag.partition("=")
         assert f"{name} must be at least {least}, got {value}" in capsys.readouterr().err
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_the_default_encoder_is_downloaded_by_name(toy: dict[str, str], tmp_path: Path) -> None:
+    """Downloads 91 MB. It needs a new process, because the Hub's client reads its variables on import."""
+    options = [f"--data={toy['data']}", f"--test={toy['test']}", "--steps=2", f"--output={tmp_path / 'out'}"]
+    environment = os.environ | {"HF_HUB_OFFLINE": "0", "HF_HUB_CACHE": str(tmp_path / "hub")}
+    command = [sys.executable, "-m", "decent_opt.recipes.text_classification", *options]
+    subprocess.run(command, env=environment, check=True)
+    assert (tmp_path / "hub/models--sentence-transformers--all-MiniLM-L6-v2").is_dir()
+    assert saved(tmp_path / "out")["steps"] == 2
