@@ -112,6 +112,7 @@ PROCESS_GROUPS = PrivateApi(
             "_abort_process_group",
             "_coalescing_manager",
             "_get_default_store",
+            "_get_default_timeout",
             "_new_process_group_helper",
             "_world.pg_group_ranks",
             "_world.pg_map",

@@ -19,7 +19,7 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from enum import IntEnum
@@ -34,6 +34,7 @@ from torch.distributed import distributed_c10d
 from decent_opt._compile import untraced
 from decent_opt._debug import debug
 from decent_opt.communication import DistributedTransport, Transport, time_limit
+from decent_opt.communication.collective_count import count_collectives, start_counting
 from decent_opt.communication.groups import GROUP_DESCRIPTION
 from decent_opt.communication.watchdog import with_store_timeout
 from decent_opt.errors import Disagreement, PeerLost
@@ -52,7 +53,6 @@ BARRIERS = "barriers"
 NORMS = "norms"
 STAGES = "stages"
 
-_COUNTING = ("gloo", "nccl", "xccl")  # The backends that number their collectives.
 _ADVICE = (
     "With local steps, losses, gradients and metrics differ between ranks, so a condition on them can skip a step or "
     "stop training on one rank only. Decide on a value that you have all-reduced, or on the norm that clip_grad_norm_ "
@@ -78,7 +78,7 @@ class Position:
     Attributes:
         steps: The number of optimizer steps that it has begun.
         recent: The number of collectives, in any group of the script, that it has started since its last step.
-        total: The number of collectives over all ranks that it has started.
+        total: The number of collectives over all ranks that it has started since local steps began.
         point: The `Point` at which it is waiting.
         declined: The points at which it has stopped waiting since its last step.
         ended: Whether its script has ended.
@@ -137,7 +137,8 @@ class Rendezvous:
         self._skipped = -1  # the last step that `catch_up` has taken
         self._device = device
         self._sums = 0
-        self._before_step = _collectives(self._groups)
+        self._before_step = _count_from_here(self._groups)
+        self._before_start = _collectives(self._world)
         self._point = Point.NONE
         self._declined: list[int] = []
         self._last_sum: Any = None
@@ -164,7 +165,7 @@ class Rendezvous:
         """Record that this rank begins an optimizer step."""
         with self._counting:
             self.steps += 1
-            self._before_step = _collectives(self._groups) + self._sums
+            self._before_step = _count_from_here(self._groups) + self._sums
             self._declined = []
             if not self._history or self._history[-1][1] != self.counts:
                 self._history = [*self._history, (self.steps, dict(self.counts))][-HISTORY:]
@@ -323,7 +324,7 @@ class Rendezvous:
                 return self._published
             with self._counting:
                 recent = _collectives(self._groups) + self._sums - self._before_step
-                total = _collectives(self._world) + self._sums
+                total = _collectives(self._world) + self._sums - self._before_start
                 ended = self._has_ended or not dist.is_initialized()
                 position = Position(
                     self.steps, recent, total, self._point, self._declined, ended, dict(self.counts), self._history
@@ -408,15 +409,21 @@ def _needs(other: Position, own: Position) -> bool:
     return other.steps > own.steps or other.total > own.total or other.point == Point.BARRIER
 
 
-def count_collectives() -> int:
+def count_script_collectives() -> int:
     """Return the number of collectives that this rank has started in the script's process groups."""
-    return _collectives(WeakSet(one for one in distributed_c10d._world.pg_map if one.group_desc != GROUP_DESCRIPTION))
+    return _count_from_here([one for one in distributed_c10d._world.pg_map if one.group_desc != GROUP_DESCRIPTION])
 
 
-def _collectives(groups: WeakSet[Any]) -> int:
+def _count_from_here(groups: Collection[Any]) -> int:
+    """Return `_collectives`, and include new groups from now on. All ranks must be at the same point."""
+    for group in groups:
+        start_counting(group)
+    return _collectives(groups)
+
+
+def _collectives(groups: Collection[Any]) -> int:
     """Return the number of collectives that this rank has started in these process groups."""
-    backends = {group._get_backend(device) for group in groups for device in group._device_types}
-    return sum(backend._get_sequence_number_for_group() for backend in backends if backend.name() in _COUNTING)
+    return sum(map(count_collectives, groups))
 
 
 def _is_in_collective(thread: threading.Thread) -> bool:

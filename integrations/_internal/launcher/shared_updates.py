@@ -18,7 +18,7 @@ from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication import control
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher.edits import sample
-from decent_opt.integrations._internal.launcher.rendezvous import count_collectives
+from decent_opt.integrations._internal.launcher.rendezvous import count_script_collectives
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.initial_sync import parameters_of
 from decent_opt.worker.worker import Worker
@@ -73,14 +73,14 @@ class SharedUpdates:
     def _before_update(self) -> None:
         if self._before is None:  # Otherwise another of the model's optimizers has begun this step.
             self._before = sample(self._parameters)
-            self._collectives = count_collectives()
+            self._collectives = count_script_collectives()
 
     @untraced
     def _after_update(self) -> None:
         before, self._before = self._before, None
         if before is None or self._rounds.averages_gradients:
             return
-        self._has_communicated |= count_collectives() != self._collectives
+        self._has_communicated |= count_script_collectives() != self._collectives
         gradients = (p.new_zeros(1) if p.grad is None or p.grad.is_sparse else p.grad for p in self._parameters)
         self._steps.append([self._left, before, sample(gradients), sample(self._parameters)])
         if len(self._steps) == STEPS:

@@ -1,4 +1,4 @@
-"""Move the data of the emulated `nccl` backend over gloo. `src/backends.h` orders the streams.
+"""Move the data of the emulated NCCL backends over gloo. `src/backends.h` orders the streams.
 
 An operation exchanges its data when it is called, so all ranks must call the operations of all communicators in one
 order. NCCL needs that too, but may get away without it. Like NCCL, a communicator connects at its first operation.
@@ -159,10 +159,11 @@ class Communicator:
 
 
 def install() -> None:
-    backend = native().ProcessGroupNCCL
+    backend = native().ProcessGroupNCCL2
+    lazy = native().ProcessGroupNCCLLazy
     backend.Options = Options
     for module in (dist, distributed_c10d):
-        vars(module).update(ProcessGroupNCCL=backend, ProcessGroupNCCL2=backend)
+        vars(module).update(ProcessGroupNCCL=backend, ProcessGroupNCCL2=backend, ProcessGroupNCCLLazy=lazy)
     distributed_c10d._release_nvshmem_team_pool = lambda name: None
     dist.Logger.set_runtime_stats_and_log = lambda logger: None  # DDP's timer is in libtorch_cuda.so.
 

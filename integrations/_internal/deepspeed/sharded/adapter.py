@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import constants
+from torch.distributed import distributed_c10d
 
 from decent_opt.collectives.attachment import Attachment, Layout
 from decent_opt.collectives.replacements import Replacements
@@ -162,7 +162,7 @@ def _inherit_timeout(engine: Any) -> None:
     for parameter in engine.module.parameters():
         groups.update(getattr(parameter, name, None) for name in ("ds_process_group", "ds_zero_param_process_group"))
     for group in groups - {None}:
-        default = (dist.get_backend(group) == "nccl" and constants.default_pg_nccl_timeout) or dist.default_pg_timeout
+        default = distributed_c10d._get_default_timeout(dist.get_backend(group))
         if time_limit(group) == default.total_seconds() and (limit := time_limit()) is not None:
             set_time_limit(group, limit)
 

@@ -1,4 +1,4 @@
-// The c10d backend "nccl", which orders streams and keeps memory alive as torch's does. `nccl.py` moves the data.
+// The NCCL backends of c10d, which order streams and keep memory alive as torch's do. `nccl.py` moves the data.
 #pragma once
 
 #include <pybind11/chrono.h>
@@ -83,10 +83,12 @@ inline std::vector<Range> ranges_of_all_gather(const Tensors& inputs, const Tens
   return ranges;
 }
 
-struct Nccl final : c10d::Backend {
+// What torch creates for both "nccl" and "nccl2".
+struct Nccl : c10d::Backend {
   py::object communicator;
   std::map<c10::DeviceIndex, c10::Stream> streams;
   std::optional<std::vector<Operation>> batch;
+  uint64_t collectives = 0;
 
   Nccl(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, py::object options) : Backend(rank, size) {
     communicator = py::module_::import("emulated_gpu.nccl").attr("Communicator")(store, rank, size, options);
@@ -100,6 +102,7 @@ struct Nccl final : c10d::Backend {
   }
 
   WorkPtr run(Operation operation, bool is_async) {
+    collectives += operation.name != "send" && operation.name != "recv";
     if (!batch) return run_together({std::move(operation)}, is_async, false);
     batch->push_back(std::move(operation));
     return {};
@@ -252,11 +255,17 @@ struct Nccl final : c10d::Backend {
   void setTimeout(std::chrono::milliseconds timeout) override { call("set_timeout", timeout); }
   void shutdown() override { call("close"); }
   void abort() override { call("close"); }
-  const std::string getBackendName() const override { return "nccl"; }
+  const std::string getBackendName() const override { return "nccl2"; }
   bool supportsSplitting() const override { return true; }
   bool supportsCoalescing() const override { return true; }
-  void setSequenceNumberForGroup() override {}
-  uint64_t getSequenceNumberForGroup() override { return 0; }
+  uint64_t getSequenceNumberForGroup() override { return collectives; }
+};
+
+// torch's wrapper does not pass on the sequence number, so asking for it raises.
+struct NcclLazy final : Nccl {
+  using Nccl::Nccl;
+  const std::string getBackendName() const override { return "nccl-lazy"; }
+  uint64_t getSequenceNumberForGroup() override { return Backend::getSequenceNumberForGroup(); }
 };
 
 // The stub of libtorch_cuda.so lacks gloo's all-reduce of CUDA tensors, which its reduce-scatters use too. It has streams of its own.

@@ -4,6 +4,17 @@
 using namespace emulated;
 using Addresses = std::vector<std::pair<uintptr_t, uintptr_t>>;
 
+template <typename Backend>
+void bind_nccl(py::module_& module, const char* name) {
+  py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, name)
+      .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, py::object options,
+                       std::optional<c10::Device>) {
+        return c10::make_intrusive<Backend>(store, rank, size, options);
+      }))
+      .def_property_readonly("options", [](Backend& self) { return self.communicator.attr("options"); })
+      .def("perform_nocolor_split", [](Backend&, c10::Device) {});
+}
+
 PYBIND11_MODULE(_emulated_gpu, module) {
   module.attr("MAX_DEVICES") = MAX_DEVICES;
   module.attr("DEVICE_BYTES") = DEVICE_BYTES;
@@ -44,12 +55,6 @@ PYBIND11_MODULE(_emulated_gpu, module) {
   });
   module.def("printed_findings", [] { return state.printed.size(); });
 
-  py::class_<Nccl, c10d::Backend, c10::intrusive_ptr<Nccl>>(module, "ProcessGroupNCCL")
-      .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, py::object options,
-                       std::optional<c10::Device>) {
-        return c10::make_intrusive<Nccl>(store, rank, size, options);
-      }))
-      .def_property_readonly("options", [](Nccl& self) { return self.communicator.attr("options"); })
-      .def("_set_default_timeout", &Nccl::setTimeout)
-      .def("perform_nocolor_split", [](Nccl&, c10::Device) {});
+  bind_nccl<Nccl>(module, "ProcessGroupNCCL2");
+  bind_nccl<NcclLazy>(module, "ProcessGroupNCCLLazy");
 }
