@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -28,6 +29,7 @@ from decent_opt._compile import untraced
 from decent_opt._private_api import END_OF_BACKWARD, HOST_GRADIENTS
 from decent_opt.buckets.bucket import flatten, not_finite
 from decent_opt.communication import DistributedTransport
+from decent_opt.communication.collective_count import count_collectives, start_counting
 from decent_opt.communication.host_transports import GradientTransport
 from decent_opt.monitoring.optimizer_events import follow_scalers, scaled_step
 from decent_opt.state.ddp_ignored import is_ddp_ignored
@@ -82,6 +84,7 @@ class HostGradients:
         self._backward_id = -1
         self._paused_steps = 0
         self.scales_may_differ = True
+        start_counting(dist.group.WORLD)
         self._begin_step()
 
     def watch(self, optimized: Iterable[Tensor]) -> None:
@@ -228,10 +231,9 @@ class HostGradients:
         return None if gradient is None or gradient is not averaged() else gradient._version - version
 
     def _count_collectives(self) -> int:
-        world: Any = dist.group.WORLD
         if not self.transport.is_stream_ordered(self._device):
             return 0
-        return int(world._get_backend(self._device)._get_sequence_number_for_group())
+        return count_collectives(dist.group.WORLD, self._device)
 
     def _pause(self) -> None:
         self._paused_steps = PAUSED_STEPS
@@ -261,14 +263,19 @@ class _Sum:
         self._changed: set[Tensor] = set()  # since their launch
         self._missing: set[Tensor] = set()
         self._sparse_dims: dict[Tensor, int] = {}
+        self._streams: set[Any] = set()  # on which this pass has run our hooks
+        self._kept: list[Tensor] = []  # read on another stream than their own, which could reuse freed memory too early
 
     def add(self, parameter: Tensor) -> None:
         """Launch the buckets that earlier gradients have completed. The script's hooks may still change this one."""
+        if not parameter.is_cpu:
+            self._streams.add(torch.get_device_module(parameter.device).current_stream(parameter.device))
         while (index := len(self._waits)) < len(self._buckets) and not self._awaited[index]:
+            self._wait_for_streams(self._buckets[index][0].device)
             wait = self._launch(self._buckets[index])
             self._waits.append(wait)
             # Reentrant checkpointing accumulates a shared parameter's gradient several times.
-            self._guards += [p.register_hook(lambda _, wait=wait: wait()) for p in self._buckets[index]]
+            self._guards += [p.register_hook(partial(self._guard, wait)) for p in self._buckets[index]]
         if (own := self._bucket_of.get(parameter)) is not None:
             self._arrivals[parameter] = len(self._arrivals)
             self._awaited[own].discard(parameter)
@@ -305,6 +312,23 @@ class _Sum:
                 p.grad = p.grad.to_sparse(dims)
         return dict(zip(parameters, arrivals, strict=True))
 
+    def _guard(self, wait: Callable[[], None], gradient: Tensor) -> None:
+        """Finish a bucket's sum before a gradient is added to it."""
+        self._wait_for_streams(gradient.device)  # Only the first call of `wait` orders its stream.
+        wait()
+
+    def _wait_for_streams(self, device: torch.device) -> None:
+        """Order the current stream after the others of this pass. Autograd itself does that only at the pass's end.
+
+        A parameter's hooks run on the stream of its forward pass, and a model may have several.
+        """
+        if device.type == "cpu":
+            return
+        current = torch.get_device_module(device).current_stream(device)
+        self._streams.add(current)
+        for stream in self._streams - {current}:
+            current.wait_stream(stream)
+
     @torch.no_grad()
     def _launch(self, bucket: list[Tensor]) -> Callable[[], None]:
         flat = []
@@ -315,13 +339,16 @@ class _Sum:
                 p.grad = torch.zeros_like(p)
             elif p.grad.is_sparse:
                 self._sparse_dims[p] = p.grad.sparse_dim()
+                self._kept.append(p.grad)
                 p.grad = torch.zeros_like(p).add_(p.grad)
             elif p.grad.stride() != p.stride() or flatten(p.grad)[1]:  # All ranks need one order in memory.
+                self._kept.append(p.grad)
                 p.grad = torch.empty_like(p).copy_(p.grad)
             is_shared = _shares_memory(p.grad)
             flat.append(flatten(p.grad.clone() if is_shared else p.grad)[0])
             if is_shared:
                 shared.append((flatten(p.grad)[0], flat[-1]))
+                self._kept.append(flat[-1])
         torch._foreach_div_(flat, self._transport.size)  # first, as in DDP, so that float16 does not overflow
         wait_for_sum = self._transport.start_sum_(flat)
 

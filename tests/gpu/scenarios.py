@@ -7,9 +7,11 @@ no finding as it is, and one of a file's scenarios must have a race if any one `
 """
 
 from functools import partial
+from unittest import mock
 
 import torch
 from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.utils.checkpoint import checkpoint
 
 from decent_opt import Decentralized
 from decent_opt.buckets.host_copy import HostCopy, to_device, wait_for_copies
@@ -17,7 +19,9 @@ from decent_opt.communication import connect
 from decent_opt.communication.background import Background
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
-from tests.gpu.frameworks import batches, ddp, fsdp2, launched, network, train, zero
+from decent_opt.state.next_pass import NextPass, next_pass_of
+from decent_opt.worker import host_gradients
+from tests.gpu.frameworks import batches, ddp, flat, fsdp2, launched, network, train, zero
 from tests.helpers.long_link import link
 
 
@@ -118,11 +122,59 @@ def early_gradient_access_in_fsdp1():
     launched(loop, micro_batches=3)
 
 
+class Branches(torch.nn.Module):
+    """Runs one branch on a second stream. With `recomputes`, each gets its gradients twice in a backward pass."""
+
+    def __init__(self, recomputes):
+        super().__init__()
+        self.left = network().cuda()
+        self.right = network().cuda()
+        for layer in (*self.left[:-1], *self.right[:-1]):  # With gaps in a weight, the sum replaces its gradient.
+            layer.weight.data = layer.weight.data.repeat(1, 2)[:, ::2]
+        self.stream = torch.cuda.Stream()
+        self.run = partial(checkpoint, use_reentrant=True) if recomputes else lambda branch, x: branch(x)
+
+    def forward(self, x):
+        main = torch.cuda.current_stream()
+        x = x.detach().requires_grad_()
+        for _ in range(2):
+            left = self.run(self.left, x)
+            self.stream.wait_stream(main)
+            with torch.cuda.stream(self.stream):
+                right = self.run(self.right, x)
+            main.wait_stream(self.stream)
+            x.record_stream(self.stream)
+            right.record_stream(main)
+            x = left + right
+        return x
+
+
+def host_sums_of_two_streams(recomputes=False):
+    """Both ranks act as one host. A bucket has gradients of both streams."""
+    model = Branches(recomputes)
+    parameters = list(model.parameters())
+    inside = connect()
+    gradients = host_gradients.HostGradients(inside, model, parameters[0].device)
+    gradients.watch(parameters)
+    next_pass = NextPass()
+    next_pass_of.update(dict.fromkeys(parameters, next_pass))
+    with mock.patch.object(host_gradients, "BUCKET_BYTES", 3 * parameters[0].nbytes):
+        for x, _ in batches(parameters[0]):
+            next_pass.averages = True
+            model(x).square().mean().backward()
+            means = gradients.transport.gather(flat(parameter.grad for parameter in parameters).tolist())
+            assert means[0] == means[1]
+            model.zero_grad()
+    gradients.transport.close()
+    inside.close()
+
+
 SCENARIOS = {
     "decent_opt/collectives/sharded/cache.py": [sharded_zero3],
     "decent_opt/buckets/host_copy.py": [onebit, copies_of_dropped_tensors],
     "decent_opt/communication/background.py": [ddp_allreduce, exchanges_without_futures],
     "decent_opt/communication/side_stream.py": [sharded_zero3],
+    "decent_opt/worker/host_gradients.py": [host_sums_of_two_streams, partial(host_sums_of_two_streams, True)],
     "integrations/_internal/ddp/hook_state.py": [compressed_hook_in_bf16],
     "integrations/_internal/deepspeed/gradient_shards.py": [replicated_zero3_in_fp16],
     "integrations/_internal/deepspeed/sharded/stage3_gradients.py": [zero3_on_a_long_link],

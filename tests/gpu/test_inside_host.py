@@ -156,12 +156,15 @@ def local_steps(device):
 
 @pytest.mark.parametrize(
     ("hosts", "backend"),
-    quick([((0, 0, 1), "nccl")], [((0, 0, 1), "nccl"), (TWO_BY_TWO, "nccl"), (TWO_BY_TWO, "gloo")]),
+    quick(
+        [((0, 0, 1), "nccl"), ((0, 0, 1), "nccl-lazy")],
+        [((0, 0, 1), "nccl"), ((0, 0, 1), "nccl-lazy"), (TWO_BY_TWO, "nccl"), (TWO_BY_TWO, "gloo")],
+    ),
 )
 def test_hosts_sum_their_gradients_without_waiting_for_the_gpu(ranks, hosts, backend):
     found = on_hosts(ranks, partial(with_calls, partial(local_steps, "cuda")), hosts, backend)
     results, calls_by_rank = zip(*found, strict=True)
     assert_one_order(calls_by_rank)
     torch.testing.assert_close(list(results), on_hosts(ranks, partial(local_steps, "cpu"), hosts, "gloo"))
-    if backend == "nccl":  # Eight tensors in each of six steps, the first connection, and one flag for an overflow.
+    if backend != "gloo":  # Eight tensors in each of six steps, the first connection, and one flag for an overflow.
         assert sum(call.channels == HOST_CHANNELS for call in calls_by_rank[0]) == 8 * 6 + 2
