@@ -24,7 +24,7 @@ import tempfile
 import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Annotated, NoReturn
+from typing import IO, Annotated, NoReturn
 
 import typer
 
@@ -191,11 +191,13 @@ class Cluster:
             "OMP_NUM_THREADS": "1",
         }
 
-    def start(self, host: int, command: list[str], **more: str) -> subprocess.Popen[bytes]:
-        """Start a command on a host in a new session, with `more` as additional environment variables."""
+    def start(
+        self, host: int, command: list[str], log: IO[bytes] | None = None, **more: str
+    ) -> subprocess.Popen[bytes]:
+        """Start a command on a host in a new session, with its output in `log` and `more` environment variables."""
         environment = {**os.environ, **self.environment(host), **more}
         inside = ["ip", "netns", "exec", self.namespace(host)]
-        return subprocess.Popen([*inside, *command], env=environment, start_new_session=True)
+        return subprocess.Popen([*inside, *command], env=environment, stdout=log, stderr=log, start_new_session=True)
 
     def enter(self, host: int) -> None:
         """Move this process to a host, as if `start` had started it. The process must have only one thread."""

@@ -1,0 +1,77 @@
+"""Format the stored results as the tables of `README.md`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from benchmarks.jsonl import Row
+from benchmarks.markdown import markdown
+
+ENGINES = {
+    "alone": "no network",
+    "ddp": "DDP",
+    "bf16-hook": "DDP, bf16 hook",
+    "powersgd": "DDP, PowerSGD of rank 4",
+    "fsdp2": "FSDP2",
+    "zero3": "ZeRO-3",
+}
+
+
+def tables(rows: Sequence[Row]) -> str:
+    """Return the tables of each device and version of torch."""
+    parts = []
+    for setup in dict.fromkeys((row["device"], row["torch"]) for row in rows):
+        own = [row for row in rows if (row["device"], row["torch"]) == setup]
+        parts.append("{device}, torch {torch}, Triton {triton}, NCCL {nccl}".format(**own[0]))
+        for kind, table in (("link", _links), ("overhead", _overhead), ("codecs", _codecs)):
+            if selected := [row for row in own if row["name"].startswith(kind)]:
+                parts.append(markdown(table(selected)))
+    return "\n\n".join(parts)
+
+
+def _links(rows: Sequence[Row]) -> list[dict[str, str]]:
+    seconds = {row["name"]: row["seconds_per_step"] for row in rows}
+    lines = []
+    for row in rows:
+        _, model, engine, method, gbits = row["name"].split(":")
+        alone = seconds.get(f"link:{model}:alone:plain:0")
+        lines.append(
+            {
+                "Model": model,
+                "Setup": _setup(engine, method),
+                "Gbit/s": gbits if int(gbits) else "",
+                "Step (s)": f"{row['seconds_per_step']:.2f}",
+                "Speed, of that without a network": f"{alone / row['seconds_per_step']:.0%}" if alone else "",
+                "Bits per parameter": f"{row['bits_per_parameter']:.1f}",
+                "Peak GPU memory (GB)": f"{row['peak_gpu_bytes'] / 1e9:.1f}",
+            }
+        )
+    return lines
+
+
+def _overhead(rows: Sequence[Row]) -> list[dict[str, str]]:
+    lines = []
+    for row in rows:
+        _, model, engine, method, host_size = row["name"].split(":")
+        lines.append(
+            {
+                "Model": model,
+                "Setup": _setup(engine, method),
+                "GPUs per host": host_size,
+                "Launches": f"{row['launches']:,.0f}",
+                "Host (ms)": f"{row['host_ms']:.1f}",
+                "Kernels (ms)": f"{row['kernel_ms']:.1f}",
+                "PCIe up / down (ms)": f"{row['upload_ms']:.0f} / {row['download_ms']:.0f}",
+                "GPU memory (GB)": f"{row['peak_gpu_bytes'] / 1e9:.2f}",
+            }
+        )
+    return lines
+
+
+def _codecs(rows: Sequence[Row]) -> list[dict[str, str]]:
+    times = rows[-1]["ms_per_billion"]
+    return [{"Operation": name, "ms per billion values": f"{ms:.1f}"} for name, ms in times.items()]
+
+
+def _setup(engine: str, method: str) -> str:
+    return ENGINES[engine] + ("" if method == "plain" else f" + `{method}`")
