@@ -50,11 +50,11 @@ class EchoTransport(DistributedTransport):
         return device.type == "cuda"
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Any:
-        if any(buffer.is_cuda for buffer in receives.values()):
-            ((peer, buffer),) = receives.items()  # With two hosts, there is one.
-            return self._itself.post({0: sends[peer]}, {0: buffer}, round)
-        for peer, buffer in receives.items():
-            buffer.copy_(sends[peer])
+        for sent, (peer, buffer) in zip(sends.values(), receives.items(), strict=True):
+            if buffer.is_cuda:
+                self._itself.post({0: sent}, {0: buffer}, round).wait()
+                continue
+            buffer.copy_(sent)
             if round >= 0:
                 message.address(buffer, round, peer)
         return self

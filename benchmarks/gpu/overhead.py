@@ -21,8 +21,6 @@ from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
 from decent_opt.collectives.sharded.memory import pools
 from decent_opt.communication import DistributedTransport
 
-MICRO_BATCHES = 2  # of a sharded model, so that one holds its gradients and one sends them
-
 
 class Case(NamedTuple):
     model: str
@@ -60,7 +58,7 @@ def _costs(case: Case, itself: DistributedTransport) -> tuple[dict[str, float], 
         rank = ReplicatedRank(shapes, case.method, itself)
         warmup = steps = CPD_PERIOD
     else:
-        rank = ShardedRank(shapes, case.engine, case.method, case.host_size, MICRO_BATCHES, itself)
+        rank = ShardedRank(shapes, case.engine, case.method, 2, case.host_size, itself)
         warmup = 2 if case.method == "plain" else STRICT_STEPS + 2
         steps = 3
     with closing(rank):

@@ -1,4 +1,4 @@
-"""One rank's calls of the sharded collectives on two hosts, in the order and sizes of FSDP2 or ZeRO-3."""
+"""One rank's calls of the sharded collectives, in the order and sizes of FSDP2 or ZeRO-3."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import DistributedTransport
 from decent_opt.config import DecentConfig
 
-HOSTS = 2
+MICRO_BATCHES = 2  # so that one holds its gradients and one sends them
 _UPDATE = 5e-6  # the root mean square of a step of AdamW at a rate of 2e-5
 
 
@@ -81,10 +81,9 @@ class ShardedRank:
     """
 
     def __init__(
-        self, shapes: Shapes, engine: str, method: str, host_size: int, micro_batches: int, itself: DistributedTransport
+        self, shapes: Shapes, engine: str, method: str, hosts: int, host_size: int, itself: DistributedTransport
     ) -> None:
-        self._ranks = HOSTS * host_size
-        self._micro_batches = micro_batches
+        self._ranks = hosts * host_size
         self._itself = itself
         self._schedule = schedule = ENGINES[engine](shapes, self._ranks)
         self._layouts = list(map(self._layout_of, schedule.reductions))
@@ -109,8 +108,8 @@ class ShardedRank:
 
     def step(self) -> None:
         """Run all micro-batches and the optimizer's step."""
-        for index in range(1, self._micro_batches + 1):
-            self.micro_batch(hold=index < self._micro_batches)
+        for index in range(1, MICRO_BATCHES + 1):
+            self.micro_batch(hold=index < MICRO_BATCHES)
         self.optimizer_step()
 
     def micro_batch(self, hold: bool) -> None:
@@ -128,12 +127,12 @@ class ShardedRank:
         with self._on_stream(1):
             for layout in self._layouts:
                 self._reduce(layout, hold)
+        for stream in filter(None, self._streams):
+            torch.cuda.current_stream().wait_stream(stream)
         self.sharded.end_pass(is_backward=True)
 
     def optimizer_step(self) -> None:
         """Change all weights, and gather the persistent ones."""
-        for stream in filter(None, self._streams):
-            torch.cuda.current_stream().wait_stream(stream)
         for segments in self._schedule.reductions:
             for segment in segments:
                 segment.flat.copy_(segment.master.add_(self._update[: segment.numel]))

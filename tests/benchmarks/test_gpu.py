@@ -1,0 +1,54 @@
+"""The GPU benchmark runs with a tiny model on CPUs, and resumes where it has stopped."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks import jsonl
+from benchmarks.cluster import why_not
+from benchmarks.gpu import links
+from tests.recipes.launching import ROOT
+
+
+def benchmark(output, *arguments):
+    command = [sys.executable, "-m", "benchmarks.gpu", f"--output={output}", *arguments]
+    environment = os.environ | {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
+    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+
+
+def test_the_codecs_and_one_rank_are_measured_and_stored_once(tmp_path):
+    output = tmp_path / "gpu.jsonl"
+    for patterns in (["codecs"], ["codecs", "overhead"]):
+        done = benchmark(output, "--tiny", *patterns)
+        assert done.returncode == 0, done.stderr
+    codecs, *overheads = jsonl.read(output)
+    assert codecs.keys() >= {"device", "commit", "torch", "triton", "nccl"}
+    assert min(codecs["ms_per_billion"].values()) > 0
+    assert [row["name"].split(":")[2] for row in overheads] == ["ddp", "ddp", "fsdp2", "zero3"]
+    assert "| tiny | ZeRO-3 + `allreduce` | 1 |" in done.stdout
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("pattern", ["link:tiny:ddp:allreduce", pytest.param("link", marks=pytest.mark.long)])
+def test_the_script_sends_what_its_method_implies(tmp_path, pattern):
+    if reason := why_not():
+        pytest.skip(reason)
+    done = benchmark(tmp_path / "gpu.jsonl", "--tiny", pattern)
+    assert done.returncode == 0, done.stderr
+    bits = {row["name"]: row["bits_per_parameter"] for row in jsonl.read(tmp_path / "gpu.jsonl")}
+    assert list(bits) == [job.name for job in links.jobs("tiny") if pattern in job.name]
+    # Scales, vectors and headers add a fifth to the 4 bits of so small a model.
+    expected = {"alone:plain:0": 0, "ddp:allreduce:10": 4.7, "bf16-hook:plain:10": 16, "ddp:plain:10": 32}
+    for name, found in bits.items():
+        if (key := name.removeprefix("link:tiny:")) in expected:
+            assert found == pytest.approx(expected[key], abs=0.5)
+
+
+@pytest.mark.long
+def test_the_real_size_needs_a_gpu(tmp_path):
+    done = benchmark(tmp_path / "gpu.jsonl")
+    assert done.returncode == 1 and "needs a GPU" in done.stderr
