@@ -17,7 +17,7 @@ export PYTHONDONTWRITEBYTECODE :=
 .DEFAULT_GOAL := help
 .PHONY: help help-all venv demo bench test test-rest test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
 .PHONY: test-gpu-emulated test-installs test-short test-docs test-long-cpu test-long-docs test-long-emulated test-long-horovod venv-oldest venv-newest
-.PHONY: bench-hosts venv-torch venv-programs kernels budget test-quantized
+.PHONY: bench-hosts bench-gpu venv-gpu venv-torch venv-programs kernels budget test-quantized
 
 MAIN := demo test test-short lint docs bench test-gpu help-all
 
@@ -214,12 +214,17 @@ GPU_STAMP := .venv-gpu/.torch-$(firstword $(shell echo '$(GPU_TORCH) $(GPU_INDEX
 ONE_GPU = CUDA_VISIBLE_DEVICES=$$(echo "$${CUDA_VISIBLE_DEVICES-0}" | cut -d , -f 1)
 GPU_PYTEST = -m pytest $(call report) --all-cases --gpu-suite $(GPU_SUITE) -m "" -v -rsfE tests/gpu
 
-# No other target needs a GPU. DeepSpeed's installation would look for nvcc if it saw one.
-test-gpu:  ## run the CUDA tests on one real GPU, in .venv-gpu; GPU_SUITE=all adds the remaining long cases
-	$(if $(shell nvidia-smi -L 2>/dev/null | grep '^GPU'),,$(error make test-gpu needs an NVIDIA GPU, but nvidia-smi is missing or lists none))
+test-gpu: venv-gpu  ## run the CUDA tests on one real GPU, in .venv-gpu; GPU_SUITE=all adds the remaining long cases
+	$(ONE_GPU) .venv-gpu/bin/python $(GPU_PYTEST)
+
+bench-gpu: venv-gpu  ## time the codecs, one rank's overhead and a Llama script on one real GPU; needs root
+	$(ONE_GPU) .venv-gpu/bin/python -m benchmarks.gpu --output $(RESULTS)/gpu.jsonl
+
+# Only those two targets need a GPU. DeepSpeed's installation would look for nvcc if it saw one.
+venv-gpu:
+	$(if $(shell nvidia-smi -L 2>/dev/null | grep '^GPU'),,$(error make $(MAKECMDGOALS) needs an NVIDIA GPU, but nvidia-smi is missing or lists none))
 	$(MAKE) .venv-gpu/constraints.txt
 	CUDA_VISIBLE_DEVICES= DS_ACCELERATOR=cpu $(MAKE) venv VENV=.venv-gpu CONSTRAINTS=.venv-gpu/constraints.txt
-	$(ONE_GPU) .venv-gpu/bin/python $(GPU_PYTEST)
 
 # Another build gets a new environment, because the libraries of two CUDA versions overwrite each other.
 # Unlike ==, === rejects a build such as 2.13.0+cpu, which pip prefers if one of its indexes has it.

@@ -92,5 +92,6 @@ nav:
       - benchmarks/time_to_quality/PROTOCOL.md
       - benchmarks/results/usual_rate.md
       - benchmarks/sft/README.md
+      - benchmarks/gpu/README.md
       - benchmarks/gpu_cost/README.md
       - benchmarks/MEASUREMENTS.md

@@ -25,6 +25,7 @@ FIRST = (
     "test_lost_host.py::test_a_sharded_job_continues_from_one_disk",
     "test_jobs.py::test_a_job_trains_saves_resumes_and_loads[sft_8b_sparse]",
     "test_jobs.py::test_a_job_trains_saves_resumes_and_loads[sft_8b_lora]",
+    "test_large_model.py::test_a_large_model_trains_saves_and_resumes",
 )
 _SHORT = len(FIRST)
 _LONG = _SHORT + 1
