@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache, wraps
+from functools import wraps
 
 import torch
 
@@ -13,15 +13,15 @@ def untraced[**P, R](function: Callable[P, R]) -> Callable[P, R]:
 
     Applying it eagerly would import the compiler, which takes seconds.
     """
+    disabled: Callable[P, R] | None = None
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
-        return _disabled(function)(*args, **kwargs)
+        nonlocal disabled
+        if disabled is None:
+            disabled = torch.compiler.disable(function)
+        return disabled(*args, **kwargs)
 
+    # Dynamo counts recompilations per code object, so wrappers that shared one would exceed its limit together.
+    call.__code__ = call.__code__.replace()
     return call
-
-
-@cache
-def _disabled[**P, R](function: Callable[P, R]) -> Callable[P, R]:
-    disabled: Callable[P, R] = torch.compiler.disable(function)
-    return disabled
