@@ -26,9 +26,11 @@ from decent_opt.topology import make_topology
 _SETTINGS: list[tuple[str, tuple[object, ...], str]] = [
     ("zero_optimization.offload_optimizer.device", (None, "none", "cpu"), "synchronized tensors must be in memory"),
     ("zero_optimization.offload_optimizer.ratio", (None, 1), "some master weights would stay on the device"),
+    ("zero_optimization.offload_optimizer.super_offload", (None, False), "another process takes the optimizer's step"),
     ("zero_optimization.offload_param.device", (None, "none", "cpu"), "synchronized tensors must be in memory"),
     ("zero_optimization.zero_hpz_partition_size", (None, 1), "shard_group_size supersedes it"),
     ("zero_optimization.zero_quantized_gradients", (None, False), "a shard group is inside a host"),
+    ("zero_optimization.reflow", (None,), "it updates the weights asynchronously"),
     ("zero_optimization.zenflow", (None,), "it delays updates past the round"),
     ("tensor_parallel.autotp_size", (None, 0, 1), "ranks hold whole replicas or ZeRO shards of one"),
     ("sequence_parallel_size", (None, 1), "ranks hold whole replicas or ZeRO shards of one"),
