@@ -1,4 +1,4 @@
-"""Measure what each share of `sparse` costs at several learning rates, in two jobs of `time_to_quality`.
+"""Measure what each share of `sparse` costs a sharded model at several rates, in two jobs of `time_to_quality`.
 
     python -m benchmarks.sparse_shares                               print the stored results
     python -m benchmarks.sparse_shares --output runs/shares.jsonl    measure on this machine
@@ -56,9 +56,7 @@ class Case(NamedTuple):
 CASES = [
     *(Case("finetune", True, USUAL_RATE, slices, 240) for slices in (AUTO, 2, 4, 8, 16)),
     *(Case("finetune", True, lr, 2, 240) for lr in (1e-3, 3e-3)),
-    *(Case("finetune", False, USUAL_RATE, slices, 240) for slices in (2, 8)),
     *(Case("scratch", True, lr, 2, 400) for lr in (7.5e-4, 1.5e-3)),
-    *(Case("scratch", False, lr, 2, 400) for lr in (7.5e-4, 1.5e-3)),
 ]
 CALIBRATED = [case for case in CASES if case.lr in (USUAL_RATE, 7.5e-4, 1e-3)]
 
@@ -79,7 +77,8 @@ def measure(case: Case, folder: Path) -> jsonl.Row:
     options: dict[str, Any] | None = None if case.slices == PLAIN else {"algorithm": "sparse"}
     if case.slices > 0:
         options = {"algorithm": "sparse", "tau": 1 / case.slices, "weight_share": weight_share_for(case.slices)}
-    run = Run("quality", case.job, "plain" if options is None else "sparse-half", 0, case.lr, BETA1)
+    method = "sparse" if case.job == "scratch" else "sparse-half"  # one that the job has; `options` replace its own
+    run = Run("quality", case.job, "plain" if options is None else method, 0, case.lr, BETA1)
     changes = {"steps": case.steps, "is_sharded": case.is_sharded}
     with Cluster(job.hosts, SLOW_RATE if case.slices == AUTO else 0, name=f"do{os.getpid()}s") as cluster:
         arguments = json.dumps(changes), json.dumps(asdict(run)), str(data_file)
@@ -108,9 +107,9 @@ def table(rows: Sequence[jsonl.Row]) -> str:
 
     def line(case: Case) -> dict[str, str]:
         row = jsonl.find(rows, case._asdict())
-        has_float32_weights = case.is_sharded and case.job == "scratch"
+        has_float32_weights = case.job == "scratch"
         return {
-            "Job": f"`{case.job}`, {'FSDP2' if case.is_sharded else 'DDP'}",
+            "Job": f"`{case.job}`, FSDP2",
             "Rate / RMS": f"{case.lr / row['rms']:.2g}",
             "`tau`": "`auto`" if case.slices == AUTO else f"1/{case.slices}",
             "Loss vs. plain": f"{row['loss'] / loss_of(case.plain, rows) - 1:+.1%}",

@@ -193,6 +193,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
             "_grouped_allreduce_async _grouped_allgather_async _grouped_reducescatter_async",
             "Name its grouped collectives too.",
         ),
+        ("horovod.torch", "join init shutdown", "Wait for the slices of sparse, which would not survive these calls."),
     ],
     "For the duration of one call": [
         ("torch.distributed", "get_rank", "Let each shard group's first rank load and gather ZeRO-3 weights."),

@@ -147,6 +147,7 @@ def apply_all() -> None:
 
     if HAS_HOROVOD:
         importlib.import_module("decent_opt.integrations._internal.horovod.unnamed").patch_operations()
+        importlib.import_module("decent_opt.integrations._internal.horovod.in_flight").patch_interruptions()
     from decent_opt.collectives.sparse.method import _follow_optimizers
 
     apply_patches()
@@ -207,6 +208,7 @@ def apply_and_revert() -> None:
         ("torch.nn.utils", "clip_grad_norm_"),
         ("torch.distributed", "destroy_process_group"),
         ("horovod.torch", "broadcast_optimizer_state"),
+        *(("horovod.torch", name) for name in ("join", "init", "shutdown")),
     ):
         function = getattr(sys.modules.get(home), name, object())
         expected |= {(owner, name) for owner, old in before.items() if old.get(name) is function}

@@ -141,6 +141,7 @@ def methods_of(job: Job) -> dict[str, Method]:
         del ours["sparse"]
     if job.is_sharded:
         return rivals | {"ddp-bf16": Method("DDP, bf16 hook", hook="ddp-bf16")} | ours | SWEEP
+    del ours["sparse-half"]  # `benchmarks/sparse_replicas.py` has the fixed shares of replicas.
     return rivals | ours
 
 

@@ -544,7 +544,7 @@ class Attachment:
         if self.sharded.is_holding:
             self.adapter.flush()
         if self.state.sparse is not None:
-            self.state.sparse.carry.drop()
+            self.state.sparse.drop_delayed()
         self.abort_pass()
         self.sharded.forget_checks()
         self.replacements.suspend()

@@ -29,7 +29,7 @@ class ExchangeState:
         blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
         make_blocks: Creates `blocks`. Only a model with an all-reduce has it.
         buffer_blocks: The options of `blocks` that no config has, if it samples from whole buffers.
-        sparse: The state of cyclic blocks and public weights, or None if nothing is delayed.
+        sparse: The state of the delayed gradients and of the public weights, or None if nothing is delayed.
         prepare_sparse: Connects a new `sparse` to the engine. Weak, because this object may outlive the model.
         on_method_change: Called once, if a checkpoint changes the method.
         step: The number of calls of `end_step`. It only labels the records.
@@ -131,6 +131,8 @@ class ExchangeState:
         """Emit a record of the traffic between workers since the last call."""
         self.steps.settle()  # so that the record is not added to a step that this rank has skipped
         self.step += 1
+        if self.sparse is not None:
+            self.sparse.send_slices()
         costs = self.meter.end_step()
         if not (self.has_replicas or self.is_sharded):
             return

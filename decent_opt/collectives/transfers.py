@@ -142,15 +142,15 @@ class TransferQueue:
             self._continue(reduction.steps, reduction.callbacks)
 
     def _start(self) -> None:
-        outgoing = _by_peer(reduction.sends for reduction in self._traveling)
-        incoming = _by_peer(reduction.receives for reduction in self._traveling)
+        outgoing = by_peer(reduction.sends for reduction in self._traveling)
+        incoming = by_peer(reduction.receives for reduction in self._traveling)
         sizes = [sum(map(len, parts)) for parts in (*outgoing.values(), *incoming.values())]
         padded = [size + -size % 16 for size in sizes]
         memory = self._scratch.take(torch.empty(0, device=self._device), sum(padded))
         buffers = [buffer[:size] for buffer, size in zip(memory.split_with_sizes(padded), sizes, strict=True)]
         sends = dict(zip(outgoing, buffers[: len(outgoing)], strict=True))
         receives = dict(zip(incoming, buffers[len(outgoing) :], strict=True))
-        _copy(_places(sends, outgoing), list(chain(*outgoing.values())))
+        _copy(places_in(sends, outgoing), list(chain(*outgoing.values())))
 
         transfer = partial(self._meter.send_and_receive, self._connect(), sends, receives)
         if not self._is_stream_ordered:
@@ -160,7 +160,7 @@ class TransferQueue:
         else:
             pending = self._connect().post(sends, receives, round=-1)
             self._on_arrival.append(lambda: self._meter.costs.traffic.include(pending.wait()))
-        self._on_arrival.append(partial(_copy, list(chain(*incoming.values())), _places(receives, incoming)))
+        self._on_arrival.append(partial(_copy, list(chain(*incoming.values())), places_in(receives, incoming)))
 
     def _receive(self) -> list[_Reduction]:
         while self._on_arrival:
@@ -175,7 +175,17 @@ class TransferQueue:
         return isinstance(transport, DistributedTransport) and transport.is_stream_ordered(self._device)
 
 
-def _by_peer(messages: Iterable[PeerMessages]) -> dict[int, list[Tensor]]:
+def together(reductions: Iterable[Steps]) -> Steps:
+    """Run reductions side by side, so that they share their round trips. A peer may then have several messages."""
+    running = list(reductions)
+    while due := [(steps, messages) for steps in running if (messages := next(steps, None)) is not None]:
+        running = [steps for steps, _ in due]
+        sends, receives = zip(*(messages for _, messages in due), strict=True)
+        yield list(chain(*sends)), list(chain(*receives))
+
+
+def by_peer(messages: Iterable[PeerMessages]) -> dict[int, list[Tensor]]:
+    """Return the bytes of each peer's messages, in their order."""
     parts: dict[int, list[Tensor]] = defaultdict(list)
     for peer, message in chain.from_iterable(messages):
         if message.numel():
@@ -183,7 +193,7 @@ def _by_peer(messages: Iterable[PeerMessages]) -> dict[int, list[Tensor]]:
     return parts
 
 
-def _places(buffers: dict[int, Tensor], parts: dict[int, list[Tensor]]) -> list[Tensor]:
+def places_in(buffers: dict[int, Tensor], parts: dict[int, list[Tensor]]) -> list[Tensor]:
     """Return where each message is in its peer's buffer."""
     return [place for peer in parts for place in buffers[peer].split_with_sizes(list(map(len, parts[peer])))]
 

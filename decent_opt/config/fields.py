@@ -21,7 +21,7 @@ from decent_opt.config.layers import Layers
 from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, accepted_options, check_method, undone_by
 from decent_opt.config.presets import PRESETS
 from decent_opt.config.schema import ALLOWED, OptionSchema
-from decent_opt.config.shares import FIXED_SHARES, MOST_SLICES
+from decent_opt.config.shares import FIXED_SHARES, MOST_SLICES_OF_REPLICAS
 from decent_opt.config.sources import as_written, read, short_repr, unknown
 from decent_opt.errors import ConfigError
 
@@ -158,7 +158,7 @@ class DecentConfig(OptionSchema):
     def slices(self) -> int:
         """The most steps in which cyclic blocks send a whole gradient, or 1 with any other method."""
         if self.tau == "auto":
-            return MOST_SLICES
+            return MOST_SLICES_OF_REPLICAS
         return round(1 / (self.tau or 0.5)) if self.estimator == "cyclic" else 1
 
     def for_shards(self) -> DecentConfig:

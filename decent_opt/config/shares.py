@@ -2,27 +2,45 @@
 
 p is the smallest power of two whose gradients the link hides, but no more than training tolerates. Delay is harmful if
 the weights change much in the meantime, so that limit falls with rate / rms: the learning rate relative to the weights.
-`benchmarks/sparse_shares.py` has the runs behind these constants.
+`benchmarks/sparse_shares.py` and `benchmarks/sparse_replicas.py` have the runs behind these constants.
 """
 
 from __future__ import annotations
 
 FIXED_SHARES = {"tau": 0.5, "weight_share": 0.1}  # Each applies if only the other is given.
 MOST_SLICES = 16
-MOST_SLICES_OF_REPLICAS = 2  # They delay their own host's gradient too, which took three times the extra steps.
+MOST_SLICES_OF_REPLICAS = 64
 HIDDEN_SHARE = 0.25  # of a step's compute time. The weights need the link too, and the forward pass hides no gradient.
 STEPS_PER_SLICE = 4  # What is delayed when a run ends is lost, and any step may be its last.
 LARGEST_DELAY = 0.024  # p times rate / rms
+HIGHEST_RATE_OF_REPLICAS = 0.003  # They delay their own host's gradient too, and at 0.006 that cost 1% of the loss.
 
 
 def most_slices(relative_rate: float, steps: int, is_sharded: bool) -> int:
     """Return the largest p that suits a run after so many steps. It is 1 if the relative rate is NaN."""
+    if not relative_rate <= highest_rate(is_sharded):
+        return 1
     slices = MOST_SLICES if is_sharded else MOST_SLICES_OF_REPLICAS
-    while slices > 1 and not (slices * relative_rate <= LARGEST_DELAY and slices * STEPS_PER_SLICE <= steps):
+    while slices > 1 and (slices * relative_rate > LARGEST_DELAY or steps < _earliest_step(slices, is_sharded)):
         slices //= 2
     return slices
+
+
+def highest_rate(is_sharded: bool) -> float:
+    """Return the highest rate / rms that allows any delay."""
+    return LARGEST_DELAY / 2 if is_sharded else HIGHEST_RATE_OF_REPLICAS
+
+
+def spread_for(slices: int, is_sharded: bool) -> int:
+    """Return over how many steps replicas apply a slice. The shards of a model have delayed it already."""
+    return 2 if is_sharded else max(2, slices)
 
 
 def weight_share_for(slices: int) -> float:
     """Return the `weight_share` that goes with p."""
     return 1.0 if slices == 1 else max(0.02, 0.2 / slices)
+
+
+def _earliest_step(slices: int, is_sharded: bool) -> int:
+    """The spread doubles the delay of replicas."""
+    return STEPS_PER_SLICE * (slices if is_sharded else 2 * (slices - 1))

@@ -89,7 +89,7 @@ def _remedy_without_local_steps(method: Method, usage: Usage) -> str:
         return _ACCUMULATE
     if method.bits > 1:  # whole gradients
         options = "compression=SparseCompression()" if usage is Usage.HOROVOD else usage.spell(algorithm="sparse")
-    elif method.has_weights and method.slices < 4:  # Replicas tolerate less delay.
+    elif method.has_weights and method.slices < 4:
         options = usage.spell(algorithm="sparse", tau=0.25, weight_share=min(method.weight_share, 0.05))
     else:
         return _ACCUMULATE

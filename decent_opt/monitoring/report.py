@@ -114,8 +114,8 @@ class RunReport:
         """Take `enabled`, `sharding_options` and what else the report needs from the run's options."""
         self.enabled = config.report
         names = SHARDING_OPTIONS - {"cached_export"}
-        # A replica keeps its carry where the cache would be. With slices, `weight_share` usually comes from the preset.
-        names = names - {"cache_device", "cache_gb"} if config.slices > 1 else names | {"weight_share"}
+        if config.slices == 1:  # With slices, it usually comes from the preset.
+            names |= {"weight_share"}
         self.sharding_options = [name for name in sorted(names) if is_active(name, getattr(config, name))]
         self._has_host_size = isinstance(config.host_size, int)
         self.asks_for_recovery = config.recovery

@@ -33,6 +33,7 @@ def describe_run(method: Method, network: Network, is_sharded: bool, emulates_ho
         size = f"gradients take {(method.bits or 0) * method.slices:g} bits, and their share per step adapts"
     elif method.slices > 1 and method.bits is not None:
         size = f"a step sends 1/{method.slices} of each gradient at {method.bits * method.slices:g} bits"
+        size += "" if is_sharded else ", and a low-rank part of the rest"
     elif is_sharded:
         size = f"gradients take {method.bits:g} bits"
     if method.bits is not None and network.workers > 2 and method.algorithm in _RECIPIENTS:

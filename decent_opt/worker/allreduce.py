@@ -240,7 +240,6 @@ class AllReduceWorker(ReplicaSync):
             exchange.shadow_until_all_are_done()
         for transport in reversed(self.replicas):
             self.steps = self.catch_up(bases, transport, self.steps)
-        self._drop_residuals()
 
     def _drop_residuals(self) -> None:
         """Keep replicas that have just been made equal from moving apart again under `sparse`."""

@@ -1,9 +1,12 @@
 """The manual agrees with the stored losses of each share of `sparse`."""
 
-from benchmarks import jsonl, sparse_shares
+import pytest
+
+from benchmarks import jsonl, sparse_replicas, sparse_shares
 from benchmarks.speed import ROOT
 
 
-def test_the_manual_shows_the_stored_results() -> None:
+@pytest.mark.parametrize("script", [sparse_shares, sparse_replicas], ids=["sharded", "replicas"])
+def test_the_manual_shows_the_stored_results(script) -> None:
     page = (ROOT / "benchmarks/MEASUREMENTS.md").read_text("utf-8")
-    assert sparse_shares.table(jsonl.read(sparse_shares.RESULTS)) in page
+    assert script.table(jsonl.read(script.RESULTS)) in page

@@ -15,6 +15,7 @@ from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
 from decent_opt.collectives.sparse.carry import Carry
+from decent_opt.collectives.sparse.late_transfers import LateTransfers
 from decent_opt.collectives.sparse.usage import GradientUsage
 from decent_opt.testing import _clear_dtensor_cache
 from tests.gpu.frameworks import flat, launched, on_hosts
@@ -49,20 +50,23 @@ def record(take_step, masters, steps=STEPS):
     carried = []
 
     def exchange_(*arguments, plain=Carry.exchange_):
-        waiting = plain(*arguments)
-        carried.append(bool(waiting))
-        return waiting
+        plain(*arguments)
+        carried.append(any(sums.filled for sums in arguments[0]._sums.values()))
+
+    def add(*arguments, plain=LateTransfers.add):
+        plain(*arguments)
+        carried.append(True)
 
     def snapshot():
         return [flat([master]) for master in masters]
 
     history = [snapshot()]
     syncs = []
-    with mock.patch.object(Carry, "exchange_", exchange_):
+    with mock.patch.object(Carry, "exchange_", exchange_), mock.patch.object(LateTransfers, "add", add):
         for step in range(steps):
             with counted(all_threads=True) as counts:
                 take_step(step)
-            # ZeRO-2's sending thread does not block training, and how often it waits depends on timing.
+            # The threads that send slices and ZeRO-2's messages do not block training.
             syncs.append(Counter({call: count for call, count in counts.syncs.items() if "message_thread" not in call}))
             history.append(snapshot())
     rows = [flat(part.cpu() for part in parts) for parts in history]
@@ -187,7 +191,13 @@ def test_owners_move_a_tenth_of_their_weights(ranks, engine, hosts, kernels):
         assert run.moved_share == pytest.approx(0.1, abs=0.03)  # the error of a sampled threshold
 
 
-@pytest.mark.parametrize(("wrap", "hosts"), [(ddp, TWO_RANKS), pytest.param(hsdp, FOUR_RANKS, marks=long)])
+@pytest.mark.parametrize(
+    ("wrap", "hosts"),
+    [
+        (ddp, TWO_RANKS),
+        *(pytest.param(*case, marks=long) for case in [(ddp, (0, 1, 2)), (ddp, FOUR_RANKS), (hsdp, FOUR_RANKS)]),
+    ],
+)
 def test_replicas_stay_bit_identical(ranks, wrap, hosts):
     runs = on_hosts(ranks, partial(beside_the_default, partial(with_torch, wrap)), hosts)
     assert torch.equal(runs[0].masters, runs[hosts.index(1)].masters)

@@ -432,7 +432,7 @@ def sparse_steps(rank: int, repeats: bool) -> Tensor:
         optimizer = hvd.DistributedOptimizer(base, model.named_parameters())
         torch.manual_seed(rank)
         for epoch in range(2):
-            halves = []
+            ranks = []
             for step in range(4 + (rank > epoch)):
                 before = flat(model)
                 optimizer.zero_grad()
@@ -440,10 +440,10 @@ def sparse_steps(rank: int, repeats: bool) -> Tensor:
                 if repeats:
                     optimizer.synchronize()
                 optimizer.step()
-                halves.append(model.weight.grad.view(2, -1).any(1).tolist())
-                if epoch == step == 0:  # The look-ahead is 1/2 + 1/4 + 1/8.
-                    torch.testing.assert_close(flat(model) - before, -0.1875 * model.weight.grad.flatten())
-            assert halves[:4] == [[True, True], [True, False], [False, True], [True, False]]
+                ranks.append(int(torch.linalg.matrix_rank(model.weight.grad)))
+                if epoch == step == 0:
+                    torch.testing.assert_close(flat(model) - before, -0.1 * model.weight.grad.flatten())
+            assert [one == 1 for one in ranks[:4]] == [False, True, False, False]  # Only the second lacks late rows.
             if epoch == 0:
                 hvd.join()
                 hvd.broadcast_parameters(model.state_dict(), root_rank=1)
@@ -452,22 +452,41 @@ def sparse_steps(rank: int, repeats: bool) -> Tensor:
 
 
 @pytest.mark.parametrize("repeats", [False, True], ids=["one exchange", "step synchronizes again"])
-def test_sparse_takes_turns_looks_ahead_and_restarts_on_all_ranks_after_a_join(worlds: Worlds, repeats: bool) -> None:
+def test_sparse_delays_slices_and_restarts_on_all_ranks_after_a_join(worlds: Worlds, repeats: bool) -> None:
     assert torch.equal(*worlds[2].run(sparse_steps, repeats))
 
 
-def fitted_steps(rank: int) -> list[int]:
+def interrupted_steps(rank: int, call: str) -> Tensor:
+    with under_launcher(algorithm="sparse", tau=0.5):
+        torch.manual_seed(0)
+        model = nn.Linear(64, 64, bias=False)
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters())
+        torch.manual_seed(rank)
+        for _ in range(5):
+            optimizer.zero_grad()
+            model(torch.randn(8, 64)).square().mean().backward()
+            optimizer.step()
+            getattr(hvd, call)()
+    return flat(model)
+
+
+@pytest.mark.parametrize("call", ["join", "init"])
+def test_slices_in_flight_survive_a_call_between_steps(worlds: Worlds, call: str) -> None:
+    assert torch.equal(worlds[2].run(interrupted_steps, call)[0], worlds[2].run(interrupted_steps, "rank")[1])
+
+
+def fitted_steps(rank: int) -> list[bool]:
     with under_launcher(algorithm="sparse"), link(transfer=9.0):
         model = nn.Linear(64, 64, bias=False)
         optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters(), 1e-5), model.named_parameters())
-        rows = []
+        is_low_rank = []
         for _ in range(10):
             optimizer.zero_grad()
             model(torch.randn(8, 64)).square().mean().backward()
             optimizer.step()
-            rows.append(int(model.weight.grad.any(1).sum()))
-    return rows
+            is_low_rank.append(int(torch.linalg.matrix_rank(model.weight.grad)) == 1)
+    return is_low_rank
 
 
 def test_sparse_measures_the_link_and_all_ranks_change_their_share_together(worlds: Worlds) -> None:
-    assert worlds[2].run(fitted_steps) == [[64] * 7 + [32] * 3] * 2
+    assert worlds[2].run(fitted_steps) == [[False] * 7 + [True, False, False]] * 2

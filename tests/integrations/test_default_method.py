@@ -160,7 +160,7 @@ def sparse_run(rank, wrap):
 
 def test_sparse_trains_a_plain_module_as_it_does_with_ddp(ranks):
     (expected, _), _ = ranks.run(sparse_run, 2, (DDP,))
-    assert expected[1][-1] < 0.6 * expected[1][0]
+    assert expected[1][-1] < 0.8 * expected[1][0]  # half of the 2 bits, and 0.5 bit for factors of rank 4
     results, after_join = zip(*ranks.run(sparse_run, 2, (plain,)), strict=True)
     torch.testing.assert_close(results[0], expected, rtol=0, atol=0)
     assert_identical(after_join)

@@ -126,7 +126,7 @@ def test_results_that_arrive_during_the_pass_change_no_bit(pool, engine, setting
 
 
 def test_ranks_without_a_shard_of_the_head_join_the_vote_of_sparse(pool):
-    assert pool.run(partial(compare_links, algorithm="sparse", tau=0.5), 4, ("hsdp",)) == [1] * 4
+    assert pool.run(partial(compare_links, algorithm="sparse", tau=0.5), 4, ("hsdp",)) == [2] * 4  # one per factor
 
 
 @pytest.mark.parametrize("engine", ["fsdp2", "fsdp1"])

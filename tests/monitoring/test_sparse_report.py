@@ -41,7 +41,8 @@ def waiting_run(options, is_sharded: bool, steps: int) -> Simulated:
     [
         (AUTO, False, "gradients take 2 bits, and their share per step adapts"),
         (SPARSE, True, "a step sends 1/2 of each gradient at 2 bits, and 10% of the weights move per step"),
-        (SPARSE | {"tau": 0.33, "cache_gb": 1}, False, "a step sends 1/3 of each gradient at 2 bits"),
+        (SPARSE | {"tau": 0.33}, False, "1/3 of each gradient at 2 bits, and a low-rank part of the rest"),
+        (SPARSE | {"cache_gb": 1}, False, "ignoring cache_gb, because the model is not sharded across hosts"),
         ({"weight_share": 0.2}, True, "gradients take 4 bits, and 20% of the weights move per step"),
         ({"weight_share": 0.2, "lossless": True}, True, "not quantized, and 20% of the weights move per step"),
         ({"weight_share": 0.2}, False, "ignoring weight_share, because the model is not sharded across hosts"),

@@ -1,7 +1,7 @@
-"""Reference implementation of `sparse`, in float64 and for one shard of one matrix.
+"""Reference implementation of `sparse` for sharded models, in float64 and for one shard of one matrix.
 
 In step t > 1, a sender quantizes slice j of the sum of its gradients since it last sent that slice. With p slices and n
-hosts, j = t + (d - 1) max(1, p // (n - 1)) modulo p for an owner d hosts ahead, and t - t // (16 p + 1) for replicas.
+hosts, j = t + (d - 1) max(1, p // (n - 1)) modulo p for an owner d hosts ahead.
 The weights follow the optimizer's trajectory x, the sum of its updates u: those farthest from x + k u move there.
 Each step has its own p and its own share of the weights.
 """
@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from tests.reference.quantized_allreduce import quantize, quantized_allreduce
+from tests.reference.quantized_allreduce import quantize
 
 History = Sequence[Tensor]
 """One host's gradient in each step so far."""
@@ -28,14 +28,6 @@ def sharded_gradient(hosts: Sequence[History], owner: int, periods: Sequence[int
         rows, sums = _due(hosts[sender], periods, lambda t, p, d=distance: t + (d - 1) * max(1, p // (len(hosts) - 1)))
         total[rows] += quantize(sums, bits, sender)
     return total
-
-
-def replicated_gradient(hosts: Sequence[History], periods: Sequence[int], bits: int) -> Tensor:
-    """Return the mean that all replicas have in the latest step."""
-    rows, sums = zip(*(_due(host, periods, lambda t, p: t - t // (16 * p + 1)) for host in hosts), strict=True)
-    mean = torch.zeros_like(hosts[0][-1])
-    mean[rows[0]] = quantized_allreduce(sums, bits)
-    return mean
 
 
 def public_weights(

@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
 from decent_opt import ConfigError
+from decent_opt.collectives.sparse.method import Sparse
 from decent_opt.testing import RankPool
 from tests.released.runs import RANKS, Stored, api_initialize, api_prepare, net, run, values
 
@@ -26,6 +29,13 @@ TOLERANCE = 1e-5
 # These had a global model, so another method takes their last steps. `test_global_model.py` checks what it starts from.
 MIGRATED = re.compile(r"(pickled_)?default_(adamw|sgd).*|unclipped_adamw|lost_host_onebit|api_(?!.*allreduce).*")
 WITHOUT_GLOBAL_MODEL = {"format_1_e56415f", "format_1_0.7.0"}
+# Their replicas had the look-ahead that only sharded models still have. Their matrices are too small to be delayed.
+LOOKED_AHEAD = {("format_1_0.4.0", "sparse"), ("format_1_0.4.0", "pickled_sparse_hook")}
+
+
+def run_with_look_ahead(*arguments: Any) -> list[float]:
+    with mock.patch.object(Sparse, "moves_weights", True):
+        return run(*arguments)
 
 
 @pytest.mark.parametrize(("folder", "name"), STORED, ids=[f"{folder.name}-{name}" for folder, name in STORED])
@@ -38,7 +48,8 @@ def test_released_checkpoint_resumes_with_same_result(
     # DeepSpeed and meshes leave process groups behind, which would slow down the tests of the session's own pool.
     leaves_groups = name.startswith(("deepspeed", "zero", "fsdp", "launcher_", "lost_host", "api_"))
     pool: RankPool = request.getfixturevalue("deepspeed_ranks" if leaves_groups else "ranks")
-    found = pool.run(run, RANKS.get(name, 2), (name, str(folder), False, str(tmp_path)))
+    resume = run_with_look_ahead if (folder.name, name) in LOOKED_AHEAD else run
+    found = pool.run(resume, RANKS.get(name, 2), (name, str(folder), False, str(tmp_path)))
     if MIGRATED.fullmatch(name) and folder.name not in WITHOUT_GLOBAL_MODEL:
         mean, expected = (torch.tensor(ends).mean(0) for ends in (found, ENDS[folder][name]))
         # The last third of the steps may be half as long, because `scale_steps` leaves a large rate alone.

@@ -13,7 +13,7 @@ On a long link, the messages of several buckets travel together (`collectives/tr
 
 With `algorithm="blocks"`, the same entry points pass their buffers to `blocks.py` instead. Every integration thus has
 both methods, and a run can change to the method of its checkpoint while it is attached to a model. With `sparse`,
-the steps above cover one slice of each matrix (`slices.py`).
+the steps above cover low-rank factors and slices (`collectives/sparse/fresh_and_late.py`).
 """
 
 from __future__ import annotations
@@ -36,12 +36,10 @@ from decent_opt._private_api import ALLREDUCE
 from decent_opt.collectives.allreduce.flatten import buckets_of, flattened
 from decent_opt.collectives.allreduce.intra_node import all_gather_, mean_, reduce_scatter_
 from decent_opt.collectives.allreduce.partition import Partition, chunks, partition
-from decent_opt.collectives.allreduce.slices import keep_due_slices_, shared_turn
 from decent_opt.collectives.gradient_access import expecting_access
 from decent_opt.collectives.scratch import Scratch
 from decent_opt.collectives.state import ExchangeState
-from decent_opt.collectives.transfers import Steps, TransferQueue
-from decent_opt.collectives.turns import WHOLE, Turn
+from decent_opt.collectives.transfers import Steps, TransferQueue, together
 from decent_opt.communication import Traffic, Transport, agreement
 from decent_opt.communication.background import Background
 from decent_opt.communication.survey import measure_round_trip, survey
@@ -59,6 +57,7 @@ from decent_opt.monitoring import Monitor
 
 if TYPE_CHECKING:
     from decent_opt.collectives.allreduce.blocks import BlockAllReduce, BufferBlocks
+    from decent_opt.collectives.sparse.fresh_and_late import Schedule
     from decent_opt.collectives.sparse.method import Sparse
 
 
@@ -223,7 +222,12 @@ class QuantizedAllReduce:
     # -- the algorithm -------------------------------------------------------------------------------------------
 
     def _average(
-        self, buffer: Tensor, matrices: tuple[Matrix, ...], parameters: Sequence[Hashable], turn: Turn, is_queued: bool
+        self,
+        buffer: Tensor,
+        matrices: tuple[Matrix, ...],
+        parameters: Sequence[Hashable],
+        schedule: Schedule | None,
+        is_queued: bool,
     ) -> None:
         self._check_layout(matrices, buffer.dtype, buffer.device)
         self.meter.costs.has_gradients = True
@@ -232,11 +236,17 @@ class QuantizedAllReduce:
             return
         parts = self._partitions(matrices, self.bits, buffer.dtype, buffer.device)
         self.meter.costs.gradient_bytes += sum(part.numel for part in parts) * buffer.itemsize
-        if (sparse := self._sparse) is not None:
-            with self.meter.encoding():
-                due = keep_due_slices_(sparse, buffer, matrices, parameters, turn, self.levels)
-            parts = self._partitions(due, self.bits, buffer.dtype, buffer.device)
         is_exact = self.state.is_exact
+        if schedule is not None and (sparse := self._sparse) is not None:
+            sparse.count(buffer)
+            keys = [None if key in sparse.dense_keys else key for key in parameters]
+            delayed = sparse.replicas_over(self.transport, self._reduction, self.meter)
+            if steps := delayed.average(buffer, list(zip(keys, matrices, strict=True)), schedule, is_exact):
+                # Factors are so small that a long link combines them until the backward pass ends.
+                self._queue.add(steps, len(buffer) * self.bits // 8 if schedule.period == 1 else 0, buffer.device)
+                if not is_queued:
+                    self._queue.finish()
+                return
         for part in parts:
             if is_queued:
                 numel = max(span.stop - span.start for span in part.spans)
@@ -246,6 +256,10 @@ class QuantizedAllReduce:
                 for sends, receives in self._steps(buffer, part, is_exact, self._scratch.take):
                     self.meter.send_and_receive(self.transport, dict(sends), dict(receives))
             self.meter.costs.message_bytes += 0 if is_exact else part.layout.nbytes
+
+    def _reduction(self, buffer: Tensor, matrices: Sequence[Matrix], is_exact: bool) -> Steps:
+        parts = self._partitions(tuple(matrices), self.bits, buffer.dtype, buffer.device)
+        return together(self._steps(buffer, part, is_exact, _new_bytes) for part in parts)
 
     def _steps(self, buffer: Tensor, part: Partition, is_exact: bool, allocate: _Allocate) -> Steps:
         if self.intra_node is not None:
@@ -297,6 +311,11 @@ class QuantizedAllReduce:
     def _average_exactly(self, values: Tensor, allocate: _Allocate) -> Steps:
         workers = self.transport.size
         peers = self._peers
+        if workers == 2:  # the same bytes in one round trip
+            theirs = allocate(values, values.nbytes).view(values.dtype)
+            yield [(peers[0], values)], [(peers[0], theirs)]
+            mean_(values, theirs[None], self.transport.rank)
+            return
         cuts = pairwise(len(values) * rank // workers for rank in range(workers + 1))
         shares = [values[start:stop] for start, stop in cuts]
         own = shares[self.transport.rank]
@@ -341,7 +360,7 @@ class QuantizedAllReduce:
                 for bucket in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
                     buffer, matrices, copy_back = flattened(bucket)
                     keys = [parameter_of[tensor] for tensor in bucket]
-                    self._average(buffer, matrices, keys, self._turn(keys), self.combines)
+                    self._average(buffer, matrices, keys, self._schedule(keys, is_cumulative=True), self.combines)
                     if copy_back is not None:
                         self._queue.then(copy_back, buffer.nbytes)
                 for tensor in tensors:
@@ -357,14 +376,14 @@ class QuantizedAllReduce:
         """
         if self.size > 1:
             with self._blocking():
-                self._average(buffer.detach(), tuple(matrices), parameters, self._turn(parameters), self.combines)
+                self._average(buffer.detach(), tuple(matrices), parameters, self._schedule(parameters), self.combines)
                 self._queue.finish()
 
     @untraced
     def skip_buffer(self) -> None:
         """Stand in for `average_flat_` if this rank's shard is empty, because `sparse` may ask all shards to vote."""
         if self.size > 1:
-            self._turn(())
+            self._schedule(())
 
     @untraced
     def enqueue_(
@@ -377,7 +396,7 @@ class QuantizedAllReduce:
     ) -> None:
         """Begin `average_flat_`. This call, a later one or `finish`, on one stream, completes it and calls `then`."""
         with self._blocking():
-            self._average(buffer.detach(), tuple(matrices), parameters, self._turn(parameters), is_queued=True)
+            self._average(buffer.detach(), tuple(matrices), parameters, self._schedule(parameters), is_queued=True)
             self._queue.then(then, buffer.nbytes if is_copy else 0)
             self._queue.send_if_due()
 
@@ -400,8 +419,8 @@ class QuantizedAllReduce:
         if self._deferred is not None and self._deferred.device != buffer.device:
             self._finish_deferred()
         self._deferred = buffer if is_deferred else None
-        turn = self._turn(parameters)
-        average = partial(self._average, buffer.detach(), tuple(matrices), parameters, turn, self.combines)
+        schedule = self._schedule(parameters, is_cumulative=True)
+        average = partial(self._average, buffer.detach(), tuple(matrices), parameters, schedule, self.combines)
         send = self._queue.send_if_due if is_deferred else self._queue.finish
 
         def exchange() -> None:
@@ -507,8 +526,8 @@ class QuantizedAllReduce:
             self._background.run(self._queue.finish, self._deferred)
             self._deferred = None
 
-    def _turn(self, parameters: Sequence[Hashable]) -> Turn:
-        return WHOLE if self._sparse is None else shared_turn(self._sparse, parameters, self.levels)
+    def _schedule(self, parameters: Sequence[Hashable], is_cumulative: bool = False) -> Schedule | None:
+        return None if self._sparse is None else self._sparse.schedule(parameters, self.levels, is_cumulative)
 
     def _compare_layout(self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device) -> None:
         """Check that all ranks have this layout and the same method. Called once per layout."""

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.communication import Transport
 from decent_opt.communication.link_probe import Link, LinkProbe, MaxOverRanks, rung
-from decent_opt.config.shares import HIDDEN_SHARE, LARGEST_DELAY, most_slices, weight_share_for
+from decent_opt.config.shares import HIDDEN_SHARE, highest_rate, most_slices, weight_share_for
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.wording import format_seconds
@@ -74,9 +74,13 @@ class AutoShare:
                 if self._sums[1]:
                     return
 
+    def is_due(self, step: int) -> bool:
+        """Return whether `choose` communicates in a step."""
+        return step >= self._rate_step
+
     def choose(self, step: int, earlier_steps: int, current: int) -> int:
         """Return p for a step, after a checkpoint's `earlier_steps`. Collective if that is due, on an idle link."""
-        if step < self._rate_step:
+        if not self.is_due(step):
             return current
         is_first = self._rate_step == FIRST_STEP
         self._rate_step = step + min(step, RATE_GAP)
@@ -95,7 +99,7 @@ class AutoShare:
         if has_other_groups:
             ratio = expected / _USUAL_RMS
         most = most_slices(ratio, earlier_steps + step, self._is_sharded)
-        limit = f", and any delay needs at most {LARGEST_DELAY / 2:g}" if most == 1 else ""
+        limit = f", and any delay needs at most {highest_rate(self._is_sharded):g}" if most == 1 else ""
         reasons = [f"the learning rate is {ratio:.2g} times the weights' RMS{limit}"] if ratio < math.inf else []
         slices = 1
         if has_other_groups:

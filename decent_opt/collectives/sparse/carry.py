@@ -1,4 +1,4 @@
-"""The carry: the sums of the gradient slices that wait for their turn, in bfloat16 and by default in host memory.
+"""The carry of a sharded model: the sums of the slices that wait, in bfloat16 and by default in host memory.
 
     1. add the carry to the gradient
     2. store the slices that are not due as the new carry
@@ -72,8 +72,8 @@ class Carry:
             )
         self._reserved.update(gradients)
 
-    def exchange_(self, values: Tensor, places: Places, turn: Turn, loss_scale: Tensor | float) -> list[Tensor]:
-        """Run steps 1 to 3, and return the parts of `values` that are not due. Sums are stored without the scale."""
+    def exchange_(self, values: Tensor, places: Places, turn: Turn, loss_scale: Tensor | float) -> None:
+        """Run steps 1 to 3. Sums are stored without the scale."""
         loads = []
         stores = []
         for key, matrix in places:
@@ -95,7 +95,7 @@ class Carry:
                 carried *= loss_scale
             torch._foreach_add_(parts, carried.to(values.dtype).split_with_sizes(sizes))
         if not stores:
-            return []
+            return
 
         parts, buffers, due_offsets = zip(*stores, strict=True)  # 2.
         carried = torch.cat(parts).bfloat16()
@@ -107,7 +107,6 @@ class Carry:
         torch._foreach_copy_(buffers, slices, non_blocking=True)
 
         values.index_add_(0, gpu.table(due_offsets, torch.int64, values.device), zero_or_nan)  # 3.
-        return list(parts)
 
     def drop(self) -> None:
         """Forget all sums."""

@@ -3,7 +3,12 @@
     an exchange begins    the carry is dropped if the script has discarded gradients                     `usage.py`
                           the ranks vote on whether its steps are regular                              `pattern.py`
     a step begins         with `tau="auto"`, the ranks may change p and `weight_share`                `auto_share.py`
-    a collective sends    it asks for the `turn`, and passes its gradients through the carry             `carry.py`
+    an all-reduce sends   it asks for the `schedule`, and averages low-rank factors             `fresh_and_late.py`
+    an exchange ends      the all-reduce's slices leave
+
+A model that is sharded across hosts has two more:
+
+    a reduce-scatter      it asks for the `turn`, and passes its gradients through the carry             `carry.py`
     an optimizer steps    the weights move as their public copy                                 `public_weights.py`
 
 Turns depend only on what all ranks share: the step counter, which gradients were exchanged, and votes. All else may
@@ -25,8 +30,10 @@ from torch.optim import Optimizer
 from decent_opt._compile import untraced
 from decent_opt._patching import once
 from decent_opt._private_api import SPARSE
+from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.sparse.auto_share import AutoShare
 from decent_opt.collectives.sparse.carry import Carry, Places
+from decent_opt.collectives.sparse.fresh_and_late import FreshAndLate, Reduce, Schedule
 from decent_opt.collectives.sparse.optimizers import additive_class, follow_base_step, inherits_step, momentum_of
 from decent_opt.collectives.sparse.pattern import StepPattern
 from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, PublicWeights, Spans
@@ -34,7 +41,7 @@ from decent_opt.collectives.sparse.usage import GradientUsage
 from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig
-from decent_opt.config.shares import weight_share_for
+from decent_opt.config.shares import spread_for, weight_share_for
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.optimizer_events import Order, follow_scalers, members_of, scaled_step, subscribe
 from decent_opt.monitoring.report import RunReport
@@ -47,7 +54,7 @@ _lock = threading.Lock()  # Horovod connects on a thread.
 
 
 class Sparse:
-    """The turns, the carry and the residuals of one model. `bind` connects it to the model's other ranks.
+    """The turns, the delayed gradients and the residuals of one model. `bind` connects it to the model's other ranks.
 
     Attributes:
         steps: The counter that turns follow.
@@ -72,6 +79,7 @@ class Sparse:
         self.is_draining = False
         self.has_optimizer = False
         self._streaks: dict[Hashable, range] = {}  # the latest consecutive steps that have exchanged a gradient
+        self._replicas: dict[int, FreshAndLate] = {}  # by the ID of the transport; Megatron's experts have their own
         self._exchanges = 0
         self._earlier_steps = 0  # of a checkpoint
         self._notes: dict[str, str | None] = {}  # by topic; None once it is printed
@@ -97,6 +105,7 @@ class Sparse:
             steps: The counter of the model's attachment.
             ends_steps: Whether the model's optimizers end its steps. Otherwise the engine does.
             has_replicas: Whether other ranks update the same weights.
+            sends_weights: Whether the model is sharded across hosts. Otherwise its weights are never touched.
         """
         self.pattern = StepPattern(levels, accumulates=ends_steps)
         self.steps = steps or StepCounter(lambda: None)
@@ -106,7 +115,7 @@ class Sparse:
         self.has_attachment = steps is not None
         self.ends_steps = ends_steps
         self.has_replicas = has_replicas
-        self._sends_weights = sends_weights
+        self.sends_weights = sends_weights
         self.auto = AutoShare(levels, self.config.bits, sends_weights) if self.config.tau == "auto" else None
         self.period = 1 if self.auto else self.config.slices
 
@@ -118,7 +127,7 @@ class Sparse:
     @property
     def share(self) -> float:
         """`weight_share` if weights cross the network, and otherwise 1."""
-        return self.weight_share if self._sends_weights else 1.0
+        return self.weight_share if self.sends_weights else 1.0
 
     @property
     def is_warming_up(self) -> bool:
@@ -127,8 +136,8 @@ class Sparse:
 
     @property
     def moves_weights(self) -> bool:
-        """Whether anything is delayed, so that the weights need the look-ahead."""
-        return self.period > 1 or self.share < 1
+        """Whether anything of a sharded model is delayed, so that its weights need the look-ahead."""
+        return self.sends_weights and (self.period > 1 or self.share < 1)
 
     @property
     def has_deviated(self) -> bool:
@@ -143,31 +152,61 @@ class Sparse:
 
     # -- gradients -----------------------------------------------------------------------------------------------
 
+    def schedule(self, keys: Sequence[Hashable], levels: Sequence[Transport], is_cumulative: bool) -> Schedule:
+        """Return what applies to a bucket of the all-reduce over `levels`. Collective, and in program order."""
+        if not (self.has_attachment or self.steps.is_exchanging):
+            if not self.steps.number:
+                self.bind(levels)
+            self.steps.begin_exchange()
+        if self.ends_steps:
+            self.usage.watch(keys)
+        period = self._current_period()
+        self._extend_streaks(keys)
+        spread = spread_for(period, self.sends_weights)
+        return Schedule(self.steps.number, period, spread, self.loss_scale(), is_cumulative)
+
+    def replicas_over(self, transport: Transport, reduce: Reduce, meter: Meter) -> FreshAndLate:
+        """Return the delayed gradients of the all-reduce over a transport."""
+        if id(transport) not in self._replicas:
+            self._replicas[id(transport)] = FreshAndLate(reduce, transport, meter)
+        return self._replicas[id(transport)]
+
+    def send_slices(self) -> None:
+        """Start the transfers that overlap with the next step. Collective."""
+        for replicas in self._replicas.values():
+            replicas.send_slices()
+
+    def wait_for_slices(self) -> None:
+        """Wait until those transfers have ended."""
+        for replicas in list(self._replicas.values()):
+            replicas.transfers.wait()
+
     def turn(self, keys: Iterable[Hashable]) -> Turn:
-        """Return the turn of gradients that are sent together now.
+        """Return the turn of sharded gradients that are sent together now.
 
         They are sent whole unless the previous step had all of them too. Otherwise a layer that is used in every second
         step would always send the same slice.
         """
-        step = self.steps.number
-        self._drop_discarded()
-        self.usage.begin_exchange()
-        if self.auto and self._delays:
-            self.period = self.auto.choose(step, self._earlier_steps, self.period)
-        is_sliced = self.config.slices > 1 and self._delays and self.pattern.allows_slices()
-        for key in keys:
-            streak = self._streaks.get(key)
-            first = streak.start if streak is not None and streak.stop >= step else step
-            self._streaks[key] = range(first, step + 1)
-            is_sliced &= first < step and key not in self.dense_keys
-        return Turn(step % self.period, self.period, bool(self.auto)) if is_sliced and self.period > 1 else WHOLE
+        period = self._current_period()
+        is_sliced = self._extend_streaks(keys) and period > 1
+        return Turn(self.steps.number % period, period, bool(self.auto)) if is_sliced else WHOLE
 
-    def delay_(self, values: Tensor, places: Places, turn: Turn) -> list[Tensor]:
+    def delay_(self, values: Tensor, places: Places, turn: Turn) -> None:
         """Run `Carry.exchange_`."""
+        self.count(values)
+        self.carry.exchange_(values, places, turn, self.loss_scale())
+
+    def count(self, values: Tensor) -> None:
+        """Note gradients that would cross the link if all were whole."""
         if self.auto:
             self.auto.elements += values.numel()
             self.auto.device = values.device
-        return self.carry.exchange_(values, places, turn, self.loss_scale())
+
+    def drop_delayed(self) -> None:
+        """Forget all delayed gradients. All ranks must do so between the same two exchanges."""
+        self.carry.drop()
+        while self._replicas:
+            self._replicas.popitem()[1].clear()
 
     def end_exchange(self, report: RunReport) -> None:
         """Count an exchange, and tell the user if gradients cannot be sliced."""
@@ -200,6 +239,28 @@ class Sparse:
         if not self.usage.has_stepped:
             self.usage.discard()
 
+    def _current_period(self) -> int:
+        """Return p, or 1 if this exchange must send whole gradients. The first call in each is collective."""
+        step = self.steps.number
+        self._drop_discarded()
+        self.usage.begin_exchange()
+        if self.auto and self._delays:
+            if self.auto.is_due(step):
+                self.wait_for_slices()
+            self.period = self.auto.choose(step, self._earlier_steps, self.period)
+        return self.period if self.config.slices > 1 and self._delays and self.pattern.allows_slices() else 1
+
+    def _extend_streaks(self, keys: Iterable[Hashable]) -> bool:
+        """Note that gradients are exchanged, and return whether all may be sliced and were in the previous step too."""
+        step = self.steps.number
+        are_regular = True
+        for key in keys:
+            streak = self._streaks.get(key)
+            first = streak.start if streak is not None and streak.stop >= step else step
+            self._streaks[key] = range(first, step + 1)
+            are_regular &= first < step and key not in self.dense_keys
+        return are_regular
+
     def _begin_exchange(self, has_ended: bool) -> Callable[[], bool]:
         self._drop_discarded()
         return self.pattern.begin_exchange(has_ended)
@@ -207,6 +268,8 @@ class Sparse:
     def _drop_discarded(self) -> None:
         """Drop the whole carry after a discard, because its sums mix the discarded gradients with older ones."""
         if self.usage.has_discarded:
+            for replicas in self._replicas.values():
+                replicas.discard(self.usage.has_skipped)
             self.usage.forget_discards()
             self.carry.drop()
             self.pattern.has_deviated = True
@@ -221,12 +284,12 @@ class Sparse:
             claimed: The tensors that a model with a later exchange moves, such as a new wrapper of the same module.
 
         Raises:
-            ConfigError: If the step trains this model, and is being captured into a CUDA graph.
+            ConfigError: If the step trains a sharded model, and is being captured into a CUDA graph.
         """
         self.weights.find(_tensors_of(optimizer), {})
         if not (own := self._own(optimizer)):
             return
-        if own[0].is_cuda and torch.cuda.is_current_stream_capturing():
+        if self.sends_weights and own[0].is_cuda and torch.cuda.is_current_stream_capturing():
             raise ConfigError(
                 "optimizer.step() must stay outside CUDA graphs with sparse, because replays would skip the "
                 "look-ahead, got a capture. In Megatron, turn off optimizer_cuda_graph."
@@ -236,6 +299,7 @@ class Sparse:
             self.loss_scale = partial(attrgetter("_scale"), scaled.scaler)
         if getattr(optimizer, "found_inf", None):  # A fused optimizer skips on the device, so this waits for it.
             return
+        is_additive |= not self.sends_weights  # Only the look-ahead needs that.
         pending = set(filter(self.usage.is_pending, own)) - claimed
         claimed |= pending
         self._stepping = optimizer, own, is_additive or not pending
@@ -304,6 +368,7 @@ class Sparse:
 
     def clear(self) -> None:
         """Release the memory."""
+        self.drop_delayed()
         self.carry.clear()
         self.weights.drop()
 
@@ -355,7 +420,7 @@ def _before_update(optimizer: Optimizer, is_in_base_step: bool = False) -> None:
         return
     base = additive_class(optimizer)
     is_additive = base is not None and (is_in_base_step or inherits_step(optimizer, base))
-    if _models and base is not None and not is_additive:
+    if base is not None and not is_additive and any(model.sends_weights for model in _all_models()):
         after = partial(_for_all_models, Sparse.after_update)
         follow_base_step(base, partial(_before_update, is_in_base_step=True), after)
     _for_all_models(Sparse.before_update, optimizer, is_additive, set())
@@ -363,8 +428,16 @@ def _before_update(optimizer: Optimizer, is_in_base_step: bool = False) -> None:
 
 @untraced
 def _for_all_models(method: Callable[..., None], *arguments: object) -> None:
-    """Call a method of each model, beginning with the one that has exchanged gradients last."""
-    with _lock:
-        models = sorted(_models, key=lambda model: -model.usage.exchanged_at)
-    for model in models:
+    for model in _all_models():
         method(model, *arguments)
+
+
+def _all_models() -> list[Sparse]:
+    """Return the models of this process, beginning with the one that has exchanged gradients last."""
+    with _lock:
+        return sorted(_models, key=lambda model: -model.usage.exchanged_at)
+
+
+def wait_for_all_slices() -> None:
+    """Wait until no model of this process has slices in flight."""
+    _for_all_models(Sparse.wait_for_slices)

@@ -32,17 +32,26 @@ class GradientUsage:
         self.may_synchronize = True
         self._stepped_at: dict[Tensor, int] = {}  # for each optimizer's tensor, the exchange that it last applied
         self._discarded: set[int] = set()  # IDs of tensors, since the latest exchange
+        self._has_cleared_all = False  # likewise
         self._has_lost_all = False  # likewise
         self._hooks: dict[nn.Parameter, RemovableHandle] = {}
 
     @property
     def has_discarded(self) -> bool:
         """Whether a gradient of the latest exchange was cleared before its step, or belongs to other weights."""
-        return bool(self._discarded) or self._has_lost_all
+        return bool(self._discarded) or self._has_cleared_all or self._has_lost_all
+
+    @property
+    def has_skipped(self) -> bool:
+        """Whether all gradients since the last step were cleared, and the weights are still those of that step."""
+        trained = (tensor for tensor in self._stepped_at if tensor.requires_grad)
+        are_cleared = self._has_cleared_all or self._discarded.issuperset(map(id, trained))
+        return are_cleared and not (self._has_lost_all or self.has_stepped)
 
     def forget_discards(self) -> None:
         """Reset `has_discarded`."""
         self._discarded.clear()
+        self._has_cleared_all = False
         self._has_lost_all = False
 
     def begin_exchange(self) -> None:
@@ -80,7 +89,7 @@ class GradientUsage:
         shards = [getattr(gradient, "_local_tensor", gradient) for gradient in gradients if gradient is not None]
         is_readable = any(shard.numel() for shard in shards) and (self.may_synchronize or shards[-1].is_cpu)
         if not shards or (is_readable and not any(shard.is_sparse or shard.any() for shard in reversed(shards))):
-            self.lose()
+            self._has_cleared_all = self.exchanged_at > 0
 
     def watch(self, keys: Iterable[Hashable]) -> None:
         """Let the keys that are parameters call `begin_backward`, which a replica's engine does not report."""

@@ -62,7 +62,7 @@ class MethodCompression:
 
 
 class SparseCompression(MethodCompression):
-    """Send a slice of each gradient per step at 2 bits. Replicas stay bit-identical, and there is no state to save.
+    """Send a low-rank part of each gradient now, and the rest in later slices. Replicas stay bit-identical.
 
     Args:
         model: Not needed.

@@ -24,13 +24,14 @@ from torch import Tensor
 
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.collectives.scratch import batched
-from decent_opt.collectives.sparse.method import Sparse
+from decent_opt.collectives.sparse.method import Sparse, wait_for_all_slices
 from decent_opt.communication import agreement
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.errors import PeerLost
 from decent_opt.integrations._internal.horovod.hosts import split_by_host
+from decent_opt.integrations._internal.horovod.in_flight import patch_interruptions
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
 from decent_opt.integrations._internal.horovod.unnamed import start_naming, stop_naming
 from decent_opt.monitoring import Monitor, RoundRecord
@@ -68,6 +69,8 @@ class Reducer:
         self.monitor = monitor
         self.bucket_bytes = bytes_of_buckets(config)
         self.sparse = Sparse(config) if config.has_schedule else None
+        if config.slices > 1:
+            patch_interruptions()
         self._thread = MessageThread()
         self._futures: list[Future[None]] = []
         self._steps = 0
@@ -171,6 +174,7 @@ class Reducer:
         return sum(self._elements[bucket[0]] for bucket in buckets)
 
     def _begin_step(self) -> None:
+        wait_for_all_slices()  # Those of another reducer may travel under this step's name.
         transport = self._transport()
         must_connect = self._allreduce is None
         if self._connection is not None:
@@ -186,7 +190,7 @@ class Reducer:
             self.sparse.pattern.must_ask = share_deviating > 0
         # A GPU divides by multiplying with the reciprocal, so n / n may be less than 1.
         self._has_joined_rank = round(share_present * transport.size) < transport.size
-        # A joined rank's residuals fall behind, so all ranks restart theirs in the next step that they share.
+        # A joined rank's step counter falls behind, so all ranks restart `sparse` in the next step that they share.
         if share_connecting > 0 or (self._has_joined_rank and self.sparse is not None):
             self._allreduce = None
         self._remaining = deque(self._buckets)

@@ -14,7 +14,7 @@ from decent_opt.config.shares import most_slices
 from decent_opt.integrations.ddp_quantized import QuantizedState
 from tests.helpers.slow_link import link
 from tests.integrations.engine_scripts import launched, play
-from tests.integrations.engines import DRIVERS, Ddp, Fsdp2, Megatron, Zero, launcher, mesh_of, with_sgd
+from tests.integrations.engines import DRIVERS, Fsdp2, Megatron, Zero, launcher, mesh_of, with_sgd
 from tests.integrations.sparse.prescribed import ADAMW, SIDE, Prescribed, Run, gradient_of, local
 from tests.reference import sparse as reference
 
@@ -28,7 +28,6 @@ class WholeFsdp2(Fsdp2):
 
 
 def follows_reference(rank, driver):
-    is_sharded = not isinstance(driver, Ddp)
     seen = []  # the weights and the gradient of this rank's optimizer before each step
 
     def record(optimizer, *_):
@@ -48,18 +47,15 @@ def follows_reference(rank, driver):
             run.backward(step, is_last=True)
             run.step()
 
-    periods = [min(period, 4 if is_sharded else 8) for period in CHOICES]  # Thinner slices could not be quantized.
-    shares = [SHARES[period] if is_sharded else 1 for period in CHOICES]
+    periods = [min(period, 4) for period in CHOICES]  # Thinner slices could not be quantized.
+    shares = [SHARES[period] for period in CHOICES]
     momentum = 0
     updates = []
     for step in range(1, len(CHOICES) + 1):
         # Without the factor, sums of 16 steps are still exact in bfloat16.
         histories = [[gradient_of(t, host) / 6 for t in range(1, step + 1)] for host in range(2)]
-        if is_sharded:
-            shards = [[gradient.split(SIDE)[rank] / 2 for gradient in history] for history in histories]
-            expected = reference.sharded_gradient(shards, rank, periods[:step], bits=2)
-        else:
-            expected = reference.replicated_gradient(histories, periods[:step], bits=2)
+        shards = [[gradient.split(SIDE)[rank] / 2 for gradient in history] for history in histories]
+        expected = reference.sharded_gradient(shards, rank, periods[:step], bits=2)
         gradient = seen[step - 1][1]
         # Rounding moves a few codes to the next level. The quantization error is 0.35.
         assert (gradient - expected).norm() < 0.03 * expected.norm(), step
@@ -74,7 +70,7 @@ def follows_reference(rank, driver):
 ZERO_3 = Zero(stage=3, settings={"gradient_clipping": 0, "gradient_accumulation_steps": 1})
 
 
-@pytest.mark.parametrize("driver", [WholeFsdp2(), ZERO_3, Megatron(), Ddp()], ids=lambda driver: driver.name)
+@pytest.mark.parametrize("driver", [WholeFsdp2(), ZERO_3, Megatron()], ids=lambda driver: driver.name)
 def test_a_changing_share_matches_the_reference(own_ranks, driver):
     own_ranks.run(follows_reference, 2, (driver,))
 
@@ -150,9 +146,10 @@ def test_the_link_the_peak_rate_and_all_weights_decide(own_ranks, transfer, lr, 
     assert own_ranks.run(last_period, 2, (transfer, lr, schedule, frozen)) == [period] * 2
 
 
-def test_short_runs_replicas_and_unknown_rates_get_less_delay():
+def test_short_runs_and_high_or_unknown_rates_get_less_delay():
     assert [most_slices(1e-5, steps, True) for steps in (7, 8, 63, 64, 10**6)] == [1, 2, 8, 16, 16]
-    assert most_slices(1e-5, 1000, False) == 2
+    assert [most_slices(1e-5, steps, False) for steps in (8, 503, 504, 10**6)] == [2, 32, 64, 64]
+    assert [most_slices(rate, 10**6, False) for rate in (0.001, 0.003, 0.004)] == [16, 8, 1]
     assert most_slices(float("nan"), 1000, True) == 1
 
 

@@ -5,7 +5,6 @@ from unittest import mock
 
 import pytest
 import torch
-from torch import nn
 
 from decent_opt import ConfigError
 from tests.integrations.sparse.autoencoder import trains_like_plain
@@ -55,11 +54,10 @@ def constrains(rank, engine, make, constrain, when):
         for step in range(6):
             if when == "before":
                 constrain(outside.optimizer)
-            gradient = outside.train([step], factor=1)[0]
+            outside.train([step])
             if when == "after":
                 constrain(outside.optimizer)
         assert torch.equal(run.weights, outside.weights)
-        assert engine != "ddp" or not gradient.any(1).all()
 
 
 @pytest.mark.parametrize(("engine", "constrain"), [("ddp", normalize), ("fsdp2", clamp)])
@@ -88,20 +86,19 @@ def with_master_weights(parameters):
     return optimizer
 
 
-def trains_plainly(rank, engine, make_optimizer):
-    plain = Run(engine, make_optimizer)
+def trains_plainly(rank, make_optimizer):
+    plain = Run("fsdp2", make_optimizer)
     plain.train(range(9))
     with unquantized() as output:
-        run = Run(engine, make_optimizer)
+        run = Run("fsdp2", make_optimizer)
         run.train(range(9))
     assert torch.equal(run.weights, plain.weights)
     assert rank or output.getvalue().count("warning: sparse sends whole gradients") == 1
 
 
-@pytest.mark.parametrize("engine", ["ddp", "fsdp2"])
 @pytest.mark.parametrize("make_optimizer", [torch.optim.RMSprop, Rewritten, ClampsInHelper, with_master_weights])
-def test_other_optimizers_get_whole_gradients_without_a_look_ahead(own_ranks, engine, make_optimizer):
-    own_ranks.run(trains_plainly, 2, (engine, make_optimizer))
+def test_other_optimizers_get_whole_gradients_without_a_look_ahead(own_ranks, make_optimizer):
+    own_ranks.run(trains_plainly, 2, (make_optimizer,))
 
 
 @pytest.mark.parametrize(
@@ -129,12 +126,12 @@ def test_pure_bf16_gets_one_warning(own_ranks):
 
 def captures(rank):
     with sparse():
-        run = Run("ddp")
+        run = Run("fsdp2")
         run.train(range(2))
         run.backward(2)
         before = run.weights
         with (
-            mock.patch.object(nn.Parameter, "is_cuda", True),
+            mock.patch.object(type(run.parameter), "is_cuda", True),
             mock.patch("torch.cuda.is_current_stream_capturing", return_value=True),
             pytest.raises(ConfigError, match="must stay outside CUDA graphs"),
         ):

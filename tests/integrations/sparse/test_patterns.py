@@ -2,6 +2,7 @@
 
 import random
 import re
+from itertools import product
 from unittest import mock
 
 import pytest
@@ -56,26 +57,29 @@ def sees_plain_gradients(rank, engine, script):
         assert rank or "sparse sends whole gradients" in output.getvalue()
 
 
-@pytest.mark.parametrize("engine", ENGINES)
-@pytest.mark.parametrize("script", [gradients_per_task, gradients_after_training, sum_after_training])
+@pytest.mark.parametrize(
+    ("script", "engine"),
+    [
+        *product([gradients_per_task, gradients_after_training], ENGINES),
+        *product([sum_after_training], ["fsdp2", "fsdp1"]),  # Replicas round the first pass (`test_replicas.py`).
+    ],
+)
 def test_passes_that_are_not_stepped_see_the_plain_gradients(own_ranks, engine, script):
     own_ranks.run(sees_plain_gradients, 2, (engine, script))
 
 
-def draw_actions(generator, engine, ranks):
+def draw_actions(generator, ranks):
     """Return what each rank does after each backward pass."""
     actions = []
     for _ in range(SIDE - 6):
         (shared,) = generator.choices(["step", "keep", "discard", None], [14, 3, 1, 1])
-        # Plain DDP itself applies a gradient twice if one rank keeps it while another steps.
-        choices = ["step", "discard", "keep"] if engine == "fsdp2" else ["step", "discard"]
-        actions.append([shared or generator.choice(choices) for _ in range(ranks)])
+        actions.append([shared or generator.choice(["step", "discard", "keep"]) for _ in range(ranks)])
     return actions + [["step"] * ranks] * 6
 
 
-def applied_gradients(engine, actions):
+def applied_gradients(actions):
     """Pass j has a gradient only in column j, so the sum of the applied gradients shows what became of each."""
-    run = Run(engine)
+    run = Run("fsdp2")
     applied = torch.zeros_like(run.weights)
     sliced_passes = 0
     for column, action in enumerate(actions):
@@ -100,13 +104,13 @@ def meets_a_discard(actions, period):
     raise AssertionError("The sequence must end with regular steps.")
 
 
-def follows_drawn_actions(rank, engine, period, seeds):
+def follows_drawn_actions(rank, period, seeds):
     total_sliced = 0
     for seed in seeds:
-        actions = draw_actions(random.Random(seed), engine, dist.get_world_size())
-        expected, _ = applied_gradients(engine, actions)
-        with unquantized(tau=1 / period, host_size=dist.get_world_size() // 2):
-            applied, sliced_passes = applied_gradients(engine, actions)
+        actions = draw_actions(random.Random(seed), dist.get_world_size())
+        expected, _ = applied_gradients(actions)
+        with unquantized(tau=1 / period):
+            applied, sliced_passes = applied_gradients(actions)
         total_sliced += sliced_passes
         assert applied.max() <= 1, seed
         for column in range(SIDE - period):
@@ -116,11 +120,9 @@ def follows_drawn_actions(rank, engine, period, seeds):
 
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 30), marks=pytest.mark.long)], ids=["few", "many"])
-@pytest.mark.parametrize(
-    ("engine", "period", "ranks"), [("ddp", 2, 4), ("ddp", 4, 2), ("fsdp2", 2, 2), ("fsdp2", 4, 2)]
-)
-def test_no_gradient_is_applied_twice_and_only_a_discard_loses_any(own_ranks, engine, period, ranks, seeds):
-    own_ranks.run(follows_drawn_actions, ranks, (engine, period, seeds), timeout=250)  # for up to 27 seeds
+@pytest.mark.parametrize("period", [2, 4])
+def test_no_gradient_is_applied_twice_and_only_a_discard_loses_any(own_ranks, period, seeds):
+    own_ranks.run(follows_drawn_actions, 2, (period, seeds), timeout=250)  # for up to 27 seeds
 
 
 def one_rank_skips(rank):
@@ -131,11 +133,15 @@ def one_rank_skips(rank):
         if rank:
             run.optimizer.step()
         run.optimizer.zero_grad()
-        return run.train(range(4)).any(2).float().mean(1).tolist()
+        decisions = []
+        for step in range(4):
+            run.train([step])
+            decisions.append(run.attachment.state.sparse.pattern.is_slicing)
+        return decisions
 
 
 def test_a_skip_on_one_rank_reaches_all_one_exchange_later(own_ranks):
-    assert own_ranks.run(one_rank_skips, 2) == [[0.5, 1, 0.5, 0.5]] * 2
+    assert own_ranks.run(one_rank_skips, 2) == [[True, False, True, True]] * 2
 
 
 def counts_votes(rank):

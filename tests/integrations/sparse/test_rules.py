@@ -1,4 +1,7 @@
-"""What `sparse` does when a script accumulates, skips, scales, masks, loads or pauses."""
+"""What `sparse` does when a script accumulates, skips, scales, masks, loads or pauses.
+
+`test_replicas.py` has the rules that differ for replicas.
+"""
 
 import copy
 import math
@@ -33,9 +36,9 @@ def on_hosts(own_ranks, request):
     return lambda function, *args: own_ranks.run(function, 2, (request.param, *args))
 
 
-def exact_mean(engine, steps):
+def exact_mean(steps):
     mean = sum(gradient_of(step, host) for step in steps for host in range(2)).float() / 2
-    return mean if engine == "ddp" else mean.split(SIDE)[dist.get_rank()]
+    return mean.split(SIDE)[dist.get_rank()]
 
 
 @pytest.mark.parametrize("spread", [1e-3, 3.0])
@@ -48,33 +51,33 @@ def test_a_fixed_share_moves_whether_updates_are_alike_or_heavy_tailed(spread):
     assert (weights != 0).float().mean() == pytest.approx(0.1, abs=0.03)  # three standard errors
 
 
-def outlasts_zero_grad(rank, engine):
+def outlasts_zero_grad(rank):
     with sparse(bits=4, tau=0.25):
-        run = Run(engine)
+        run = Run("fsdp2")
         seen = torch.cat([run.train(range(5)), run.train(range(3), factor=0)])
-        expected = exact_mean(engine, range(5))
+        expected = exact_mean(range(5))
         assert seen[-1].any()
         assert (seen.sum(0) - expected).norm() < 0.08 * expected.norm()  # the codec's error
         assert not run.train([0], factor=0).any()
         assert run.attachment.state.sparse.carry.memory.nbytes == 2 * expected.numel()
 
 
-def test_the_carry_outlasts_zero_grad_and_delivers_each_gradient_once(on_hosts):
-    on_hosts(outlasts_zero_grad)
+def test_the_carry_outlasts_zero_grad_and_delivers_each_gradient_once(own_ranks):
+    own_ranks.run(outlasts_zero_grad, 2)
 
 
-def lacks_memory(rank, engine):
+def lacks_memory(rank):
     with sparse(cache_gb=rank), pytest.raises(ConfigError, match="cache_gb must leave 2 bytes"):
-        Run(engine).backward(0)
+        Run("fsdp2").backward(0)
 
 
-def test_a_carry_that_does_not_fit_on_one_rank_stops_all_in_the_first_pass(on_hosts):
-    on_hosts(lacks_memory)
+def test_a_carry_that_does_not_fit_on_one_rank_stops_all_in_the_first_pass(own_ranks):
+    own_ranks.run(lacks_memory, 2)
 
 
-def accumulates(rank, engine):
+def accumulates(rank):
     with sparse():
-        run = Run(engine)
+        run = Run("fsdp2")
         rows = []
         for micro_batches in (3, 2, 3, 1, 2, 4, 4, 4):
             for step in range(micro_batches):
@@ -85,8 +88,8 @@ def accumulates(rank, engine):
     return rows
 
 
-def test_accumulation_is_sliced_unless_a_step_has_more_passes_than_any_before(on_hosts):
-    assert on_hosts(accumulates)[0] == [[1, 1], *[[1, 0], [0, 1]] * 2, [1, 1], [1, 1], [1, 0]]
+def test_accumulation_is_sliced_unless_a_step_has_more_passes_than_any_before(own_ranks):
+    assert own_ranks.run(accumulates, 2)[0] == [[1, 1], *[[1, 0], [0, 1]] * 2, [1, 1], [1, 1], [1, 0]]
 
 
 def alternates(rank, engine):
@@ -118,27 +121,27 @@ class OwnZeroGrad(torch.optim.SGD):
         self.param_groups[0]["params"][0].grad = None
 
 
-def skips(rank, engine, value):
+def skips(rank, value):
     with unquantized():
-        run = Run(engine, partial(OwnZeroGrad, **SGD.keywords))
+        run = Run("fsdp2", partial(OwnZeroGrad, **SGD.keywords))
         run.train(range(3))
         factor = torch.ones(2 * SIDE, 1)
-        factor[SIDE - 1 if engine == "fsdp2" else -1] = value if rank else 1  # in a slice that is not due
+        factor[SIDE - 1] = value if rank else 1  # in a slice that is not due
         gradient = run.backward(9, factor)
         assert rank or gradient.isfinite().all() == math.isfinite(value)
-        if engine == "fsdp2" and math.isfinite(value):
+        if math.isfinite(value):
             run.parameter.grad = None
         else:
-            (run.optimizer if math.isfinite(value) else run.model).zero_grad()
+            run.model.zero_grad()
         for step in (3, 4):
-            assert torch.equal(run.train([step])[0], exact_mean(engine, [step]))
+            assert torch.equal(run.train([step])[0], exact_mean([step]))
         gradient = run.train([5], factor=rank)[0]
         assert rank or gradient.any(1).float().mean() == 0.5
 
 
 @pytest.mark.parametrize("value", [math.inf, math.nan, 1e6])
-def test_a_skipped_gradient_never_arrives_and_its_owner_sees_an_overflow_at_once(on_hosts, value):
-    on_hosts(skips, value)
+def test_a_skipped_gradient_never_arrives_and_its_owner_sees_an_overflow_at_once(own_ranks, value):
+    own_ranks.run(skips, 2, (value,))
 
 
 def skips_large_gradients(rank, engine):
@@ -170,9 +173,9 @@ def test_neither_the_carry_nor_the_residual_keeps_a_nan(on_hosts):
     on_hosts(steps_on_nan)
 
 
-def scales(rank, engine, fused):
+def scales(rank, fused):
     with sparse(bits=4):
-        run = Run(engine, partial(ADAMW, fused=fused))
+        run = Run("fsdp2", partial(ADAMW, fused=fused))
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_factor=4.0, growth_interval=1)
         total = 0
         # The skipped step would take the delayed half of its predecessor with it.
@@ -186,13 +189,13 @@ def scales(rank, engine, fused):
             scaler.update()
             run.optimizer.zero_grad()
             assert torch.equal(run.weights, before) == (factor == math.inf)
-        expected = exact_mean(engine, [0, 1, 2, 5, 6, 7, 8])
+        expected = exact_mean([0, 1, 2, 5, 6, 7, 8])
         assert (total - expected).norm() < 0.08 * expected.norm()
 
 
 @pytest.mark.parametrize("fused", [False, True])
-def test_the_carry_follows_the_loss_scale(on_hosts, fused):
-    on_hosts(scales, fused)
+def test_the_carry_follows_the_loss_scale(own_ranks, fused):
+    own_ranks.run(scales, 2, (fused,))
 
 
 class Extended(torch.optim.SGD):
@@ -307,9 +310,9 @@ def test_replicas_stay_identical_if_only_one_loads_weights(own_ranks):
     assert torch.equal(*own_ranks.run(edits, 2))
 
 
-def pauses(rank, engine):
+def pauses(rank):
     with sparse(bits=4):
-        run = Run(engine)
+        run = Run("fsdp2")
         shadow = run.weights
         seen = [*run.train(range(4))]
         local(run.parameter).add_(1e-3)  # A small edit must keep the residual.
@@ -318,7 +321,7 @@ def pauses(rank, engine):
         seen += run.train([5])
         run.attachment.pause()
         seen += run.train([6])
-        expected = exact_mean(engine, range(7))
+        expected = exact_mean(range(7))
         assert (sum(seen) - expected).norm() < 0.08 * expected.norm()
         optimizer = SGD([shadow])
         for shadow.grad in seen:
@@ -330,8 +333,8 @@ def pauses(rank, engine):
         assert rank or gradients.any(2).float().mean(1).tolist() == [1, 0.5]
 
 
-def test_a_pause_delivers_the_carry_and_returns_to_the_optimizers_trajectory(on_hosts):
-    on_hosts(pauses)
+def test_a_pause_delivers_the_carry_and_returns_to_the_optimizers_trajectory(own_ranks):
+    own_ranks.run(pauses, 2)
 
 
 def warms_up(rank, engine):
@@ -341,7 +344,11 @@ def warms_up(rank, engine):
         run = Run(engine)
         run.train(range(3))
         assert torch.equal(run.weights, plain.weights)
-        assert run.train([3], factor=rank)[0].any(1).float().mean() == (1 if rank and engine == "fsdp2" else 0.5)
+        gradient = run.train([3], factor=rank)[0]
+        if engine == "ddp":
+            assert torch.linalg.matrix_rank(gradient) == 1
+        else:
+            assert gradient.any(1).float().mean() == (1 if rank else 0.5)
 
 
 def test_the_warm_up_is_plain_training(on_hosts):
@@ -387,26 +394,6 @@ def takes_turns(rank, engine, tau):
 @pytest.mark.parametrize("tau", [0.5, 0.25])
 def test_optimizers_that_take_turns_never_apply_each_others_gradients(on_hosts, tau):
     assert "sparse sends whole gradients" in on_hosts(takes_turns, tau)[0]
-
-
-def wraps_again(rank, algorithm, factor):
-    module = Prescribed(torch.float32)
-    kept = []
-    shares = {"sparse": {"tau": 0.5}}
-    for name in ("sparse", algorithm):
-        model = nn.parallel.DistributedDataParallel(module)
-        optimizer = decentralize(model, SGD(module.parameters()), algorithm=name, **shares.get(name, {}))
-        before = module.weight.detach().clone()
-        optimizer.zero_grad()
-        model(gradient_of(0, rank)).backward()
-        optimizer.step()
-        kept.append((model, optimizer))
-    torch.testing.assert_close(before - module.weight, factor * 0.01 * module.weight.grad)
-
-
-@pytest.mark.parametrize(("algorithm", "factor"), [("sparse", 1 + 0.9 + 0.81 + 0.729), ("allreduce", 1)])
-def test_an_earlier_wrapper_of_the_same_module_moves_no_weights(own_ranks, algorithm, factor):
-    own_ranks.run(wraps_again, 2, (algorithm, factor))
 
 
 def joins(rank, wrap):

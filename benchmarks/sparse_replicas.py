@@ -1,0 +1,74 @@
+"""Compare the loss of `sparse` on replicas with DDP's, in the jobs of `usual_rate.py`.
+
+    python -m benchmarks.sparse_replicas                                 print the stored results
+    python -m benchmarks.sparse_replicas --output runs/replicas.jsonl    measure on this machine
+
+These runs check the limits in `decent_opt/config/shares.py`. Measuring needs a model from Hugging Face.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import torch
+
+from benchmarks import jsonl
+from benchmarks.machine import provenance
+from benchmarks.markdown import markdown
+from benchmarks.usual_rate import Run, baseline_of, compared, measure
+
+RESULTS = jsonl.RESULTS / "sparse_replicas.jsonl"
+
+
+def with_period(period: int, **settings: object) -> Run:
+    return replace(Run(method="sparse", options={"tau": 1 / period}), **settings)
+
+
+RUNS = [
+    *(with_period(period) for period in (8, 16, 32)),
+    with_period(8, lr=3e-4),
+    with_period(4, lr=6e-4),
+    with_period(1, lr=1e-3),
+    with_period(2, lr=1e-3),
+    with_period(8, lr=1e-3),
+    with_period(16, workers=2),
+    with_period(8, optimizer="SGD", lr=3e-4),
+    with_period(16, optimizer="Muon"),
+    with_period(16, seed=1),
+    with_period(16, workers=3, texts="Bible Reuters Python"),
+    with_period(64, workers=2, steps=512),
+    with_period(8, workers=16),
+    with_period(16, workers=16),
+    with_period(8, workers=2, steps=80, optimizer="Muon", lr=3e-4),
+    with_period(8, model="distilgpt2", workers=2, steps=64, lr=3e-4),
+]
+
+
+def table(rows: Sequence[jsonl.Row]) -> str:
+    """Return the table of the manual."""
+
+    def line(run: Run) -> dict[str, str]:
+        cells = compared(run, list(rows))
+        before = {name: cells[name] for name in ("Job", "Seed", "Optimizer", "Steps x workers x sequences")}
+        after = {name: cells[name] for name in ("Loss vs. DDP", "Decrease / DDP's")}
+        return before | {"`tau`": f"1/{1 / run.options['tau']:g}"} | after
+
+    return markdown(list(map(line, RUNS)))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--output", type=Path, default=RESULTS, help="a new file measures all runs again")
+    output = parser.parse_args().output
+    torch.set_num_threads(1)
+    for run in (each for ours in RUNS for each in (baseline_of(ours), ours)):
+        if not jsonl.has(output, asdict(run)):
+            jsonl.append(output, asdict(run) | measure(run) | provenance())
+    print(table(jsonl.read(output)))
+
+
+if __name__ == "__main__":
+    main()

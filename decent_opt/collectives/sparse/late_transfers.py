@@ -1,0 +1,115 @@
+"""Reductions that advance by one transfer per step, and whose messages travel while the next step computes.
+
+Messages go through host memory, because NCCL would hold a GPU's multiprocessors for as long as they travel. A thread
+waits for the download and for the network. All kernels are launched by the caller, in program order.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.collectives.meter import Meter
+from decent_opt.collectives.transfers import PeerMessages, Steps, by_peer, places_in
+from decent_opt.communication import DistributedTransport, Traffic, Transport
+from decent_opt.errors import PeerLost
+
+
+class _Reduction(NamedTuple):
+    steps: Steps
+    sends: PeerMessages
+    receives: PeerMessages
+
+
+class LateTransfers:
+    """The late reductions over one transport. All ranks make the same calls, except for `wait`."""
+
+    def __init__(self, transport: Transport, meter: Meter) -> None:
+        self._transport = transport
+        self._meter = meter
+        self._queued: list[_Reduction] = []
+        self._traveling: list[Steps] = []
+        self._uploads: list[tuple[Tensor, Tensor]] = []  # each incoming message, and its place in host memory
+        self._wait_for_transfer: Callable[[], Traffic] | None = None
+        self._lock = threading.Lock()  # Horovod's optimizers wait on threads of their own.
+
+    def add(self, steps: Steps) -> None:
+        """Run a reduction up to its next messages."""
+        if (messages := next(steps, None)) is not None:
+            self._queued.append(_Reduction(steps, *messages))
+
+    def send(self) -> None:
+        """Start one transfer with the messages of all queued reductions."""
+        if not self._queued:
+            return
+        self.wait()
+        outgoing = by_peer(reduction.sends for reduction in self._queued)
+        incoming = by_peer(reduction.receives for reduction in self._queued)
+        self._traveling += [reduction.steps for reduction in self._queued]
+        self._queued = []
+        downloads = {peer: list(map(HostCopy, parts)) for peer, parts in outgoing.items()}
+        receives = {peer: _host_buffer(parts) for peer, parts in incoming.items()}
+        targets = [part for parts in incoming.values() for part in parts]
+        self._uploads += zip(targets, places_in(receives, incoming), strict=True)
+        self._meter.costs.traffic.include(Traffic(_sizes(outgoing), _sizes(incoming)))
+
+        def sends() -> dict[int, Tensor]:
+            return {peer: torch.cat([copy.read() for copy in copies]) for peer, copies in downloads.items()}
+
+        if isinstance(transport := self._transport, DistributedTransport):
+            transfer = transport.message_thread(lambda: transport.post_beside_rounds(sends(), receives).wait())
+            self._wait_for_transfer = transfer.result
+        else:
+            self._wait_for_transfer = transport.post(sends(), receives, round=-1).wait
+
+    def wait(self) -> None:
+        """Wait until the link is idle. Threads and Horovod must do so before they post anything else."""
+        with self._lock:
+            if (wait := self._wait_for_transfer) is not None:
+                self._wait_for_transfer = None
+                began = time.perf_counter()
+                traffic = wait()
+                traffic.waited_at_most(time.perf_counter() - began)
+                self._meter.costs.traffic.include(Traffic({}, {}, traffic.wait_seconds, traffic.overlapped_seconds))
+
+    def receive(self) -> None:
+        """Continue the reductions whose messages were sent. Those that need another transfer are queued again."""
+        self.wait()
+        while self._uploads:
+            target, source = self._uploads.pop()
+            target.copy_(source, non_blocking=True)
+        while self._traveling:
+            self.add(self._traveling.pop(0))
+
+    def finish(self) -> None:
+        """Complete all reductions."""
+        self.receive()
+        while self._queued:
+            self.send()
+            self.receive()
+
+    def clear(self) -> None:
+        """Abandon all reductions. A transfer that has begun still ends, or its connection would be out of step."""
+        if not getattr(self._transport, "has_failed", False):
+            with suppress(PeerLost):
+                self.wait()
+        self._wait_for_transfer = None
+        self._queued.clear()
+        self._traveling.clear()
+        self._uploads.clear()
+
+
+def _host_buffer(parts: list[Tensor]) -> Tensor:
+    is_pinned = any(part.is_cuda for part in parts)
+    return torch.empty(sum(map(len, parts)), dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+
+
+def _sizes(messages: dict[int, list[Tensor]]) -> dict[int, int]:
+    return {peer: sum(map(len, parts)) for peer, parts in messages.items()}

@@ -1,0 +1,74 @@
+"""One warm-started step of subspace iteration (PowerSGD, arXiv 1905.13727), for a stack of matrices of one shape.
+
+    L = mean of C V           the left factor, from each rank's matrix C and the previous basis V
+    R = C^T L (L^T L)^-1      a rank's right factor, so that L R^T projects C onto the columns of L
+    V = orthonormal basis of (mean of R) L^T L
+
+Matrix products and factorizations round differently with each library, thread count and device. Unlike in PowerSGD, L
+is therefore not orthonormalized: both factors of the result come straight from an all-reduce, and their product is
+exact. R and V may differ between ranks by rounding. A non-finite element of any C turns its whole product into NaN.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from decent_opt.compression.tiles import Matrix
+
+MAX_RANK = 4
+_RIDGE = 1e-3  # It bounds R if columns of L are nearly parallel, where the rounding of R would be amplified.
+
+
+def rank_of(matrix: Matrix) -> int:
+    """Return the rank whose bfloat16 factors take about half a bit per element, or 0 if rank 1 takes over one bit."""
+    elements_per_entry = matrix.numel // max(1, matrix.rows + matrix.columns)
+    return 0 if elements_per_entry < 16 else min(MAX_RANK, max(1, elements_per_entry // 32))
+
+
+def first_basis(matrix: Matrix, device: torch.device) -> Tensor:
+    """Return a random V, which is the same on all ranks."""
+    generator = torch.Generator().manual_seed(0)
+    basis = torch.randn(matrix.columns, rank_of(matrix), generator=generator, dtype=torch.float32, device="cpu")
+    return (basis.pin_memory() if device.type == "cuda" else basis).to(device, non_blocking=True)
+
+
+def left_factor(sketch: Tensor) -> Tensor:
+    """Return L, given the mean of C V."""
+    largest = sketch.abs().amax(1, keepdim=True).float().clamp_min(1e-30)
+    return _on_grid(sketch / largest)  # (matrices, rows, rank)
+
+
+def right_factor(matrices: Tensor, left: Tensor) -> Tensor:
+    """Return R in bfloat16."""
+    whitening = _whitening(left)
+    return (matrices.mT @ left @ (whitening.mT @ whitening)).bfloat16()  # (matrices, columns, rank)
+
+
+def product(left: Tensor, right: Tensor) -> Tensor:
+    """Return L R^T, bit-identical in any order of summation, and also with TF32."""
+    return left @ _on_grid(right).mT
+
+
+def next_basis(left: Tensor, right: Tensor, basis: Tensor) -> Tensor:
+    """Return the new V. A matrix whose factors are zero or not finite keeps its `basis`."""
+    directions = right.float() @ (left.mT @ left)
+    directions /= directions.abs().amax(1, keepdim=True)
+    directions = directions @ _whitening(directions).mT
+    return torch.where(directions.sum((1, 2), keepdim=True).isfinite(), directions, basis)
+
+
+def _on_grid(factor: Tensor) -> Tensor:
+    """Round each row to multiples of a power of two, up to 2^10. Sums of four products then fit float32's 24 bits."""
+    factor = factor.bfloat16().float()
+    shift = factor.abs().amax(2, keepdim=True) * 2**14
+    return (factor + shift) - shift
+
+
+def _whitening(columns: Tensor) -> Tensor:
+    """Return the triangular T for which `columns` T^T is about orthonormal. Unlike `cholesky`, it never waits."""
+    gram = columns.mT @ columns
+    gram.diagonal(dim1=1, dim2=2).mul_(1 + _RIDGE).add_(_RIDGE)
+    identity = torch.eye(gram.shape[1], dtype=gram.dtype, device=gram.device)
+    whitening: Tensor = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L, identity, upper=False)
+    return whitening

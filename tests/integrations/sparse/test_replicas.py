@@ -1,0 +1,313 @@
+"""`sparse` for replicas: its reference, what it delivers, and that all ranks keep the same bits."""
+
+import copy
+import math
+import random
+import threading
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import fsdp
+
+from decent_opt.collectives.attachment import attachment_of
+from decent_opt.collectives.sparse import fresh_and_late, low_rank
+from decent_opt.collectives.sparse.auto_share import AutoShare
+from decent_opt.communication import DistributedTransport
+from decent_opt.native import cpu
+from tests.integrations.engines import mesh_of
+from tests.integrations.sparse.prescribed import Prescribed, Run, gradient_of, local, sparse, unquantized
+from tests.reference.fresh_and_late import averaged_gradients
+
+SHAPES = [(256, 256), (128, 128), (128, 128), (70, 40), (8, 64), (1, 50)]
+RANKS = [4, 2, 2, 1]  # The last two are too thin to be delayed.
+PERIODS = [1, 4, 4, 4, 4, 4, 2, 2, 3, 3, 64, 64, 64, 1, 1, 8, 8, 8, 1]
+
+
+class Layers(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weights = nn.ParameterList(torch.zeros(shape) for shape in SHAPES)
+
+    def forward(self, gradients):
+        return sum(
+            (w * gradient).sum() for w, gradient in zip(self.weights, gradients, strict=True) if gradient is not None
+        )
+
+
+def gradients_of(step, rank):
+    """Return lasting directions that all ranks share, plus noise. Without a gap, rounding would turn the subspace."""
+    own = torch.Generator().manual_seed(1 + 100 * step + rank)
+    gradients = []
+    for (rows, columns), directions in zip(SHAPES, [*RANKS, 1, 1], strict=True):
+        shared = torch.Generator().manual_seed(0)
+        right, left = (torch.randn(size, directions, generator=shared) for size in (columns, rows))
+        gradients.append(left @ right.T + 0.7 * torch.randn(rows, columns, generator=own))
+    return gradients
+
+
+class Replica:
+    """A DDP model whose period the test sets, and the sums of what it was given and of what it has applied."""
+
+    def __init__(self, is_scaled=False):
+        self.period = 1
+        self.module = Layers()
+        self.model = nn.parallel.DistributedDataParallel(self.module, find_unused_parameters=True, bucket_cap_mb=0.1)
+        self.optimizer = torch.optim.RMSprop(self.module.parameters(), 1e-3)  # which allows no look-ahead
+        self.scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2, enabled=is_scaled)
+        self.given = [torch.zeros(shape) for shape in SHAPES]
+        self.applied = [torch.zeros(shape) for shape in SHAPES]
+        self.passes = 0
+
+    @contextmanager
+    def choosing(self):
+        with mock.patch.object(AutoShare, "choose", side_effect=lambda *_: self.period):
+            yield self
+
+    def backward(self, unused=(), factor=1.0, counts=True):
+        everyone = [gradients_of(self.passes, rank) for rank in range(dist.get_world_size())]
+        own = [None if index in unused else gradient for index, gradient in enumerate(everyone[dist.get_rank()])]
+        own[1] = factor * own[1]
+        self.scaler.scale(self.model(own)).backward()
+        self.passes += 1
+        for index, total in enumerate(self.given):
+            if counts and index not in unused:
+                total += sum(gradients[index] for gradients in everyone) / len(everyone)
+
+    def step(self):
+        """Return the gradients without their scale."""
+        self.scaler.unscale_(self.optimizer)
+        gradients = [torch.zeros_like(w) if w.grad is None else w.grad.clone() for w in self.module.weights]
+        if all(gradient.isfinite().all() for gradient in gradients):
+            torch._foreach_add_(self.applied, gradients)
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+        self.optimizer.zero_grad()
+        return gradients
+
+    def train(self, periods, **options):
+        history = []
+        for self.period in periods:
+            self.backward(**options)
+            history.append(self.step())
+        return history
+
+    @property
+    def errors(self):
+        """What each layer has not applied, relative to the noise in one rank's gradient of one step."""
+        return [float((a - b).norm()) / (0.7 * a.numel() ** 0.5) for a, b in zip(self.applied, self.given, strict=True)]
+
+
+def hosts(count):
+    return {"algorithm": "sparse", "host_size": dist.get_world_size() // count}
+
+
+def follows_reference(rank, count):
+    with unquantized(**hosts(count)), Replica().choosing() as run:
+        history = run.train(PERIODS)
+    errors = []
+    for index, shape in enumerate(SHAPES):
+        # A host's ranks count as one worker, because everything is linear.
+        everyone = [[gradients_of(t, one)[index] for one in range(dist.get_world_size())] for t in range(len(PERIODS))]
+        gradients = [torch.stack(step).view(count, -1, *shape).mean(1) for step in everyone]
+        is_delayed = index < len(RANKS)
+        periods = PERIODS if is_delayed else [1] * len(PERIODS)
+        expected = averaged_gradients(gradients, periods, RANKS[index] if is_delayed else 1)
+        errors += [float((step[index] - one).norm() / one.norm()) for step, one in zip(history, expected, strict=True)]
+    return errors
+
+
+@pytest.mark.parametrize(("size", "count"), [(2, 2), (3, 3), (4, 2)])
+def test_gradients_match_the_reference_while_the_period_changes(own_ranks, size, count):
+    errors = own_ranks.run(follows_reference, size, (count,))[0]
+    assert max(errors) < 0.01  # The package rounds to bfloat16 four times, and has a ridge of 1e-3.
+
+
+def conserves(rank, count, seed):
+    generator = random.Random(seed)
+    with unquantized(**hosts(count)), Replica(is_scaled=True).choosing() as run:
+        delayed_steps = 0
+        for step in range(48):
+            run.period = generator.choice([run.period] * 4 + [1, 2, 3, 8, 16]) if step > 1 else 4
+            unused = [index for index in (0, 2, 3) if generator.random() < 0.3]
+            overflows = step in (9, 10, 25)  # The second meets the exchange that delivers what the first has kept.
+            for _ in range(2 if step == 0 else generator.choice([1, 1, 2])):
+                run.backward(unused, math.inf if overflows and rank == 1 else 1.0, counts=not overflows)
+            run.step()
+            delayed_steps += run.errors[1] > 0.3
+        run.train([1])
+    assert delayed_steps > 15  # Whole gradients would conserve too.
+    return run.errors
+
+
+@pytest.mark.parametrize(("size", "count", "seed"), [(2, 2, 0), (3, 3, 1), (4, 2, 2)])
+def test_nothing_is_lost_with_unused_layers_accumulation_overflows_and_new_periods(own_ranks, size, count, seed):
+    errors = own_ranks.run(conserves, size, (count, seed))[0]
+    # Each pass rounds sums of several times the noise to bfloat16. A carry that is dropped gives more than 1.
+    assert max(errors) < 0.15
+
+
+def stays_identical(rank, count, seed):
+    generator = random.Random(seed)
+    with ExitStack() as stack:
+        stack.callback(torch.set_num_threads, torch.get_num_threads())
+        torch.set_num_threads(1 + rank % 2)
+        if rank == 1:  # It has no kernels, and its library rounds differently.
+            stack.enter_context(mock.patch.object(cpu, "available", return_value=False))
+            whitening = low_rank._whitening
+            stack.enter_context(mock.patch.object(low_rank, "_whitening", lambda x: whitening(x) * (1 + 1e-4)))
+        stack.enter_context(sparse(**hosts(count)))
+        run = stack.enter_context(Replica(is_scaled=seed % 2 == 1).choosing())
+        saved = copy.deepcopy(run.module.state_dict())
+        history = []
+        for _ in range(40):
+            run.period = generator.choice([run.period] * 3 + [2, 5, 16, 64])
+            (action,) = generator.choices(["step", "discard", "overflow", "load", "peek"], [24, 1, 1, 1, 1])
+            run.backward([0] * (generator.random() < 0.2), math.nan if action == "overflow" and rank == 0 else 1.0)
+            if action == "discard" or (action == "overflow" and not run.scaler.is_enabled()):
+                run.optimizer.zero_grad()
+                continue
+            gradients = run.step()
+            assert all(gradient.isfinite().all() for gradient in gradients) == (action != "overflow")
+            if action == "load":
+                run.module.load_state_dict(saved)
+            if action == "peek" and rank == 0:
+                run.module.load_state_dict(copy.deepcopy(run.module.state_dict()))
+            tensors = [*(gradient.nan_to_num() for gradient in gradients), *run.module.state_dict().values()]
+            history.append(hash(tuple(torch.cat([t.flatten() for t in tensors]).view(torch.int32).tolist())))
+    return history
+
+
+@pytest.mark.parametrize(("size", "count", "seed"), [(2, 2, 0), (2, 2, 1), (3, 3, 2), (4, 2, 3)])
+def test_all_ranks_keep_the_same_gradients_and_weights(own_ranks, size, count, seed):
+    first, *others = own_ranks.run(stays_identical, size, (count, seed))
+    assert all(other == first for other in others)
+
+
+def test_the_product_of_the_factors_is_exact():
+    generator = torch.Generator().manual_seed(0)
+    sketch, right = (torch.randn(2, 3, 200, 4, generator=generator) * 3).exp().mul(torch.tensor([1, -1, 1, -1]))
+    left = low_rank.left_factor(sketch.bfloat16())
+    exact = left.double() @ low_rank._on_grid(right).double().mT
+    assert torch.equal(low_rank.product(left, right.bfloat16()).double(), exact)
+
+
+def discards(rank, count, event):
+    with unquantized(**hosts(count)), Replica().choosing() as run:
+        run.train([4] * 4)
+        if event == "load":
+            run.train([4], factor=1e6)
+            run.module.load_state_dict(run.module.state_dict())
+        else:
+            run.backward(factor=event)
+            assert run.module.weights[1].grad.isfinite().all() == math.isfinite(event)
+            run.optimizer.zero_grad()
+        assert all(gradients[1].abs().max() < 100 for gradients in run.train([4] * 8))
+
+
+@pytest.mark.parametrize("event", [math.inf, 1e6, "load"])
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_discarded_gradient_and_one_of_earlier_weights_never_arrive(own_ranks, count, event):
+    own_ranks.run(discards, count, (count, event))
+
+
+def masks(rank):
+    mask = torch.rand(64, 32, generator=torch.Generator().manual_seed(0)) < 0.5
+    with sparse(tau=0.25):
+        seen = Run("ddp").train(range(8), factor=mask)
+    assert torch.equal(seen[-3:].any(0), mask) and not seen[:, ~mask].any()
+
+
+def test_the_zeros_of_a_masked_gradient_stay_zero(own_ranks):
+    own_ranks.run(masks, 2)
+
+
+def in_bands(rank):
+    with mock.patch.object(fresh_and_late, "MAX_ELEMENTS", 100 * 256), unquantized(**hosts(2)):
+        fresh_and_late._bands.cache_clear()
+        with Replica().choosing() as run:
+            run.train([4] * 6)
+            (replicas,) = attachment_of(run.model).state.sparse._replicas.values()
+            assert sorted(len(state.late) for state in replicas._states.values()) == [70, 85, 85, 86, 128, 128]
+            run.train([1])
+    fresh_and_late._bands.cache_clear()
+    assert max(run.errors) < 0.1  # as above
+
+
+def test_a_large_matrix_is_cut_into_bands(own_ranks):
+    own_ranks.run(in_bands, 2)
+
+
+def overlaps(rank):
+    has_stepped = threading.Event()
+    post = DistributedTransport.post_beside_rounds
+
+    def after_the_step(*arguments):
+        assert has_stepped.wait(30)
+        return post(*arguments)
+
+    with sparse(), mock.patch.object(DistributedTransport, "post_beside_rounds", after_the_step):
+        run = Run("ddp")
+        run.train(range(2))
+        has_stepped.set()
+        assert torch.linalg.matrix_rank(run.train([2])[0]) > 1
+
+
+def test_a_step_does_not_wait_for_its_slices(own_ranks):
+    own_ranks.run(overlaps, 2)
+
+
+def moves_plainly(rank):
+    make_optimizer = partial(torch.optim.AdamW, lr=0.01)
+    with sparse():
+        run = Run("ddp", make_optimizer)
+        shadow = run.weights
+        optimizer = make_optimizer([shadow])
+        for shadow.grad in run.train(range(5)):
+            optimizer.step()
+        assert torch.equal(run.weights, shadow)
+
+
+def test_the_weights_move_as_the_optimizer_decides(own_ranks):
+    own_ranks.run(moves_plainly, 2)
+
+
+def accumulates_after_training(rank, engine):
+    with unquantized():
+        run = Run(engine)
+        run.train(range(3), factor=0)
+        total = [run.backward(batch) for batch in range(3)][-1]
+    expected = sum(gradient_of(batch, one) for batch in range(3) for one in range(2)) / 2
+    assert (total - expected).norm() < 2**-8 * expected.norm()  # The first pass is rounded to bfloat16.
+
+
+@pytest.mark.parametrize("engine", ["ddp", "hsdp"])
+def test_a_sum_of_passes_after_training_is_complete(own_ranks, engine):
+    own_ranks.run(accumulates_after_training, 2, (engine,))
+
+
+def with_shards_across_hosts(rank):
+    with unquantized():
+        model = fsdp.fully_shard(Prescribed(torch.float32), mesh=mesh_of(dist.group.WORLD, (2, 2)))
+        optimizer = torch.optim.AdamW(model.parameters())
+        applied = []
+        for step in range(8):
+            if step == 7:
+                attachment_of(model).drain()
+            model(gradient_of(step, rank).float()).backward()
+            applied.append(local(model.weight.grad).clone())
+            optimizer.step()
+            optimizer.zero_grad()
+    assert [int(torch.linalg.matrix_rank(gradient)) == 1 for gradient in applied[:3]] == [False, True, False]
+    expected = sum(gradient_of(step, one) for step in range(8) for one in range(4)).chunk(2)[rank % 2] / 4
+    assert (sum(applied) - expected).norm() < 2**-8 * expected.norm()  # Both carries are in bfloat16.
+    return local(model.weight)
+
+
+def test_replicas_of_shards_that_span_hosts_stay_identical_and_lose_nothing(own_ranks):
+    weights = own_ranks.run(with_shards_across_hosts, 4)
+    assert torch.equal(weights[0], weights[2]) and torch.equal(weights[1], weights[3])

@@ -1,0 +1,53 @@
+"""Reference implementation of `sparse` for replicas, in float64, for one matrix and without quantization.
+
+Each worker i has a carry C_i, and all share a basis V and the late part D. A step with the period p > 1 is
+
+    D += the slices that were sent one step ago, or two on more than two workers
+    C_i += G_i
+    P = an orthonormal basis of mean_i(C_i) V;   Q_i = C_i^T P;   C_i -= P Q_i^T;   V = mean_i(Q_i)
+    result = P V^T + a D;   D -= a D,   with a = 2 / (p + 1)
+    the next of p slices of rows of mean_i(C_i) is sent, and zeroed in each C_i
+
+With p = 1, the result is the mean gradient plus all that is delayed. Unlike the package, this orthonormalizes P as
+PowerSGD does. It imports nothing from it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+
+def averaged_gradients(gradients: Sequence[Tensor], periods: Sequence[int], rank: int) -> Iterator[Tensor]:
+    """Yield the result of each step, given its gradients (workers, rows, columns) and its period."""
+    workers, rows, columns = gradients[0].shape
+    carries = torch.zeros(workers, rows, columns, dtype=torch.float64)
+    late = torch.zeros_like(carries[0])
+    basis = torch.randn(columns, rank, generator=torch.Generator().manual_seed(0)).double()
+    in_flight: dict[int, Tensor] = {}  # by the step of its arrival
+    turn = 0
+    for step, (gradient, period) in enumerate(zip(gradients, periods, strict=True)):
+        carries = carries + gradient
+        if period == 1:
+            yield carries.mean(0) + late + sum(in_flight.values())
+            carries, late, in_flight = 0 * carries, 0 * late, {}
+            continue
+        late = late + in_flight.pop(step, 0)
+        left = torch.linalg.qr(carries.mean(0) @ basis).Q
+        rights = carries.mT @ left
+        carries = carries - left @ rights.mT
+        basis = torch.linalg.qr(rights.mean(0)).Q
+        share = 2 / (period + 1) * late
+        late = late - share
+        yield left @ rights.mean(0).T + share
+
+        slices = period
+        while rows // slices < 2 or rows // slices * columns < 256:  # The codec could not quantize them.
+            slices //= 2
+        is_due = torch.zeros(rows, 1, dtype=torch.bool)
+        is_due[rows * (turn % slices) // slices : rows * (turn % slices + 1) // slices] = True
+        in_flight[step + (1 if workers == 2 else 2)] = carries.mean(0) * is_due
+        carries = carries * ~is_due
+        turn += 1
