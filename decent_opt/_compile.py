@@ -15,7 +15,6 @@ def untraced[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """
     disabled: Callable[P, R] | None = None
 
-    @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
         nonlocal disabled
         if disabled is None:
@@ -24,4 +23,4 @@ def untraced[**P, R](function: Callable[P, R]) -> Callable[P, R]:
 
     # Dynamo counts recompilations per code object, so wrappers that shared one would exceed its limit together.
     call.__code__ = call.__code__.replace()
-    return call
+    return wraps(function)(call)
