@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import Any
 
@@ -58,6 +58,12 @@ class EchoTransport(DistributedTransport):
             if round >= 0:
                 message.address(buffer, round, peer)
         return self
+
+    def post_beside_rounds(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> Any:
+        return self.post(sends, receives, round=-1)
+
+    def start_maximum_(self, tensor: Tensor) -> Callable[[], Tensor]:
+        return lambda: tensor
 
     def wait(self) -> Traffic:
         return Traffic()

@@ -13,7 +13,7 @@ import torch
 
 from benchmarks.gpu.echo import connected_to_itself
 from benchmarks.gpu.models import MODELS
-from benchmarks.gpu.replicated import CPD_PERIOD, ReplicatedRank
+from benchmarks.gpu.replicated import PERIOD, ReplicatedRank
 from benchmarks.gpu.sharded import ShardedRank
 from benchmarks.gpu.timing import DEVICE, device_work, host_and_total_ms
 from benchmarks.jsonl import Row
@@ -37,7 +37,8 @@ def cases(model: str) -> list[Case]:
     """Return a model's cases. 8B needs eight GPUs per host."""
     if model == "8B":
         return [Case(model, engine, "allreduce", 8) for engine in ("fsdp2", "zero3")]
-    return [Case(model, "ddp", "cpd"), *(Case(model, engine, "allreduce") for engine in ("ddp", "fsdp2", "zero3"))]
+    replicated = [Case(model, "ddp", method) for method in ("allreduce", "sparse", "cpd")]
+    return replicated + [Case(model, engine, "allreduce") for engine in ("fsdp2", "zero3")]
 
 
 def measure(case: Case) -> Row:
@@ -56,7 +57,7 @@ def _costs(case: Case, itself: DistributedTransport) -> tuple[dict[str, float], 
     shapes = MODELS[case.model].shapes()
     if case.engine == "ddp":
         rank = ReplicatedRank(shapes, case.method, itself)
-        warmup = steps = CPD_PERIOD
+        warmup = steps = PERIOD
     else:
         rank = ShardedRank(shapes, case.engine, case.method, 2, case.host_size, itself)
         warmup = 2 if case.method == "plain" else STRICT_STEPS + 2

@@ -12,12 +12,12 @@ from benchmarks.gpu.echo import EchoTransport
 from benchmarks.gpu.kernels import gradient
 from benchmarks.gpu.models import Shapes
 from benchmarks.gpu.timing import DEVICE
-from decent_opt import Decentralized
+from decent_opt import DecentConfig, Decentralized
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import DistributedTransport
 from decent_opt.compression.tiles import matrix_of
 
-CPD_PERIOD = 8
+PERIOD = 8  # of `sparse` and `cpd`
 _DDP_BUCKET_BYTES = 25 * 2**20
 
 
@@ -25,7 +25,7 @@ class ReplicatedRank:
     """A float32 model with fused AdamW and clipping.
 
     Args:
-        method: "allreduce", "cpd", or "plain" for no exchange at all.
+        method: "allreduce", "sparse", "cpd", or "plain" for no exchange at all.
     """
 
     def __init__(self, shapes: Shapes, method: str, itself: DistributedTransport) -> None:
@@ -42,11 +42,12 @@ class ReplicatedRank:
         self._optimizer = torch.optim.AdamW(self._parameters, lr=2e-5, fused=True)
         self._clip = nn.utils.clip_grad_norm_
         self._allreduce = None
-        if method == "allreduce":
-            self._allreduce = QuantizedAllReduce(self._transport)
-            self._allreduce.monitor.report.enabled = False
+        if method in ("allreduce", "sparse"):
+            share = {"tau": 1 / PERIOD} if method == "sparse" else {}
+            config = DecentConfig(algorithm=method, report=False, **share)
+            self._allreduce = QuantizedAllReduce.from_config(config, (self._transport, None))
         elif method == "cpd":
-            options = {"algorithm": "cpd", "period": CPD_PERIOD, "report": False}
+            options = {"algorithm": "cpd", "period": PERIOD, "report": False}
             self._optimizer = Decentralized(self._optimizer, model=model, transport=self._transport, **options)
             self._clip = self._optimizer.clip_grad_norm_
 

@@ -24,7 +24,7 @@ import torch
 logger = logging.getLogger(__name__)
 
 SOURCE, SIGNS, MIX, HADAMARD = map(Path(__file__).with_name, ("kernels.c", "signs.c", "mix.c", "hadamard.c"))
-LOSSLESS, PUBLIC_COPY = map(Path(__file__).with_name, ("lossless.c", "public_copy.c"))
+LOSSLESS, PUBLIC_COPY, PASSES = map(Path(__file__).with_name, ("lossless.c", "public_copy.c", "passes.c"))
 HEADER, SIGNS_HEADER = map(Path(__file__).with_name, ("lanes.h", "signs.h"))
 SWITCH = "DECENT_OPT_NATIVE"  # set to 0 to disable the kernels
 # Sums must be bit-identical to torch's, so multiply-adds are fused and additions are not reordered.
@@ -77,7 +77,7 @@ def cache_folder() -> Path:
 
 
 def _sources() -> tuple[Path, ...]:
-    return SOURCE, SIGNS, MIX, HADAMARD, LOSSLESS, PUBLIC_COPY
+    return SOURCE, SIGNS, MIX, HADAMARD, LOSSLESS, PUBLIC_COPY, PASSES
 
 
 def _intact_library(folder: Path, name: str) -> Path | None:

@@ -28,7 +28,7 @@ def test_the_codecs_and_one_rank_are_measured_and_stored_once(tmp_path):
     codecs, *overheads = jsonl.read(output)
     assert codecs.keys() >= {"device", "commit", "torch", "triton", "nccl"}
     assert min(codecs["ms_per_billion"].values()) > 0
-    assert [row["name"].split(":")[2] for row in overheads] == ["ddp", "ddp", "fsdp2", "zero3"]
+    assert [row["name"].split(":")[2] for row in overheads] == ["ddp", "ddp", "ddp", "fsdp2", "zero3"]
     assert "| tiny | ZeRO-3 + `allreduce` | 1 |" in done.stdout
 
 

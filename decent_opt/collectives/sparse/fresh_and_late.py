@@ -36,7 +36,7 @@ from torch import Tensor
 
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.scratch import batched
-from decent_opt.collectives.sparse import low_rank
+from decent_opt.collectives.sparse import low_rank, passes
 from decent_opt.collectives.sparse.late_transfers import LateTransfers
 from decent_opt.collectives.transfers import Steps, together
 from decent_opt.collectives.turns import Turn
@@ -45,7 +45,6 @@ from decent_opt.communication.side_stream import SideWork
 from decent_opt.compression.tiles import Matrix
 
 MAX_ELEMENTS = 2**25  # of a stack, which bounds its float32 copies. A larger matrix is cut into bands of rows.
-_CPU_STACK_ELEMENTS = 2**18  # A CPU has no launches to save, and large copies cost it page faults and cache misses.
 _DENSE_SHARE = 0.99  # of nonzeros. Accidental zeros are rarer, and masks have more.
 
 Reduce = Callable[[Tensor, Sequence[Matrix], bool], Steps]
@@ -70,7 +69,7 @@ class Schedule(NamedTuple):
     @property
     def is_scaled(self) -> bool:
         """Whether the script uses a loss scale."""
-        return isinstance(self.loss_scale, Tensor) or self.loss_scale != 1
+        return passes.is_scaled(self.loss_scale)
 
 
 @dataclass(eq=False)
@@ -111,6 +110,14 @@ class _Stack(NamedTuple):
     gradients: list[Tensor]
     states: list[_Delayed]
     is_repeated: bool
+
+    @property
+    def carries(self) -> list[Tensor]:
+        return [state.carry for state in self.states]
+
+    @property
+    def bases(self) -> Tensor:
+        return torch.stack([state.basis for state in self.states])
 
 
 class FreshAndLate:
@@ -210,22 +217,15 @@ class FreshAndLate:
         with self._computing(device):
             pairs = zip(means[: len(stacks)], flags, strict=True)
             lefts = [low_rank.left_factor(sketch) * is_dense for sketch, (_, is_dense, _) in pairs]
-            own_rights = list(map(_take_from_carry, stacks, lefts))
+            carries = (stack.carries for stack in stacks)
+            own_rights = list(map(passes.project_out_, carries, lefts, map(low_rank.dual_of, lefts)))
         reduction, rights = self._mean(own_rights)
         yield from reduction
         # 3.
         with self._computing(device):
             for stack, left, right, (is_used, _, is_stale) in zip(stacks, lefts, rights, flags, strict=True):
-                gradients = low_rank.product(left, right)
-                if schedule.is_cumulative or not stack.is_repeated:
-                    rates = is_used.float() * (2 / (schedule.spread + 1))
-                    gradients += _take_from_late(stack.states, rates, is_stale)
-                    for state, rate in zip(stack.states, rates, strict=True):
-                        state.rate = rate
-                if schedule.is_scaled:
-                    gradients *= schedule.loss_scale
-                torch._foreach_copy_(stack.gradients, gradients.unbind())
-                bases = low_rank.next_basis(left, right, torch.stack([state.basis for state in stack.states]))
+                _deliver(stack, left, right, is_used, is_stale, schedule)
+                bases = low_rank.next_basis(left, right, stack.bases)
                 for state, basis in zip(stack.states, bases, strict=True):
                     state.basis = basis
                 if not stack.is_repeated:
@@ -264,7 +264,9 @@ class FreshAndLate:
             state.carry.masked_fill_(is_used, 0)
         yield from together([self._reduce(buffer, matrices, self._is_exact), reduction])
         for (gradient, state), (is_used, is_stale) in zip(held, flags > 0, strict=True):
-            (share,) = _take_from_late([state], is_used.float(), is_stale)
+            (share,) = passes.take_shares_([state.late], is_used.float(), is_stale)
+            if state.if_skipped is not None:
+                state.if_skipped += share
             gradient += share.mul_(schedule.loss_scale)
 
     def _average_whole(self, buffer: Tensor, matrices: list[Matrix]) -> Steps:
@@ -287,9 +289,8 @@ class FreshAndLate:
                 self._devices.add(buffer.device)
             alike[gradient.shape, state.step == step].append((gradient, state))
             state.step = step
-        limit = _CPU_STACK_ELEMENTS if buffer.is_cpu else MAX_ELEMENTS
         for (_, is_repeated), pairs in alike.items():
-            for batch in batched(pairs, lambda pair: pair[0].numel(), limit):
+            for batch in batched(pairs, lambda pair: pair[0].numel(), MAX_ELEMENTS):
                 yield _Stack([gradient for gradient, _ in batch], [state for _, state in batch], is_repeated)
 
     def _mean(self, tensors: Sequence[Tensor]) -> tuple[Steps, list[Tensor]]:
@@ -321,57 +322,32 @@ class FreshAndLate:
 
 def _add_to_carry(stack: _Stack, schedule: Schedule) -> tuple[Tensor, Tensor]:
     """Run step 1. Return C V, and each matrix's flags: whether it is used, dense and stale."""
-    states = stack.states
-    sums = _stacked(stack.gradients)  # (matrices, rows, columns)
-    flags = torch.stack([*_find_nonzeros(sums), _stale_flags(states)], dim=1)
-    if schedule.is_scaled:
-        sums /= schedule.loss_scale
-    if not stack.is_repeated:
-        for state in states:
+    is_stale = _stale_flags(stack.states)
+    for state in stack.states:
+        if not stack.is_repeated:
             state.begin_step(schedule)
-    elif schedule.is_cumulative:  # The earlier pass's share returns to `late`, or it would wait for another period.
-        rates = torch.stack([state.rate for state in states])
-        returned = _stacked([state.late for state in states]).mul_(rates / (1 - rates))
-        sums -= returned
-        for state, share in zip(states, returned, strict=True):
+        elif schedule.is_cumulative:  # The earlier pass's share returns to `late`, or it would wait for another period.
+            share = state.late * (state.rate / (1 - state.rate))
             state.late += share
+            state.carry.sub_(share)
             if state.if_skipped is not None:
                 state.if_skipped -= share
-    carries = [state.carry for state in states]
-    torch._foreach_add_(sums.unbind(), carries)
-    torch._foreach_copy_(carries, sums.unbind())
-    return (sums @ torch.stack([state.basis for state in states])).bfloat16(), flags
+    sketches, counts = passes.add_and_sketch_(stack.carries, stack.gradients, stack.bases, schedule.loss_scale)
+    nonzeros, elements = counts.unbind(1)
+    return sketches.bfloat16(), torch.stack([nonzeros > 0, nonzeros > _DENSE_SHARE * elements, is_stale], dim=1)
 
 
-def _take_from_carry(stack: _Stack, left: Tensor) -> Tensor:
-    """Subtract the low-rank part from the carries, and return their R. An overflow on any rank zeroes a carry."""
-    carries = [state.carry for state in stack.states]
-    sums = _stacked(carries)
-    right = low_rank.right_factor(sums, left)
-    sums.baddbmm_(left, right.float().mT, alpha=-1).nan_to_num_(0, 0, 0)
-    torch._foreach_copy_(carries, sums.unbind())
-    return right
-
-
-def _take_from_late(states: list[_Delayed], rates: Tensor, is_stale: Tensor) -> Tensor:
-    """Take shares out of `late`. Each operation is elementwise and rounds once, so all ranks get the same bits."""
-    lates = [state.late for state in states]
-    late = _stacked(lates).masked_fill_(is_stale, 0)
-    shares = late * rates
-    torch._foreach_copy_(lates, late.sub_(shares).unbind())
-    for state, share in zip(states, shares, strict=True):
+def _deliver(stack: _Stack, left: Tensor, right: Tensor, is_used: Tensor, is_stale: Tensor, schedule: Schedule) -> None:
+    """Run step 3. If the engine adds up the results of a step's backward passes, only the first gets a share."""
+    rates = is_used.float() * (2 / (schedule.spread + 1))
+    if stack.is_repeated and not schedule.is_cumulative:
+        rates.zero_()
+    for state, rate, is_own_stale in zip(stack.states, rates, is_stale, strict=True):
+        state.rate = rate
         if state.if_skipped is not None:
-            state.if_skipped += share
-    return shares
-
-
-def _find_nonzeros(matrices: Tensor) -> tuple[Tensor, Tensor]:
-    """Return whether each matrix has any nonzero, and whether it also has few zeros outside whole rows and columns."""
-    nonzeros = matrices.abs().sign_()  # Sums of floats are much faster than those of booleans.
-    by_row = nonzeros.sum(2)
-    total = by_row.sum(1)
-    block = by_row.sign_().sum(1) * nonzeros.sum(1).sign_().sum(1)
-    return (total > 0).bfloat16(), (total > _DENSE_SHARE * block).bfloat16()
+            state.if_skipped += state.late.masked_fill(is_own_stale, 0) * rate
+    lates = [state.late for state in stack.states]
+    passes.deliver_(stack.gradients, lates, left, low_rank.on_grid(right), rates, is_stale, schedule.loss_scale)
 
 
 def _stale_flags(states: list[_Delayed]) -> Tensor:
@@ -392,12 +368,6 @@ def _bands(matrix: Matrix) -> tuple[Matrix, ...]:
 
 def _view(buffer: Tensor, matrix: Matrix) -> Tensor:
     return buffer.narrow(0, matrix.offset, matrix.numel).view(matrix.rows, matrix.columns)
-
-
-def _stacked(tensors: list[Tensor]) -> Tensor:
-    stack = tensors[0].new_empty((len(tensors), *tensors[0].shape), dtype=torch.float32)
-    torch._foreach_copy_(stack.unbind(), tensors)
-    return stack
 
 
 def _concatenated(tensors: list[Tensor]) -> tuple[Tensor, list[Matrix], list[Tensor]]:

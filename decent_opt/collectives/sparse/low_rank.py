@@ -36,18 +36,13 @@ def first_basis(matrix: Matrix, device: torch.device) -> Tensor:
 def left_factor(sketch: Tensor) -> Tensor:
     """Return L, given the mean of C V."""
     largest = sketch.abs().amax(1, keepdim=True).float().clamp_min(1e-30)
-    return _on_grid(sketch / largest)  # (matrices, rows, rank)
+    return on_grid(sketch / largest)  # (matrices, rows, rank)
 
 
-def right_factor(matrices: Tensor, left: Tensor) -> Tensor:
-    """Return R in bfloat16."""
+def dual_of(left: Tensor) -> Tensor:
+    """Return L (L^T L)^-1."""
     whitening = _whitening(left)
-    return (matrices.mT @ left @ (whitening.mT @ whitening)).bfloat16()  # (matrices, columns, rank)
-
-
-def product(left: Tensor, right: Tensor) -> Tensor:
-    """Return L R^T, bit-identical in any order of summation, and also with TF32."""
-    return left @ _on_grid(right).mT
+    return left @ (whitening.mT @ whitening)
 
 
 def next_basis(left: Tensor, right: Tensor, basis: Tensor) -> Tensor:
@@ -58,8 +53,11 @@ def next_basis(left: Tensor, right: Tensor, basis: Tensor) -> Tensor:
     return torch.where(directions.sum((1, 2), keepdim=True).isfinite(), directions, basis)
 
 
-def _on_grid(factor: Tensor) -> Tensor:
-    """Round each row to multiples of a power of two, up to 2^10. Sums of four products then fit float32's 24 bits."""
+def on_grid(factor: Tensor) -> Tensor:
+    """Round each row to multiples of a power of two, up to 2^10.
+
+    Sums of four products then fit float32's 24 bits, so L R^T is exact in any order of summation, and also with TF32.
+    """
     factor = factor.bfloat16().float()
     shift = factor.abs().amax(2, keepdim=True) * 2**14
     return (factor + shift) - shift

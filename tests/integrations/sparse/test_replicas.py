@@ -192,8 +192,8 @@ def test_the_product_of_the_factors_is_exact():
     generator = torch.Generator().manual_seed(0)
     sketch, right = (torch.randn(2, 3, 200, 4, generator=generator) * 3).exp().mul(torch.tensor([1, -1, 1, -1]))
     left = low_rank.left_factor(sketch.bfloat16())
-    exact = left.double() @ low_rank._on_grid(right).double().mT
-    assert torch.equal(low_rank.product(left, right.bfloat16()).double(), exact)
+    exact = left.double() @ low_rank.on_grid(right).double().mT
+    assert torch.equal((left @ low_rank.on_grid(right.bfloat16()).mT).double(), exact)
 
 
 def discards(rank, count, event):
