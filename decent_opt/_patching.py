@@ -47,6 +47,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
     ],
     "With sparse, or with one of our optimizers": [
         ("torch.amp.GradScaler", "step", "Find the scaler of each step."),
+        ("torch.amp.GradScaler", "scale", "With sparse, notice a new scaler before its first backward pass."),
     ],
     "With sparse": [
         ("torch.optim.Optimizer", "step", "Only in a class such as Adam whose step is extended: isolate its update."),

@@ -49,9 +49,14 @@ void add_and_sketch(int64_t rows, int64_t columns, const char *gradient, int is_
     counts[0] = nonzeros, counts[1] = used_rows * used_columns;
 }
 
+/* Return the product of the factors, or 0 for an element that may be masked. */
+INLINE float covered(float product, int is_dense, uint16_t late) {
+    return float_of(bits_of(product) & -(is_dense | ((late & 0x7FFF) != 0)));
+}
+
 /* right = dual^T carry, rounded to bfloat16;  carry -= left right, or 0 where that is not finite */
-void project_out(int64_t rows, int64_t columns, uint16_t *restrict carry, const float *restrict left,
-                 const float *restrict dual, float *restrict right) {
+void project_out(int64_t rows, int64_t columns, uint16_t *restrict carry, const uint16_t *restrict late,
+                 const float *restrict left, const float *restrict dual, float *restrict right, int is_dense) {
     memset(right, 0, RANK * columns * sizeof *right);
     for (int64_t i = 0; i < rows; i++)
 #pragma omp simd
@@ -59,19 +64,21 @@ void project_out(int64_t rows, int64_t columns, uint16_t *restrict carry, const 
             for (int k = 0; k < RANK; k++)
                 right[k * columns + j] += dual[RANK * i + k] * from_bfloat16(carry[i * columns + j]);
     for (int64_t j = 0; j < RANK * columns; j++) right[j] = from_bfloat16(to_bfloat16(right[j]));
-    for (int64_t i = 0; i < rows; i++, carry += columns, left += RANK)
+    for (int64_t i = 0; i < rows; i++, carry += columns, late += columns, left += RANK)
         for (int64_t j = 0; j < columns; j++) {
-            float rest = from_bfloat16(carry[j]) - product(left, right, columns, j);
+            float rest = from_bfloat16(carry[j]) - covered(product(left, right, columns, j), is_dense, late[j]);
             carry[j] = to_bfloat16(rest) & -((bits_of(rest) & INT32_MAX) < 0x7F800000);
         }
 }
 
 INLINE void deliver_row(int64_t columns, void *restrict gradient, int is_half, uint16_t *restrict late,
-                        const float *restrict left, const float *restrict right, float rate, float scale) {
+                        const float *restrict left, const float *restrict right, float rate, int is_dense, int is_stale,
+                        float scale) {
     for (int64_t j = 0; j < columns; j++) {
-        float share = fmaf(from_bfloat16(late[j]), rate, 0); /* a plain product would be fused with the sums */
-        float value = (product(left, right, columns, j) + share) * scale;
-        late[j] = to_bfloat16(from_bfloat16(late[j]) - share);
+        float kept = from_bfloat16(late[j] & -!is_stale);
+        float share = fmaf(kept, rate, 0); /* a plain product would be fused with the sums */
+        float value = (covered(product(left, right, columns, j), is_dense, late[j]) + share) * scale;
+        late[j] = to_bfloat16(kept - share);
         if (is_half) ((uint16_t *)gradient)[j] = to_bfloat16(value);
         else ((float *)gradient)[j] = value;
     }
@@ -79,9 +86,8 @@ INLINE void deliver_row(int64_t columns, void *restrict gradient, int is_half, u
 
 /* Bit-identical to the torch code, because the product of the factors is exact. */
 void deliver(int64_t rows, int64_t columns, char *gradient, int is_half, uint16_t *late, const float *left,
-             const float *right, float rate, int is_stale, float scale) {
-    if (is_stale) memset(late, 0, rows * columns * sizeof *late);
+             const float *right, float rate, int is_dense, int is_stale, float scale) {
     for (int64_t i = 0; i < rows; i++, late += columns, left += RANK)
-        if (is_half) deliver_row(columns, gradient + 2 * i * columns, 1, late, left, right, rate, scale);
-        else deliver_row(columns, gradient + 4 * i * columns, 0, late, left, right, rate, scale);
+        if (is_half) deliver_row(columns, gradient + 2 * i * columns, 1, late, left, right, rate, is_dense, is_stale, scale);
+        else deliver_row(columns, gradient + 4 * i * columns, 0, late, left, right, rate, is_dense, is_stale, scale);
 }

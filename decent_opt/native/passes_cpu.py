@@ -32,12 +32,14 @@ def add_and_sketch_(
     return sketches[:, :, : bases.shape[2]], counts
 
 
-def project_out_(carries: Sequence[Tensor], left: Tensor, dual: Tensor) -> Tensor:
+def project_out_(
+    carries: Sequence[Tensor], lates: Sequence[Tensor], left: Tensor, dual: Tensor, is_dense: Tensor
+) -> Tensor:
     """Run `passes.project_out_`."""
     rows, columns = carries[0].shape
     factors = _padded(left), _padded(dual), left.new_empty(len(carries), _RANK, columns)
-    for carry, *places in zip(carries, *map(_rows, factors), strict=True):
-        kernel("project_out", None)(c_int64(rows), c_int64(columns), _pointer(carry), *places)
+    for carry, late, *own in zip(carries, lates, *map(_rows, factors), _flags(is_dense), strict=True):
+        kernel("project_out", None)(c_int64(rows), c_int64(columns), _pointer(carry), _pointer(late), *own)
     return factors[2][:, : left.shape[2]].mT.bfloat16()
 
 
@@ -47,13 +49,14 @@ def deliver_(
     left: Tensor,
     right: Tensor,
     rates: Tensor,
+    is_dense: Tensor,
     is_stale: Tensor,
     loss_scale: float,
 ) -> None:
     """Run `passes.deliver_`."""
     rows, columns = lates[0].shape
     factors = _padded(left), _padded(right).mT.contiguous()
-    numbers = map(c_float, rates.flatten().tolist()), map(c_int, is_stale.flatten().tolist())
+    numbers = map(c_float, rates.flatten().tolist()), _flags(is_dense), _flags(is_stale)
     for gradient, late, *own in zip(gradients, lates, *map(_rows, factors), *numbers, strict=True):
         matrices = *_gradient(gradient), _pointer(late)
         kernel("deliver", None)(c_int64(rows), c_int64(columns), *matrices, *own, c_float(loss_scale))
@@ -67,6 +70,10 @@ def _padded(factors: Tensor) -> Tensor:
 def _rows(stack: Tensor) -> Iterator[c_void_p]:
     """Return the address of each matrix of a stack."""
     return map(c_void_p, range(stack.data_ptr(), stack.data_ptr() + stack.nbytes, stack.nbytes // len(stack)))
+
+
+def _flags(flags: Tensor) -> Iterator[c_int]:
+    return map(c_int, flags.flatten().tolist())
 
 
 def _gradient(gradient: Tensor) -> tuple[c_void_p, c_int]:

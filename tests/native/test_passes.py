@@ -13,6 +13,7 @@ from tests.native.in_torch import in_torch
 
 pytestmark = pytest.mark.skipif(not cpu.available(), reason="needs the C kernels")
 SHAPES = [(33, 70, 1), (64, 256, 3), (130, 301, 4)]  # rows, columns and rank
+IS_DENSE = torch.tensor([False, True, True]).view(3, 1, 1)
 cases = pytest.mark.parametrize(("rows", "columns", "rank"), SHAPES)
 dtypes = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 
@@ -57,7 +58,8 @@ def test_the_right_factor_and_the_rest_of_the_carry(rows, columns, rank):
         carries[1, 2, 3] = math.inf
         left = low_rank.left_factor(random(3, rows, rank, seed=1))
         left[2] = math.nan
-        right = passes.project_out_(carries.unbind(), left, left / rows)
+        lates = random(3, rows, columns, seed=2, dtype=torch.bfloat16).relu()
+        right = passes.project_out_(carries.unbind(), lates.unbind(), left, left / rows, IS_DENSE)
         assert carries.isfinite().all() and not carries[2].any()
         return carries, right.nan_to_num(math.nan, math.nan, math.nan)
 
@@ -72,11 +74,12 @@ def test_gradients_and_late_parts_are_bit_identical(rows, columns, rank, dtype, 
     def run():
         gradients = torch.full((3, rows, columns), math.nan, dtype=dtype)
         lates = random(3, rows, columns, seed=0, dtype=torch.bfloat16)
+        lates[:, :, ::3] = 0
         left = low_rank.left_factor(random(3, rows, rank, seed=1))
         right = low_rank.on_grid(random(3, columns, rank, seed=2))
         rates = torch.tensor([2 / 9, 0, 2 / 3]).view(3, 1, 1)
-        is_stale = torch.tensor([False, False, True]).view(3, 1, 1)
-        passes.deliver_(gradients.unbind(), lates.unbind(), left, right, rates, is_stale, loss_scale)
+        is_stale = torch.tensor([False, True, False]).view(3, 1, 1)
+        passes.deliver_(gradients.unbind(), lates.unbind(), left, right, rates, IS_DENSE.flip(0), is_stale, loss_scale)
         return gradients, lates
 
     for found, expected in in_c_and_in_torch(run):

@@ -17,7 +17,8 @@ scale. The carry is a rank's own. `late` is bit-identical on all ranks, so what 
 only as a flag that travels with L, and that stays on the device:
 
     used     if no rank has a gradient, DDP ignores the result, so nothing is delivered
-    dense    otherwise the gradient is masked, and gets only slices, because L R^T would fill its zeros
+    full     otherwise so much of the gradient is zero that it must be masked, and it gets only slices
+    dense    otherwise its zeros may be a mask's or a ReLU's, and L R^T fills only those where a slice has had a nonzero
     stale    a rank has discarded gradients that `late` may include, so all ranks zero it
 """
 
@@ -45,7 +46,8 @@ from decent_opt.communication.side_stream import SideWork
 from decent_opt.compression.tiles import Matrix
 
 MAX_ELEMENTS = 2**25  # of a stack, which bounds its float32 copies. A larger matrix is cut into bands of rows.
-_DENSE_SHARE = 0.99  # of nonzeros. Accidental zeros are rarer, and masks have more.
+_DENSE_SHARE = 0.99  # of nonzeros. Terms that cancel leave fewer zeros.
+_FULL_SHARE = 0.6  # Pruning usually masks at least a half. Between two ReLUs, a batch of 8 left a tenth of zeros.
 
 Reduce = Callable[[Tensor, Sequence[Matrix], bool], Steps]
 """Replaces matrices of a flat buffer with their means, bit-identical on all ranks. The flag turns quantization off."""
@@ -104,6 +106,15 @@ class _Delayed:
         self.stale_steps = max(0, self.stale_steps - 1)
 
 
+class _Flags(NamedTuple):
+    """The flags of a stack's matrices, each of shape (matrices, 1, 1), and true if they are on any rank."""
+
+    is_used: Tensor
+    is_full: Tensor
+    is_dense: Tensor
+    is_stale: Tensor
+
+
 class _Stack(NamedTuple):
     """Matrices of one shape in one bucket. `is_repeated` if an earlier backward pass of this step had them too."""
 
@@ -114,6 +125,10 @@ class _Stack(NamedTuple):
     @property
     def carries(self) -> list[Tensor]:
         return [state.carry for state in self.states]
+
+    @property
+    def lates(self) -> list[Tensor]:
+        return [state.late for state in self.states]
 
     @property
     def bases(self) -> Tensor:
@@ -209,22 +224,24 @@ class FreshAndLate:
         device = stacks[0].gradients[0].device
         # 1.
         with self._computing(device):
-            sketches, flags = zip(*(_add_to_carry(stack, schedule) for stack in stacks), strict=True)
+            sketches, own_flags = zip(*(_add_to_carry(stack, schedule) for stack in stacks), strict=True)
         # 2.
-        reduction, means = self._mean([*sketches, *flags])
+        reduction, means = self._mean([*sketches, *own_flags])
         yield from reduction
-        flags = tuple(mean[:, :, None, None].gt(0).unbind(1) for mean in means[len(stacks) :])
+        all_flags = [_Flags(*mean[:, :, None, None].gt(0).unbind(1)) for mean in means[len(stacks) :]]
+        lefts = []
+        own_rights = []
         with self._computing(device):
-            pairs = zip(means[: len(stacks)], flags, strict=True)
-            lefts = [low_rank.left_factor(sketch) * is_dense for sketch, (_, is_dense, _) in pairs]
-            carries = (stack.carries for stack in stacks)
-            own_rights = list(map(passes.project_out_, carries, lefts, map(low_rank.dual_of, lefts)))
+            for stack, sketch, flags in zip(stacks, means, all_flags, strict=False):
+                lefts.append(low_rank.left_factor(sketch) * flags.is_full)
+                dual = low_rank.dual_of(lefts[-1])
+                own_rights.append(passes.project_out_(stack.carries, stack.lates, lefts[-1], dual, flags.is_dense))
         reduction, rights = self._mean(own_rights)
         yield from reduction
         # 3.
         with self._computing(device):
-            for stack, left, right, (is_used, _, is_stale) in zip(stacks, lefts, rights, flags, strict=True):
-                _deliver(stack, left, right, is_used, is_stale, schedule)
+            for stack, left, right, flags in zip(stacks, lefts, rights, all_flags, strict=True):
+                _deliver(stack, left, right, flags, schedule)
                 bases = low_rank.next_basis(left, right, stack.bases)
                 for state, basis in zip(stack.states, bases, strict=True):
                     state.basis = basis
@@ -321,7 +338,7 @@ class FreshAndLate:
 
 
 def _add_to_carry(stack: _Stack, schedule: Schedule) -> tuple[Tensor, Tensor]:
-    """Run step 1. Return C V, and each matrix's flags: whether it is used, dense and stale."""
+    """Run step 1. Return C V, and this rank's `_Flags` as columns."""
     is_stale = _stale_flags(stack.states)
     for state in stack.states:
         if not stack.is_repeated:
@@ -334,20 +351,21 @@ def _add_to_carry(stack: _Stack, schedule: Schedule) -> tuple[Tensor, Tensor]:
                 state.if_skipped -= share
     sketches, counts = passes.add_and_sketch_(stack.carries, stack.gradients, stack.bases, schedule.loss_scale)
     nonzeros, elements = counts.unbind(1)
-    return sketches.bfloat16(), torch.stack([nonzeros > 0, nonzeros > _DENSE_SHARE * elements, is_stale], dim=1)
+    flags = [nonzeros > share * elements for share in (0, _FULL_SHARE, _DENSE_SHARE)]
+    return sketches.bfloat16(), torch.stack([*flags, is_stale], dim=1)
 
 
-def _deliver(stack: _Stack, left: Tensor, right: Tensor, is_used: Tensor, is_stale: Tensor, schedule: Schedule) -> None:
+def _deliver(stack: _Stack, left: Tensor, right: Tensor, flags: _Flags, schedule: Schedule) -> None:
     """Run step 3. If the engine adds up the results of a step's backward passes, only the first gets a share."""
-    rates = is_used.float() * (2 / (schedule.spread + 1))
+    rates = flags.is_used.float() * (2 / (schedule.spread + 1))
     if stack.is_repeated and not schedule.is_cumulative:
         rates.zero_()
-    for state, rate, is_own_stale in zip(stack.states, rates, is_stale, strict=True):
+    for state, rate, is_stale in zip(stack.states, rates, flags.is_stale, strict=True):
         state.rate = rate
         if state.if_skipped is not None:
-            state.if_skipped += state.late.masked_fill(is_own_stale, 0) * rate
-    lates = [state.late for state in stack.states]
-    passes.deliver_(stack.gradients, lates, left, low_rank.on_grid(right), rates, is_stale, schedule.loss_scale)
+            state.if_skipped += state.late.masked_fill(is_stale, 0) * rate
+    factors = left, low_rank.on_grid(right)
+    passes.deliver_(stack.gradients, stack.lates, *factors, rates, flags.is_dense, flags.is_stale, schedule.loss_scale)
 
 
 def _stale_flags(states: list[_Delayed]) -> Tensor:

@@ -19,16 +19,17 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from functools import partial
-from operator import attrgetter
+from functools import partial, wraps
+from typing import Any
 from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
+from torch.amp import GradScaler
 from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
-from decent_opt._patching import once
+from decent_opt._patching import once, patch
 from decent_opt._private_api import SPARSE
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.sparse.auto_share import AutoShare
@@ -80,6 +81,7 @@ class Sparse:
         self.has_optimizer = False
         self._streaks: dict[Hashable, range] = {}  # the latest consecutive steps that have exchanged a gradient
         self._replicas: dict[int, FreshAndLate] = {}  # by the ID of the transport; Megatron's experts have their own
+        self._scaler: GradScaler | None = None
         self._exchanges = 0
         self._earlier_steps = 0  # of a checkpoint
         self._notes: dict[str, str | None] = {}  # by topic; None once it is printed
@@ -214,6 +216,7 @@ class Sparse:
             self.steps.is_exchanging = False
         if self.auto:
             self.auto.report = report
+        self.usage.end_exchange()
         self.usage.may_be_cleared = self.config.slices > 1 and not self.usage.has_stepped
         self.usage.may_synchronize = not self.pattern.expects_another_pass or self.steps.number % _READ_EVERY == 0
         self._exchanges += 1
@@ -296,7 +299,9 @@ class Sparse:
             )
         if (scaled := scaled_step()) is not None:
             SPARSE.check(scaled.scaler)
-            self.loss_scale = partial(attrgetter("_scale"), scaled.scaler)
+            if scaled.scaler is not self._scaler and self.has_optimizer:  # The carry has the wrong scale.
+                self.usage.lose()
+            self._use_scaler(scaled.scaler)
         if getattr(optimizer, "found_inf", None):  # A fused optimizer skips on the device, so this waits for it.
             return
         is_additive |= not self.sends_weights  # Only the look-ahead needs that.
@@ -339,6 +344,11 @@ class Sparse:
         self.has_optimizer = True
         if self.ends_steps:
             self.steps.end_step()
+
+    def on_new_scaler(self, scaler: GradScaler) -> None:
+        """Expect a scaler that is used for the first time to replace the model's, as one per epoch does."""
+        if self._scaler is not None:
+            self._use_scaler(scaler)
 
     def on_zero_grad(self, owner: Optimizer | nn.Module) -> None:
         """Note which of the model's gradients the script clears."""
@@ -384,6 +394,10 @@ class Sparse:
     def _delays(self) -> bool:
         return not self.is_draining and self.steps.number > self.warmup_steps
 
+    def _use_scaler(self, scaler: GradScaler) -> None:
+        self._scaler = scaler
+        self.loss_scale = lambda: scale if (scale := getattr(scaler, "_scale", None)) is not None else 1.0
+
     def _own(self, owner: Optimizer | nn.Module) -> list[Tensor]:
         return list(filter(self.weights.knows, _tensors_of(owner)))
 
@@ -405,11 +419,27 @@ def _is_wrapper(optimizer: Optimizer) -> bool:
 @once
 def _follow_optimizers() -> None:
     follow_scalers()
+    _follow_new_scalers()
     subscribe("before_update", Order.METHOD, _before_update)
     subscribe("after_update", Order.METHOD, partial(_for_all_models, Sparse.after_update))
     subscribe("zero_grad", Order.METHOD, partial(_for_all_models, Sparse.on_zero_grad))
     subscribe("load", Order.METHOD, partial(_for_all_models, Sparse.on_load))
     subscribe("load_weights", Order.METHOD, partial(_for_all_models, Sparse.on_load))
+
+
+def _follow_new_scalers() -> None:
+    """A step names its scaler only after the backward pass, which would already have rescaled what is delayed."""
+    original = GradScaler.scale
+    seen: WeakSet[GradScaler] = WeakSet()
+
+    @wraps(original)
+    def scale(scaler: GradScaler, *args: Any, **kwargs: Any) -> Any:
+        if scaler not in seen:
+            seen.add(scaler)
+            _for_all_models(Sparse.on_new_scaler, scaler)
+        return original(scaler, *args, **kwargs)
+
+    patch("torch.amp.GradScaler", scale=scale)
 
 
 @untraced

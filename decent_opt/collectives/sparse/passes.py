@@ -2,6 +2,9 @@
 
 Each takes contiguous matrices of one shape, and float32 stacks of their factors, (matrices, rows or columns, rank).
 Carries and late parts are bfloat16. Only `deliver_` must give the same bits in all implementations.
+
+Unless a matrix `is_dense`, L R^T counts as zero where its late part is. No slice has had a nonzero there, as with a
+mask. Late parts are the same on all ranks, and do not change between the second pass and the third.
 """
 
 from __future__ import annotations
@@ -35,13 +38,15 @@ def add_and_sketch_(
     return sums @ bases, counts
 
 
-def project_out_(carries: Sequence[Tensor], left: Tensor, dual: Tensor) -> Tensor:
+def project_out_(
+    carries: Sequence[Tensor], lates: Sequence[Tensor], left: Tensor, dual: Tensor, is_dense: Tensor
+) -> Tensor:
     """Return R = carry^T `dual` in bfloat16, and apply carry -= L R^T. What is not finite then becomes zero."""
     if _uses_c(carries[0]):
-        return passes_cpu.project_out_(carries, left, dual)
+        return passes_cpu.project_out_(carries, lates, left, dual, is_dense)
     sums = stacked(carries)
     right = (sums.mT @ dual).bfloat16()
-    sums.baddbmm_(left, right.float().mT, alpha=-1).nan_to_num_(0, 0, 0)
+    sums.sub_(_product(left, right.float(), lates, is_dense)).nan_to_num_(0, 0, 0)
     torch._foreach_copy_(list(carries), sums.unbind())
     return right
 
@@ -52,14 +57,15 @@ def deliver_(
     left: Tensor,
     right: Tensor,
     rates: Tensor,
+    is_dense: Tensor,
     is_stale: Tensor,
     loss_scale: Tensor | float,
 ) -> None:
     """Run `take_shares_`, and overwrite each gradient with (L R^T + share) `loss_scale`. L R^T must be exact."""
     if _uses_c(gradients[0]):
-        passes_cpu.deliver_(gradients, lates, left, right, rates, is_stale, float(loss_scale))
+        passes_cpu.deliver_(gradients, lates, left, right, rates, is_dense, is_stale, float(loss_scale))
         return
-    values = take_shares_(lates, rates, is_stale).add_(left @ right.mT)
+    values = _product(left, right, lates, is_dense).add_(take_shares_(lates, rates, is_stale))
     if is_scaled(loss_scale):
         values *= loss_scale
     torch._foreach_copy_(list(gradients), values.unbind())
@@ -83,6 +89,10 @@ def stacked(matrices: Sequence[Tensor]) -> Tensor:
 def is_scaled(loss_scale: Tensor | float) -> bool:
     """Return whether the script uses a loss scale, without reading it from the device."""
     return isinstance(loss_scale, Tensor) or loss_scale != 1
+
+
+def _product(left: Tensor, right: Tensor, lates: Sequence[Tensor], is_dense: Tensor) -> Tensor:
+    return (left @ right.mT).masked_fill_(torch.stack(list(lates)).eq(0).logical_and_(~is_dense), 0)
 
 
 def _uses_c(matrix: Tensor) -> bool:

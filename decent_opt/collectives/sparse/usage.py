@@ -30,6 +30,7 @@ class GradientUsage:
         self.has_stepped = False
         self.may_be_cleared = False
         self.may_synchronize = True
+        self._has_run_backward = True  # since the last exchange ended, or there is no hook that could tell
         self._stepped_at: dict[Tensor, int] = {}  # for each optimizer's tensor, the exchange that it last applied
         self._discarded: set[int] = set()  # IDs of tensors, since the latest exchange
         self._has_cleared_all = False  # likewise
@@ -55,10 +56,15 @@ class GradientUsage:
         self._has_lost_all = False
 
     def begin_exchange(self) -> None:
-        """Note that gradients are being sent."""
-        self.has_stepped = False
-        self.may_be_cleared = False
-        self.exchanged_at = next(_clock)
+        """Note that gradients are being sent. A rank that has joined sends only zeros, which it cannot discard."""
+        if self._has_run_backward:
+            self.has_stepped = False
+            self.may_be_cleared = False
+            self.exchanged_at = next(_clock)
+
+    def end_exchange(self) -> None:
+        """Note that all gradients of an exchange have been sent."""
+        self._has_run_backward = not self._hooks
 
     def is_pending(self, tensor: Tensor) -> bool:
         """Return whether gradients were exchanged since a tensor's last step."""
@@ -82,6 +88,7 @@ class GradientUsage:
 
     def begin_backward(self, parameters: Iterable[Tensor]) -> None:
         """Notice gradients that the script has set to None or zero, without `zero_grad`."""
+        self._has_run_backward = True
         if not self.may_be_cleared:
             return
         self.may_be_cleared = False

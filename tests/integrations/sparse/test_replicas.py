@@ -311,3 +311,81 @@ def with_shards_across_hosts(rank):
 def test_replicas_of_shards_that_span_hosts_stay_identical_and_lose_nothing(own_ranks):
     weights = own_ranks.run(with_shards_across_hosts, 4)
     assert torch.equal(weights[0], weights[2]) and torch.equal(weights[1], weights[3])
+
+
+class OneMatrix(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(128, 128))
+
+    def forward(self, gradient):
+        return (self.weight * gradient).sum()
+
+
+def noise(*seeds):
+    return torch.randn(128, 128, generator=torch.Generator().manual_seed(hash(seeds) % 2**31))
+
+
+def scattered_zeros(rank):
+    """Train with a tenth of zeros that move, as between two ReLUs, and a twentieth that a mask keeps."""
+    is_kept = noise(-1) < 1.645
+    with sparse(tau=0.25, **hosts(2)):
+        module = OneMatrix()
+        model = nn.parallel.DistributedDataParallel(module)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+        for step in range(24):
+            optimizer.zero_grad()
+            sign = (-1) ** step  # Slices alone would cancel this part.
+            model((10 * sign + noise(step, rank)) * (noise(step) < 1.282) * is_kept).backward()
+            assert not module.weight.grad[~is_kept].any()
+            optimizer.step()
+    assert sign * module.weight.grad[is_kept].mean() > 7  # Nine tenths of 10 are due.
+
+
+def test_zeros_that_move_keep_the_low_rank_part_and_a_small_mask_keeps_its_zeros(own_ranks):
+    own_ranks.run(scattered_zeros, 2)
+
+
+def joins(rank, extra_batches, is_scaled):
+    with sparse(tau=0.25, **hosts(2)):
+        module = OneMatrix()
+        model = nn.parallel.DistributedDataParallel(module)
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        scaler = torch.amp.GradScaler("cpu", init_scale=8.0, enabled=is_scaled)
+        for epoch, steps in enumerate([8 + extra_batches * (rank == 0), 40]):
+            with model.join():
+                for step in range(steps):
+                    optimizer.zero_grad()
+                    scaler.scale(model(noise(epoch, step) * (1 if (epoch, step) == (0, 7) else 1e-4))).backward()
+                    scaler.step(optimizer)
+                    scaler.update()
+    return float(-(module.weight.detach() * noise(0, 7)).sum() / noise(0, 7).square().sum())
+
+
+@pytest.mark.parametrize(("extra_batches", "is_scaled"), [(1, False), (3, True)])
+def test_the_last_gradient_before_a_join_is_applied_once(own_ranks, extra_batches, is_scaled):
+    # The codec is unbiased, and its noise averages out over the matrix.
+    assert own_ranks.run(joins, 2, (extra_batches, is_scaled)) == pytest.approx([1, 1], abs=0.02)
+
+
+def changes_scalers(rank, scales):
+    norms = []
+    with sparse(tau=0.25, **hosts(2)):
+        module = OneMatrix()
+        model = nn.parallel.DistributedDataParallel(module)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+        for scale in scales:
+            scaler = torch.amp.GradScaler("cpu", init_scale=scale or 1.0, enabled=scale > 0)
+            for _ in range(12):
+                optimizer.zero_grad()
+                scaler.scale(model(noise(len(norms), rank) / 128)).backward()
+                scaler.unscale_(optimizer)
+                norms.append(float(module.weight.grad.norm()))
+                scaler.step(optimizer)
+                scaler.update()
+    return max(norms)
+
+
+@pytest.mark.parametrize("scales", [(65536.0, 0.0), (0.0, 65536.0), (1024.0, 65536.0), (65536.0, 1024.0)], ids=str)
+def test_a_new_scaler_does_not_rescale_what_is_delayed(own_ranks, scales):
+    assert max(own_ranks.run(changes_scalers, 2, (scales,))) < 2  # The mean gradient has a norm of 0.7.
