@@ -152,6 +152,8 @@ def train_with_a_broken_kernel(name: str, device: torch.device) -> str:
         "sparse": (public_copy, "_publish_in_triton_", lambda parts, old, *args: publish(parts, old.flip(0), *args)),
         "cpd": (type(make_compressor("sign")), "decode_add_", mock.Mock()),
     }
+    if "DDP" in name:  # Replicas have no public copy, and decode only their slices.
+        faults["sparse"] = hadamard_gpu, "decode_mean", lambda *args: (decode(*args), args[-1].neg_())
     with mock.patch.object(*faults[name.rpartition(" ")[2]]):
         return dict(gpu_checks.all_checks())[name](device)
 
