@@ -47,9 +47,9 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
     ],
     "With sparse, or with one of our optimizers": [
         ("torch.amp.GradScaler", "step", "Find the scaler of each step."),
-        ("torch.amp.GradScaler", "scale", "With sparse, notice a new scaler before its first backward pass."),
     ],
     "With sparse": [
+        ("torch.amp.GradScaler", "scale", "Find the scaler of each backward pass."),
         ("torch.optim.Optimizer", "step", "Only in a class such as Adam whose step is extended: isolate its update."),
         ("torch.optim.Optimizer", "zero_grad load_state_dict", "Drop delayed gradients that no longer apply."),
         ("torch.nn.Module", "zero_grad load_state_dict", "Do the same for a module."),

@@ -1,1 +1,1 @@
-"""Time the GPU path on one GPU. `README.md` has the method and the results."""
+"""Time the GPU path on one GPU. `README.md` has the method."""

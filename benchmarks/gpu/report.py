@@ -1,4 +1,4 @@
-"""Format the stored results as the tables of `README.md`."""
+"""Format the stored results as Markdown tables."""
 
 from __future__ import annotations
 

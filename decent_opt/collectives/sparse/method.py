@@ -81,7 +81,8 @@ class Sparse:
         self.has_optimizer = False
         self._streaks: dict[Hashable, range] = {}  # the latest consecutive steps that have exchanged a gradient
         self._replicas: dict[int, FreshAndLate] = {}  # by the ID of the transport; Megatron's experts have their own
-        self._scaler: GradScaler | None = None
+        self._scaler: GradScaler | None = None  # of the current gradients
+        self._stepping_scaler: GradScaler | None = None  # of the latest scaled step
         self._exchanges = 0
         self._earlier_steps = 0  # of a checkpoint
         self._notes: dict[str, str | None] = {}  # by topic; None once it is printed
@@ -302,6 +303,7 @@ class Sparse:
             if scaled.scaler is not self._scaler and self.has_optimizer:  # The carry has the wrong scale.
                 self.usage.lose()
             self._use_scaler(scaled.scaler)
+            self._stepping_scaler = scaled.scaler
         if getattr(optimizer, "found_inf", None):  # A fused optimizer skips on the device, so this waits for it.
             return
         is_additive |= not self.sends_weights  # Only the look-ahead needs that.
@@ -345,9 +347,9 @@ class Sparse:
         if self.ends_steps:
             self.steps.end_step()
 
-    def on_new_scaler(self, scaler: GradScaler) -> None:
-        """Expect a scaler that is used for the first time to replace the model's, as one per epoch does."""
-        if self._scaler is not None:
+    def on_scale(self, scaler: GradScaler, is_new: bool) -> None:
+        """Follow a scaler that scales a loss. A new one replaces the model's, unless that is used again."""
+        if scaler is self._stepping_scaler or (is_new and self._scaler is not None):
             self._use_scaler(scaler)
 
     def on_zero_grad(self, owner: Optimizer | nn.Module) -> None:
@@ -419,7 +421,7 @@ def _is_wrapper(optimizer: Optimizer) -> bool:
 @once
 def _follow_optimizers() -> None:
     follow_scalers()
-    _follow_new_scalers()
+    _follow_scaled_losses()
     subscribe("before_update", Order.METHOD, _before_update)
     subscribe("after_update", Order.METHOD, partial(_for_all_models, Sparse.after_update))
     subscribe("zero_grad", Order.METHOD, partial(_for_all_models, Sparse.on_zero_grad))
@@ -427,16 +429,15 @@ def _follow_optimizers() -> None:
     subscribe("load_weights", Order.METHOD, partial(_for_all_models, Sparse.on_load))
 
 
-def _follow_new_scalers() -> None:
-    """A step names its scaler only after the backward pass, which would already have rescaled what is delayed."""
+def _follow_scaled_losses() -> None:
+    """Patch `GradScaler.scale`. A step names its scaler too late, since the backward pass needs the scale."""
     original = GradScaler.scale
     seen: WeakSet[GradScaler] = WeakSet()
 
     @wraps(original)
     def scale(scaler: GradScaler, *args: Any, **kwargs: Any) -> Any:
-        if scaler not in seen:
-            seen.add(scaler)
-            _for_all_models(Sparse.on_new_scaler, scaler)
+        _for_all_models(Sparse.on_scale, scaler, scaler not in seen)
+        seen.add(scaler)
         return original(scaler, *args, **kwargs)
 
     patch("torch.amp.GradScaler", scale=scale)

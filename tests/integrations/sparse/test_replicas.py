@@ -389,3 +389,26 @@ def changes_scalers(rank, scales):
 @pytest.mark.parametrize("scales", [(65536.0, 0.0), (0.0, 65536.0), (1024.0, 65536.0), (65536.0, 1024.0)], ids=str)
 def test_a_new_scaler_does_not_rescale_what_is_delayed(own_ranks, scales):
     assert max(own_ranks.run(changes_scalers, 2, (scales,))) < 2  # The mean gradient has a norm of 0.7.
+
+
+def meets_another_scaler(rank):
+    norms = []
+    with sparse(tau=0.25, **hosts(2)):
+        module = OneMatrix()
+        model = nn.parallel.DistributedDataParallel(module)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+        scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
+        for step in range(16):
+            if step == 12:  # Another model begins to train.
+                torch.amp.GradScaler("cpu", init_scale=65536.0).scale(torch.ones(()))
+            optimizer.zero_grad()
+            scaler.scale(model(noise(step, rank) / 128)).backward()
+            scaler.unscale_(optimizer)
+            norms.append(float(module.weight.grad.norm()))
+            scaler.step(optimizer)
+            scaler.update()
+    return max(norms)
+
+
+def test_the_scaler_of_another_model_does_not_rescale_what_is_delayed(own_ranks):
+    assert max(own_ranks.run(meets_another_scaler, 2)) < 2  # as above
