@@ -1,31 +1,129 @@
-/* The passes of collectives/sparse/passes.py over one matrix.
+/* The passes of collectives/sparse/passes_reference.py, over the matrices of a table (passes_table.py).
 
-   A gradient is float32 or bfloat16, and the carry and the late part are bfloat16. A left factor is (rows, RANK). Right
-   factors and bases are transposed, (RANK, columns). Lower ranks are padded with zeros. */
+   A gradient is float32 or bfloat16. Factors and bases are transposed, (rank, length). Those in float32 are padded with
+   zeros to RANK rows, so that the loops over a matrix are the same for every rank. */
 #include "lanes.h"
 
 #define RANK 4
+#define FULL_SHARE 0.6 /* These three are as in passes_table.py. */
+#define DENSE_SHARE 0.99
+#define RIDGE 1e-3
+enum { IS_USED, IS_FULL, IS_DENSE, IS_STALE };
+
+typedef struct {
+    int64_t rows, columns, sketch, right, factors, offset, rank, is_stale, is_repeated;
+    uint16_t *carry, *late, *if_skipped;
+    float *basis, *rate;
+} Row;
+
+typedef struct {
+    int64_t offset, count;
+    uint16_t *values, *if_skipped;
+} Slice;
+
+typedef float Square[RANK][RANK];
+
+INLINE float *own_right_of(const Row *m, float *factors) { return factors + m->factors + 2 * RANK * RANK; }
+INLINE float *left_of(const Row *m, float *factors) { return own_right_of(m, factors) + RANK * m->columns; }
+INLINE uint16_t *flags_of(const Row *m, uint16_t *sketches) { return sketches + m->sketch + m->rank * m->rows; }
 
 INLINE float element(const void *values, int is_half, int64_t i) {
     return is_half ? from_bfloat16(((const uint16_t *)values)[i]) : ((const float *)values)[i];
 }
 
-INLINE float product(const float *left, const float *right, int64_t columns, int64_t j) {
-    return left[0] * right[j] + left[1] * right[columns + j] + left[2] * right[2 * columns + j] +
-           left[3] * right[3 * columns + j];
+INLINE int32_t magnitude(float x) { return bits_of(x) & INT32_MAX; } /* Compared as integers, NaNs are the largest. */
+INLINE int32_t larger(int32_t a, int32_t b) { return a > b ? a : b; }
+INLINE int is_finite(float x) { return magnitude(x) < 0x7F800000; }
+INLINE float zero_unless(int condition, float x) { return float_of(bits_of(x) & -condition); }
+INLINE float rounded(float x) { return from_bfloat16(to_bfloat16(x)); }
+INLINE float share_of(float late, float rate) { return fmaf(late, rate, 0); } /* A product would be fused with a sum. */
+
+/* -- the algebra of collectives/sparse/low_rank.py ----------------------------------------------------------------- */
+
+INLINE void put_on_grid(int64_t length, float *factor) {
+#pragma omp simd
+    for (int64_t i = 0; i < length; i++) {
+        int32_t largest = 0;
+        for (int k = 0; k < RANK; k++) largest = larger(largest, magnitude(factor[k * length + i]));
+        float shift = float_of(largest) * 0x1p14f;
+        for (int k = 0; k < RANK; k++) factor[k * length + i] = (factor[k * length + i] + shift) - shift;
+    }
 }
 
-/* Return the number of nonzeros in a row of the gradient, and mark their columns. */
+/* Divide by the largest magnitude, or by `least_size` if that is larger. */
+static void normalize(int64_t length, float *values, float least_size) {
+    int32_t largest = magnitude(least_size);
+    for (int64_t i = 0; i < length; i++) largest = larger(largest, magnitude(values[i]));
+    for (int64_t i = 0; i < length; i++) values[i] /= float_of(largest);
+}
+
+static void widen(int64_t rank, int64_t length, const uint16_t *restrict halves, float *restrict factor) {
+    for (int64_t i = 0; i < rank * length; i++) factor[i] = from_bfloat16(halves[i]);
+    memset(factor + rank * length, 0, (RANK - rank) * length * sizeof *factor);
+}
+
+static void gram_of(int64_t length, const float *factor, Square gram) {
+    for (int a = 0; a < RANK; a++)
+        for (int b = 0; b <= a; b++) {
+            float sum = 0;
+#pragma omp simd reduction(+ : sum)
+            for (int64_t i = 0; i < length; i++) sum += factor[a * length + i] * factor[b * length + i];
+            gram[a][b] = gram[b][a] = sum;
+        }
+}
+
+/* Invert the Cholesky factor of a Gram matrix with its ridge, by Gaussian elimination. */
+static void whitening_of(Square gram, Square whitening) {
+    Square rest;
+    for (int a = 0; a < RANK; a++)
+        for (int b = 0; b < RANK; b++) {
+            rest[a][b] = a == b ? gram[a][b] * (1 + RIDGE) + RIDGE : gram[a][b];
+            whitening[a][b] = a == b;
+        }
+    for (int k = 0; k < RANK; k++) {
+        for (int a = k + 1; a < RANK; a++) {
+            float multiple = rest[a][k] / rest[k][k];
+            for (int b = 0; b < RANK; b++) {
+                rest[a][b] -= multiple * rest[k][b];
+                whitening[a][b] -= multiple * whitening[k][b];
+            }
+        }
+        for (int b = 0; b < RANK; b++) whitening[k][b] /= sqrtf(rest[k][k]);
+    }
+}
+
+/* factor = square factor */
+static void transform(int64_t length, float *restrict factor, Square square) {
+#pragma omp simd
+    for (int64_t i = 0; i < length; i++) {
+        float a = factor[i], b = factor[length + i], c = factor[2 * length + i], d = factor[3 * length + i];
+        for (int k = 0; k < RANK; k++)
+            factor[k * length + i] = square[k][0] * a + square[k][1] * b + square[k][2] * c + square[k][3] * d;
+    }
+}
+
+static void update_basis(const Row *m, const uint16_t *right, Square left_gram, float *directions) {
+    Square gram, whitening;
+    widen(m->rank, m->columns, right, directions);
+    transform(m->columns, directions, left_gram);
+    for (int k = 0; k < m->rank; k++) normalize(m->columns, directions + k * m->columns, 0);
+    gram_of(m->columns, directions, gram);
+    whitening_of(gram, whitening);
+    transform(m->columns, directions, whitening);
+    if (is_finite(whitening[RANK - 1][RANK - 1])) memcpy(m->basis, directions, m->rank * m->columns * sizeof(float));
+}
+
+/* -- the first pass ------------------------------------------------------------------------------------------------ */
+
+/* Return the number of nonzeros in a row of the gradient. */
 INLINE int32_t add_row(int64_t columns, const void *restrict gradient, int is_half, float factor,
-                       uint16_t *restrict carry, const float *restrict basis, float *restrict sketch,
-                       int32_t *restrict is_used) {
+                       uint16_t *restrict carry, const float *restrict basis, float *restrict sketch) {
     float a = 0, b = 0, c = 0, d = 0;
     int32_t nonzeros = 0;
 #pragma omp simd reduction(+ : a, b, c, d, nonzeros)
     for (int64_t j = 0; j < columns; j++) {
         float value = element(gradient, is_half, j), sum = value * factor + from_bfloat16(carry[j]);
         nonzeros += value != 0;
-        is_used[j] |= value != 0;
         carry[j] = to_bfloat16(sum);
         a += sum * basis[j], b += sum * basis[columns + j];
         c += sum * basis[2 * columns + j], d += sum * basis[3 * columns + j];
@@ -34,60 +132,172 @@ INLINE int32_t add_row(int64_t columns, const void *restrict gradient, int is_ha
     return nonzeros;
 }
 
-/* `counts` gets the nonzeros, and the elements in rows and columns that have any. `is_used` is scratch memory. */
-void add_and_sketch(int64_t rows, int64_t columns, const char *gradient, int is_half, float factor, uint16_t *carry,
-                    const float *basis, float *sketch, float *counts, int32_t *is_used) {
-    int64_t nonzeros = 0, used_rows = 0, used_columns = 0;
+/* target += factor (rate late) */
+static void add_share(int64_t count, uint16_t *target, const uint16_t *late, float rate, float factor) {
+#pragma omp simd
+    for (int64_t j = 0; j < count; j++)
+        target[j] = to_bfloat16(from_bfloat16(target[j]) + factor * share_of(from_bfloat16(late[j]), rate));
+}
+
+INLINE void add_matrix(const Row *m, const char *gradient, int is_half, float factor, int is_cumulative,
+                       uint16_t *sketches, int32_t *restrict is_used) {
+    int64_t columns = m->columns, nonzeros = 0, used_rows = 0, used_columns = 0;
     memset(is_used, 0, columns * sizeof *is_used);
-    for (int64_t i = 0; i < rows; i++, carry += columns, sketch += RANK) {
-        int32_t count = is_half ? add_row(columns, gradient + 2 * i * columns, 1, factor, carry, basis, sketch, is_used)
-                                : add_row(columns, gradient + 4 * i * columns, 0, factor, carry, basis, sketch, is_used);
+    for (int64_t i = 0, start = 0; i < m->rows; i++, start += columns, gradient += (is_half ? 2 : 4) * columns) {
+        if (!m->is_repeated && m->if_skipped) memcpy(m->if_skipped + start, m->carry + start, 2 * columns);
+        if (m->is_repeated && is_cumulative) {
+            float rate = *m->rate / (1 - *m->rate);
+            if (m->if_skipped) add_share(columns, m->if_skipped + start, m->late + start, rate, -1);
+            add_share(columns, m->carry + start, m->late + start, rate, -1);
+            add_share(columns, m->late + start, m->late + start, rate, 1);
+        }
+        float sketch[RANK];
+        int32_t count = add_row(columns, gradient, is_half, factor, m->carry + start, m->basis, sketch);
+        for (int k = 0; k < m->rank; k++) sketches[m->sketch + k * m->rows + i] = to_bfloat16(sketch[k]);
         nonzeros += count;
         used_rows += count > 0;
+        if (count == columns) used_columns = columns;
+        if (count && !used_columns)
+            for (int64_t j = 0; j < columns; j++) is_used[j] |= element(gradient, is_half, j) != 0;
     }
-    for (int64_t j = 0; j < columns; j++) used_columns += is_used[j];
-    counts[0] = nonzeros, counts[1] = used_rows * used_columns;
+    if (!used_columns)
+        for (int64_t j = 0; j < columns; j++) used_columns += is_used[j];
+    uint16_t *flags = flags_of(m, sketches);
+    flags[IS_USED] = to_bfloat16(nonzeros > 0);
+    flags[IS_FULL] = to_bfloat16(nonzeros > FULL_SHARE * used_rows * used_columns);
+    flags[IS_DENSE] = to_bfloat16(nonzeros > DENSE_SHARE * used_rows * used_columns);
+    flags[IS_STALE] = to_bfloat16(m->is_stale);
 }
 
-/* Return the product of the factors, or 0 for an element that may be masked. */
-INLINE float covered(float product, int is_dense, uint16_t late) {
-    return float_of(bits_of(product) & -(is_dense | ((late & 0x7FFF) != 0)));
+void add_and_sketch(const Row *table, int64_t count, const char *buffer, int is_half, float scale, int is_cumulative,
+                    uint16_t *sketches, uint16_t *rights, float *factors) {
+    for (const Row *m = table; m < table + count; m++) {
+        int32_t *scratch = (int32_t *)own_right_of(m, factors);
+        if (is_half) add_matrix(m, buffer + 2 * m->offset, 1, 1 / scale, is_cumulative, sketches, scratch);
+        else add_matrix(m, buffer + 4 * m->offset, 0, 1 / scale, is_cumulative, sketches, scratch);
+    }
 }
 
-/* right = dual^T carry, rounded to bfloat16;  carry -= left right, or 0 where that is not finite */
-void project_out(int64_t rows, int64_t columns, uint16_t *restrict carry, const uint16_t *restrict late,
-                 const float *restrict left, const float *restrict dual, float *restrict right, int is_dense) {
-    memset(right, 0, RANK * columns * sizeof *right);
-    for (int64_t i = 0; i < rows; i++)
+/* -- the second pass ----------------------------------------------------------------------------------------------- */
+
+/* right += left carry, for `height` rows. Several at once save loads and stores of `right`. */
+INLINE void project_rows(const Row *m, int64_t first, int height, const float *left, float *restrict right) {
+    int64_t columns = m->columns;
+    const uint16_t *carry = m->carry + first * columns;
+    float weights[RANK][4];
+    for (int k = 0; k < RANK; k++)
+        for (int i = 0; i < height; i++) weights[k][i] = left[k * m->rows + first + i];
 #pragma omp simd
-        for (int64_t j = 0; j < columns; j++)
-            for (int k = 0; k < RANK; k++)
-                right[k * columns + j] += dual[RANK * i + k] * from_bfloat16(carry[i * columns + j]);
-    for (int64_t j = 0; j < RANK * columns; j++) right[j] = from_bfloat16(to_bfloat16(right[j]));
-    for (int64_t i = 0; i < rows; i++, carry += columns, late += columns, left += RANK)
-        for (int64_t j = 0; j < columns; j++) {
-            float rest = from_bfloat16(carry[j]) - covered(product(left, right, columns, j), is_dense, late[j]);
-            carry[j] = to_bfloat16(rest) & -((bits_of(rest) & INT32_MAX) < 0x7F800000);
+    for (int64_t j = 0; j < columns; j++) {
+        float a = right[j], b = right[columns + j], c = right[2 * columns + j], d = right[3 * columns + j];
+#pragma GCC unroll 4
+        for (int i = 0; i < height; i++) {
+            float value = from_bfloat16(carry[i * columns + j]);
+            a += weights[0][i] * value, b += weights[1][i] * value;
+            c += weights[2][i] * value, d += weights[3][i] * value;
         }
+        right[j] = a, right[columns + j] = b, right[2 * columns + j] = c, right[3 * columns + j] = d;
+    }
+}
+
+void project(const Row *table, int64_t count, uint16_t *sketches, uint16_t *rights, float *factors) {
+    for (const Row *m = table; m < table + count; m++) {
+        float *left = left_of(m, factors), *right = own_right_of(m, factors);
+        float is_full = flags_of(m, sketches)[IS_FULL] != 0;
+        widen(m->rank, m->rows, sketches + m->sketch, left);
+        for (int k = 0; k < m->rank; k++) normalize(m->rows, left + k * m->rows, 1e-30f);
+        for (int64_t i = 0; i < RANK * m->rows; i++) left[i] = rounded(left[i]) * is_full;
+        put_on_grid(m->rows, left);
+
+        memset(right, 0, RANK * m->columns * sizeof *right);
+        int64_t i = 0;
+        for (; i + 4 <= m->rows; i += 4) project_rows(m, i, 4, left, right);
+        for (; i < m->rows; i++) project_rows(m, i, 1, left, right);
+
+        Square *gram = (Square *)(factors + m->factors), whitening, inverse = {0};
+        gram_of(m->rows, left, *gram);
+        whitening_of(*gram, whitening);
+        for (int a = 0; a < RANK; a++)
+            for (int b = 0; b < RANK; b++)
+                for (int k = 0; k < RANK; k++) inverse[a][b] += whitening[k][a] * whitening[k][b];
+        transform(m->columns, right, inverse);
+        for (int64_t j = 0; j < m->rank * m->columns; j++) rights[m->right + j] = to_bfloat16(right[j]);
+        widen(m->rank, m->columns, rights + m->right, right);
+    }
+}
+
+/* -- the third pass ------------------------------------------------------------------------------------------------ */
+
+/* Return an element of left^T right, or 0 if it may be masked. */
+INLINE float product(const float *left, const float *right, int64_t columns, int64_t j, int is_dense, uint16_t late) {
+    float sum = left[0] * right[j] + left[1] * right[columns + j] + left[2] * right[2 * columns + j] +
+                left[3] * right[3 * columns + j];
+    return zero_unless(is_dense | ((late & 0x7FFF) != 0), sum);
+}
+
+INLINE void subtract_row(int64_t columns, uint16_t *restrict carry, const uint16_t *restrict late,
+                         const float *restrict left, const float *restrict right, int is_dense) {
+    for (int64_t j = 0; j < columns; j++) {
+        float rest = from_bfloat16(carry[j]) - product(left, right, columns, j, is_dense, late[j]);
+        carry[j] = to_bfloat16(zero_unless(is_finite(rest), rest));
+    }
 }
 
 INLINE void deliver_row(int64_t columns, void *restrict gradient, int is_half, uint16_t *restrict late,
                         const float *restrict left, const float *restrict right, float rate, int is_dense, int is_stale,
                         float scale) {
     for (int64_t j = 0; j < columns; j++) {
-        float kept = from_bfloat16(late[j] & -!is_stale);
-        float share = fmaf(kept, rate, 0); /* a plain product would be fused with the sums */
-        float value = (covered(product(left, right, columns, j), is_dense, late[j]) + share) * scale;
+        float kept = from_bfloat16(late[j] & -!is_stale), share = share_of(kept, rate);
+        float value = (product(left, right, columns, j, is_dense, late[j]) + share) * scale;
         late[j] = to_bfloat16(kept - share);
         if (is_half) ((uint16_t *)gradient)[j] = to_bfloat16(value);
         else ((float *)gradient)[j] = value;
     }
 }
 
-/* Bit-identical to the torch code, because the product of the factors is exact. */
-void deliver(int64_t rows, int64_t columns, char *gradient, int is_half, uint16_t *late, const float *left,
-             const float *right, float rate, int is_dense, int is_stale, float scale) {
-    for (int64_t i = 0; i < rows; i++, late += columns, left += RANK)
-        if (is_half) deliver_row(columns, gradient + 2 * i * columns, 1, late, left, right, rate, is_dense, is_stale, scale);
-        else deliver_row(columns, gradient + 4 * i * columns, 0, late, left, right, rate, is_dense, is_stale, scale);
+INLINE void deliver_matrix(const Row *m, char *gradient, int is_half, float scale, const uint16_t *flags,
+                           const float *left, const float *own_right, const float *right) {
+    int64_t columns = m->columns;
+    int is_dense = flags[IS_DENSE] != 0, is_stale = flags[IS_STALE] != 0;
+    for (int64_t i = 0, start = 0; i < m->rows; i++, start += columns, gradient += (is_half ? 2 : 4) * columns) {
+        float weights[RANK] = {left[i], left[m->rows + i], left[2 * m->rows + i], left[3 * m->rows + i]};
+        if (m->if_skipped && !is_stale) add_share(columns, m->if_skipped + start, m->late + start, *m->rate, 1);
+        subtract_row(columns, m->carry + start, m->late + start, weights, own_right, is_dense);
+        deliver_row(columns, gradient, is_half, m->late + start, weights, right, *m->rate, is_dense, is_stale, scale);
+    }
+}
+
+/* `right` is scratch memory for RANK rows of the widest matrix. */
+void deliver(const Row *table, int64_t count, char *buffer, int is_half, float scale, int is_cumulative,
+             uint16_t *sketches, uint16_t *rights, float *factors, float rate, float *right) {
+    for (const Row *m = table; m < table + count; m++) {
+        const uint16_t *flags = flags_of(m, sketches);
+        const float *left = left_of(m, factors), *own_right = own_right_of(m, factors);
+        *m->rate = flags[IS_USED] && (is_cumulative || !m->is_repeated) ? rate : 0;
+        widen(m->rank, m->columns, rights + m->right, right);
+        put_on_grid(m->columns, right);
+        if (is_half) deliver_matrix(m, buffer + 2 * m->offset, 1, scale, flags, left, own_right, right);
+        else deliver_matrix(m, buffer + 4 * m->offset, 0, scale, flags, left, own_right, right);
+        update_basis(m, rights + m->right, *(Square *)(factors + m->factors), right);
+    }
+}
+
+/* -- slices -------------------------------------------------------------------------------------------------------- */
+
+void take_slices(const Slice *table, int64_t count, uint16_t *flat) {
+    for (const Slice *s = table; s < table + count; s++) {
+        if (s->if_skipped) add_share(s->count, s->if_skipped, s->values, 1, -1);
+        memcpy(flat + s->offset, s->values, 2 * s->count);
+        memset(s->values, 0, 2 * s->count);
+    }
+}
+
+void add_slices(const Slice *table, int64_t count, const uint16_t *flat) {
+    for (const Slice *s = table; s < table + count; s++) {
+        uint16_t *restrict late = s->values;
+        for (int64_t j = 0; j < s->count; j++) {
+            float value = from_bfloat16(flat[s->offset + j]);
+            late[j] = to_bfloat16(from_bfloat16(late[j]) + zero_unless(is_finite(value), value));
+        }
+    }
 }

@@ -1,83 +1,61 @@
-"""Typed wrappers of `passes.c`. They take the arguments of `collectives/sparse/passes.py`, and release the GIL."""
+"""Typed wrappers of `passes.c`. They implement `collectives/sparse/passes_reference.py`, and release the GIL."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from array import array
+from collections.abc import Sequence
 from ctypes import c_float, c_int, c_int64, c_void_p
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
 from decent_opt.native.cpu import kernel
+from decent_opt.native.passes_table import MAX_RANK, Bucket, Slice, slice_table
 
 DTYPES = (torch.float32, torch.bfloat16)
 """The dtypes of gradients that the kernels support."""
 
-_RANK = 4
+
+def add_and_sketch_(bucket: Bucket) -> None:
+    """Run the first pass."""
+    _call("add_and_sketch", bucket.table, len(bucket.entries), *_gradients(bucket), *_factors(bucket))
 
 
-def add_and_sketch_(
-    carries: Sequence[Tensor], gradients: Sequence[Tensor], bases: Tensor, loss_scale: float
-) -> tuple[Tensor, Tensor]:
-    """Run `passes.add_and_sketch_`."""
-    rows, columns = carries[0].shape
-    sketches = bases.new_empty(len(carries), rows, _RANK)
-    counts = bases.new_empty(len(carries), 2)
-    scratch = bases.new_empty(columns, dtype=torch.int32)
-    transposed = _padded(bases).mT.contiguous()
-    for carry, gradient, *places in zip(carries, gradients, *map(_rows, (transposed, sketches, counts)), strict=True):
-        own = *_gradient(gradient), c_float(1 / loss_scale), _pointer(carry)
-        kernel("add_and_sketch", None)(c_int64(rows), c_int64(columns), *own, *places, _pointer(scratch))
-    return sketches[:, :, : bases.shape[2]], counts
+def project_(bucket: Bucket) -> None:
+    """Run the second pass."""
+    _call("project", bucket.table, len(bucket.entries), *_factors(bucket))
 
 
-def project_out_(
-    carries: Sequence[Tensor], lates: Sequence[Tensor], left: Tensor, dual: Tensor, is_dense: Tensor
-) -> Tensor:
-    """Run `passes.project_out_`."""
-    rows, columns = carries[0].shape
-    factors = _padded(left), _padded(dual), left.new_empty(len(carries), _RANK, columns)
-    for carry, late, *own in zip(carries, lates, *map(_rows, factors), _flags(is_dense), strict=True):
-        kernel("project_out", None)(c_int64(rows), c_int64(columns), _pointer(carry), _pointer(late), *own)
-    return factors[2][:, : left.shape[2]].mT.bfloat16()
+def deliver_(bucket: Bucket) -> None:
+    """Run the third pass."""
+    scratch = bucket.factors.new_empty(MAX_RANK * max(place.columns for place in bucket.places))
+    arguments = *_gradients(bucket), *_factors(bucket), c_float(bucket.rate), _pointer(scratch)
+    _call("deliver", bucket.table, len(bucket.entries), *arguments)
+    torch.autograd.graph.increment_version(bucket.buffer)
 
 
-def deliver_(
-    gradients: Sequence[Tensor],
-    lates: Sequence[Tensor],
-    left: Tensor,
-    right: Tensor,
-    rates: Tensor,
-    is_dense: Tensor,
-    is_stale: Tensor,
-    loss_scale: float,
-) -> None:
-    """Run `passes.deliver_`."""
-    rows, columns = lates[0].shape
-    factors = _padded(left), _padded(right).mT.contiguous()
-    numbers = map(c_float, rates.flatten().tolist()), _flags(is_dense), _flags(is_stale)
-    for gradient, late, *own in zip(gradients, lates, *map(_rows, factors), *numbers, strict=True):
-        matrices = *_gradient(gradient), _pointer(late)
-        kernel("deliver", None)(c_int64(rows), c_int64(columns), *matrices, *own, c_float(loss_scale))
-    torch.autograd.graph.increment_version(gradients)
+def take_slices_(slices: Sequence[Slice], flat: Tensor) -> None:
+    """Move slices of carries into a flat buffer."""
+    _call("take_slices", slice_table(slices), len(slices), _pointer(flat))
 
 
-def _padded(factors: Tensor) -> Tensor:
-    return pad(factors, (0, _RANK - factors.shape[2])).contiguous()
+def add_slices_(slices: Sequence[Slice], flat: Tensor) -> None:
+    """Add a flat buffer to slices of late parts."""
+    _call("add_slices", slice_table(slices), len(slices), _pointer(flat))
 
 
-def _rows(stack: Tensor) -> Iterator[c_void_p]:
-    """Return the address of each matrix of a stack."""
-    return map(c_void_p, range(stack.data_ptr(), stack.data_ptr() + stack.nbytes, stack.nbytes // len(stack)))
+def _call(name: str, table: Sequence[int], count: int, *arguments: object) -> None:
+    rows = array("q", table)
+    kernel(name, None)(c_void_p(rows.buffer_info()[0]), c_int64(count), *arguments)
 
 
-def _flags(flags: Tensor) -> Iterator[c_int]:
-    return map(c_int, flags.flatten().tolist())
+def _gradients(bucket: Bucket) -> tuple[object, ...]:
+    is_half = bucket.buffer.dtype == torch.bfloat16
+    return _pointer(bucket.buffer), c_int(is_half), c_float(float(bucket.loss_scale)), c_int(bucket.is_cumulative)
 
 
-def _gradient(gradient: Tensor) -> tuple[c_void_p, c_int]:
-    return _pointer(gradient), c_int(gradient.dtype == torch.bfloat16)
+def _factors(bucket: Bucket) -> tuple[c_void_p, ...]:
+    return _pointer(bucket.sketches), _pointer(bucket.rights), _pointer(bucket.factors)
 
 
 def _pointer(tensor: Tensor) -> c_void_p:

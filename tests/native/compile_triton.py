@@ -1,6 +1,6 @@
 """Compile the Triton kernels through their launchers, for GPUs that are not here.
 
-    TRITON_INTERPRET=0 python -m tests.native.compile_triton 80 sign int lossless float32:4 bfloat16:3
+    TRITON_INTERPRET=0 python -m tests.native.compile_triton 80 sign int lossless float32:4 bfloat16:3 passes:float32
 
 The arguments are an architecture and cases; a dtype with a bit width selects the quantized all-reduce. Prints one line
 of JSON per compiled variant. Triton's own binder specializes the arguments, and nothing is launched.
@@ -23,6 +23,7 @@ from triton.backends.compiler import GPUTarget
 from triton.runtime.jit import JITFunction
 
 from decent_opt.buckets import fused_ops
+from decent_opt.collectives.sparse import passes
 from decent_opt.compression import Int2, Int4, Int8, Sign, philox, public_copy
 from decent_opt.compression.hadamard_reference import LEVELS
 from decent_opt.native import hadamard_gpu, lossless_gpu
@@ -68,6 +69,8 @@ def launch(case: str) -> None:
                 owner._alike(torch.device("cpu"))
     elif case == "lossless":
         launch_lossless()
+    elif case.startswith("passes:"):
+        passes._SelfTest(getattr(torch, case.removeprefix("passes:")))(torch.device("cpu"))
     elif case == "public_copy":
         with mock.patch.object(torch, "equal", return_value=True):
             public_copy._self_test(torch.device("cpu"))
@@ -103,6 +106,7 @@ def describe(compiled: Any) -> dict[str, Any]:
         "spilled_bytes": int(stack),
         "shared_bytes": compiled.metadata.shared,
         "vector_accesses": len(re.findall(r"\b(?:ld|st)\.global\S*\.v4\.b32", ptx)),
+        "paired_accesses": len(re.findall(r"\b(?:ld|st)\.global\S*\.v2\.b32", ptx)),  # four bfloat16 elements
         # ptxas may fuse a multiplication and an addition unless they name their rounding mode.
         "inexact_instructions": len(re.findall(r"\bfma\.|\.ftz\.|\b(?:mul|add)\.f32", ptx)),
     }

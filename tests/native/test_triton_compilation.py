@@ -22,6 +22,8 @@ pytest.importorskip("triton")
 pytestmark = pytest.mark.timeout(1800)  # The first test of an architecture compiles all kernels.
 HADAMARD = [f"{dtype}:{bits}" for dtype in ("float32", "bfloat16", "float16") for bits in BITS]
 DEFAULT_HADAMARD = "bfloat16:4"
+PASSES = [f"passes:{dtype}" for dtype in ("float32", "bfloat16", "float16")]
+DEFAULT_PASSES = "passes:float32"
 COMPRESSORS = {
     "sign": "signs pack add correct",
     "int": "uniform measure encode add encode add encode add",  # one variant per code width
@@ -36,7 +38,7 @@ def architecture(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def compiled(architecture: str) -> Variants:
-    return compile_cases(architecture, [*COMPRESSORS, "lossless", "public_copy", DEFAULT_HADAMARD])
+    return compile_cases(architecture, [*COMPRESSORS, "lossless", "public_copy", DEFAULT_HADAMARD, DEFAULT_PASSES])
 
 
 def compile_cases(architecture: str, cases: list[str]) -> Variants:
@@ -76,4 +78,13 @@ def test_hadamard_kernels_compile(compiled: Variants, architecture: str, case: s
     assert decoder["inexact_instructions"] == 0
     assert encoder["vector_accesses"] > 0
     assert decoder["vector_accesses"] > 0
+    assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
+
+
+@pytest.mark.parametrize("case", quick([DEFAULT_PASSES], PASSES))
+def test_the_passes_of_sparse_compile(compiled: Variants, architecture: str, case: str) -> None:
+    variants = compiled.get(case) or compile_cases(architecture, [case])[case]
+    names = [variant["kernel"] for variant in variants]
+    assert names == ["add_and_sketch", "left_factor", "project", "deliver", "move_slices"]
+    assert all(variant["paired_accesses"] > 0 for variant in variants if variant["kernel"] != "left_factor")
     assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor

@@ -12,6 +12,7 @@ from torch import Tensor
 from decent_opt.buckets.fused_ops import has_sign_kernels
 from decent_opt.cli.doctor.outcomes import Check, CheckFailed
 from decent_opt.collectives.allreduce import intra_node
+from decent_opt.collectives.sparse import passes
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox, public_copy
 from decent_opt.compression.fused import Fused
 from decent_opt.compression.tiles import matrix_of, tiles_of
@@ -42,6 +43,7 @@ def _self_tests() -> Iterator[tuple[str, Callable[[torch.device], bool]]]:
         for bits in hadamard.BITS if dtype == torch.float32 else [4]:
             yield f"allreduce, {bits} bits, {name}", partial(hadamard.has_kernels, bits=bits, dtype=dtype)
         yield f"intra-node mean, {name}", partial(intra_node.has_kernels, dtype=dtype)
+        yield f"sparse with replicas, {name}", partial(passes.has_kernels, dtype=dtype)
     yield "weight differences", lossless.has_kernels
     yield "sparse weight updates", public_copy.has_kernels
     yield "cpd", has_sign_kernels

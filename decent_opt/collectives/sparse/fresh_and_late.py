@@ -20,6 +20,8 @@ only as a flag that travels with L, and that stays on the device:
     full     otherwise so much of the gradient is zero that it must be masked, and it gets only slices
     dense    otherwise its zeros may be a mask's or a ReLU's, and L R^T fills only those where a slice has had a nonzero
     stale    a rank has discarded gradients that `late` may include, so all ranks zero it
+
+`passes_reference.py` has the arithmetic of all five steps, and `passes.py` chooses the kernels that replace it.
 """
 
 from __future__ import annotations
@@ -36,18 +38,18 @@ import torch
 from torch import Tensor
 
 from decent_opt.collectives.meter import Meter
-from decent_opt.collectives.scratch import batched
-from decent_opt.collectives.sparse import low_rank, passes
+from decent_opt.collectives.sparse import low_rank
 from decent_opt.collectives.sparse.late_transfers import LateTransfers
+from decent_opt.collectives.sparse.passes import passes_for
+from decent_opt.collectives.sparse.passes_reference import take_share_
 from decent_opt.collectives.transfers import Steps, together
 from decent_opt.collectives.turns import Turn
 from decent_opt.communication import Transport
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.compression.tiles import Matrix
+from decent_opt.native.passes_table import MAX_RANK, Bucket, Entry, Slice
 
-MAX_ELEMENTS = 2**25  # of a stack, which bounds its float32 copies. A larger matrix is cut into bands of rows.
-_DENSE_SHARE = 0.99  # of nonzeros. Terms that cancel leave fewer zeros.
-_FULL_SHARE = 0.6  # Pruning usually masks at least a half. Between two ReLUs, a batch of 8 left a tenth of zeros.
+MAX_ELEMENTS = 2**25  # A larger matrix is cut into bands of rows, which bounds float32 copies and the kernels' indices.
 
 Reduce = Callable[[Tensor, Sequence[Matrix], bool], Steps]
 """Replaces matrices of a flat buffer with their means, bit-identical on all ranks. The flag turns quantization off."""
@@ -60,6 +62,7 @@ class Schedule(NamedTuple):
         period: With 1, gradients are whole, and get all that is delayed.
         spread: At least 2.
         is_cumulative: Whether a bucket includes the results of this step's earlier backward passes, as in DDP.
+        max_rank: The highest rank of any matrix's factors, from 1 to 4. It may change between steps.
     """
 
     step: int
@@ -67,11 +70,12 @@ class Schedule(NamedTuple):
     spread: int
     loss_scale: Tensor | float
     is_cumulative: bool
+    max_rank: int = MAX_RANK
 
     @property
     def is_scaled(self) -> bool:
         """Whether the script uses a loss scale."""
-        return passes.is_scaled(self.loss_scale)
+        return isinstance(self.loss_scale, Tensor) or self.loss_scale != 1
 
 
 @dataclass(eq=False)
@@ -86,6 +90,7 @@ class _Delayed:
         stale_steps: For how many more steps `late` may get slices that this rank has discarded.
     """
 
+    rank: int
     late: Tensor
     basis: Tensor
     rate: Tensor
@@ -102,37 +107,13 @@ class _Delayed:
         return self.own
 
     def begin_step(self, schedule: Schedule) -> None:
-        self.if_skipped = self.carry.clone() if schedule.is_scaled else None
+        """Count a step. The caller then copies the carry to `if_skipped`, if there is one."""
+        if not schedule.is_scaled:
+            self.if_skipped = None
+        elif self.if_skipped is None:
+            self.if_skipped = torch.empty_like(self.late)
+        self.step = schedule.step
         self.stale_steps = max(0, self.stale_steps - 1)
-
-
-class _Flags(NamedTuple):
-    """The flags of a stack's matrices, each of shape (matrices, 1, 1), and true if they are on any rank."""
-
-    is_used: Tensor
-    is_full: Tensor
-    is_dense: Tensor
-    is_stale: Tensor
-
-
-class _Stack(NamedTuple):
-    """Matrices of one shape in one bucket. `is_repeated` if an earlier backward pass of this step had them too."""
-
-    gradients: list[Tensor]
-    states: list[_Delayed]
-    is_repeated: bool
-
-    @property
-    def carries(self) -> list[Tensor]:
-        return [state.carry for state in self.states]
-
-    @property
-    def lates(self) -> list[Tensor]:
-        return [state.late for state in self.states]
-
-    @property
-    def bases(self) -> Tensor:
-        return torch.stack([state.basis for state in self.states])
 
 
 class FreshAndLate:
@@ -144,6 +125,7 @@ class FreshAndLate:
         self._meter = meter
         self._lag = 1 if transport.size == 2 else 2  # the steps until a slice arrives
         self._states: dict[Hashable, _Delayed] = {}
+        self._unfinished: set[_Delayed] = set()  # between steps 1 and 3
         self._due: list[_Delayed] = []
         self._schedule = Schedule(0, 1, 2, 1.0, is_cumulative=False)  # of the latest bucket
         self._is_exact = False
@@ -184,8 +166,7 @@ class FreshAndLate:
             return self._catch_up(buffer, plain, held, schedule) if held else None
         if not delayed:
             return None
-        stacks = list(self._stacks(buffer, delayed, schedule.step))
-        return together([self._average_whole(buffer, whole), self._average_fresh(stacks, schedule)])
+        return together([self._average_whole(buffer, whole), self._average_fresh(buffer, delayed, schedule)])
 
     def send_slices(self) -> None:
         """Run step 4. Call it after each backward pass, so that no factor has to queue behind a slice."""
@@ -216,106 +197,95 @@ class FreshAndLate:
         """Forget everything, and release the memory."""
         self.transfers.clear()
         self._states.clear()
+        self._unfinished.clear()
         self._due.clear()
 
     # -- the algorithm -------------------------------------------------------------------------------------------
 
-    def _average_fresh(self, stacks: list[_Stack], schedule: Schedule) -> Steps:
-        device = stacks[0].gradients[0].device
+    def _average_fresh(self, buffer: Tensor, delayed: dict[Hashable, Matrix], schedule: Schedule) -> Steps:
+        passes = passes_for(buffer.device, buffer.dtype)
+        states = [self._state_of(key, matrix, buffer.device) for key, matrix in delayed.items()]
+        while not self._unfinished.isdisjoint(states):  # A layer that runs twice in a pass may still be queued.
+            yield [], []
+        self._unfinished.update(states)
+        due = [state for state in states if state.step != schedule.step]
+        entries = [_enter(state, matrix, schedule) for state, matrix in zip(states, delayed.values(), strict=True)]
+        bucket = Bucket(buffer, entries, 2 / (schedule.spread + 1), schedule.loss_scale, schedule.is_cumulative)
         # 1.
-        with self._computing(device):
-            sketches, own_flags = zip(*(_add_to_carry(stack, schedule) for stack in stacks), strict=True)
+        with self._computing(buffer.device):
+            passes.add_and_sketch_(bucket)
         # 2.
-        reduction, means = self._mean([*sketches, *own_flags])
-        yield from reduction
-        all_flags = [_Flags(*mean[:, :, None, None].gt(0).unbind(1)) for mean in means[len(stacks) :]]
-        lefts = []
-        own_rights = []
-        with self._computing(device):
-            for stack, sketch, flags in zip(stacks, means, all_flags, strict=False):
-                lefts.append(low_rank.left_factor(sketch) * flags.is_full)
-                dual = low_rank.dual_of(lefts[-1])
-                own_rights.append(passes.project_out_(stack.carries, stack.lates, lefts[-1], dual, flags.is_dense))
-        reduction, rights = self._mean(own_rights)
-        yield from reduction
+        yield from self._mean(bucket.sketches)
+        with self._computing(buffer.device):
+            passes.project_(bucket)
+        yield from self._mean(bucket.rights)
         # 3.
-        with self._computing(device):
-            for stack, left, right, flags in zip(stacks, lefts, rights, all_flags, strict=True):
-                _deliver(stack, left, right, flags, schedule)
-                bases = low_rank.next_basis(left, right, stack.bases)
-                for state, basis in zip(stack.states, bases, strict=True):
-                    state.basis = basis
-                if not stack.is_repeated:
-                    self._due += stack.states
+        with self._computing(buffer.device):
+            passes.deliver_(bucket)
+        self._unfinished.difference_update(states)
+        self._due += due
 
     def _average_slices(self, states: list[_Delayed], period: int) -> Steps:
         # 4.
-        rows = []
+        slices = []
+        shapes = []
         for state in states:
-            due = Turn(state.turn, period, may_halve=True).slice_of(Matrix(0, *state.late.shape))
-            rows.append(slice(due.offset // due.columns, due.offset // due.columns + due.rows))
+            due = _slice_of(*state.late.shape, state.turn, period)
+            slices.append(Slice(due.offset, due.offset + due.numel, state.carry, state.if_skipped))
+            shapes.append(due)
             state.turn += 1
-        sums = [state.carry[span] for state, span in zip(states, rows, strict=True)]
-        flat, matrices, slices = _concatenated(sums)
-        for state, span, values in zip(states, rows, slices, strict=True):
-            if state.if_skipped is not None:
-                state.if_skipped[span] -= values
-        torch._foreach_zero_(sums)
-        yield from self._reduce(flat, matrices, self._is_exact)
+        flat = states[0].late.new_empty(sum(shape.numel for shape in shapes))
+        passes = passes_for(flat.device, flat.dtype)
+        passes.take_slices_(slices, flat)
+        slices = [Slice(one.start, one.stop, state.late) for one, state in zip(slices, states, strict=True)]
+        yield from self._reduce(flat, _packed(shapes), self._is_exact)
         # 5.
-        flat.nan_to_num_(0, 0, 0)
-        torch._foreach_add_([state.late[span] for state, span in zip(states, rows, strict=True)], slices)
+        passes.add_slices_(slices, flat)
 
     def _catch_up(
         self, buffer: Tensor, matrices: list[Matrix], held: list[tuple[Tensor, _Delayed]], schedule: Schedule
     ) -> Steps:
         """Average whole gradients, together with all that is delayed."""
         used = torch.stack([gradient.any() for gradient, _ in held])
-        reduction, (flags,) = self._mean([torch.stack([used.bfloat16(), _stale_flags([one for _, one in held])], 1)])
-        for (gradient, state), is_used in zip(held, used, strict=True):
+        flags = torch.stack([used, torch.zeros_like(used)], 1).bfloat16()
+        for (gradient, state), is_used, (_, is_stale) in zip(held, used, flags, strict=True):
+            if state.stale_steps:
+                is_stale.fill_(1)
             if state.step != schedule.step or state.if_skipped is None:
                 state.begin_step(schedule)
-            state.step = schedule.step
+                if state.if_skipped is not None:
+                    state.if_skipped.copy_(state.carry)
             state.stale_steps = 0
             gradient += (state.carry.float() * schedule.loss_scale).mul_(is_used)
             state.carry.masked_fill_(is_used, 0)
-        yield from together([self._reduce(buffer, matrices, self._is_exact), reduction])
+        yield from together([self._reduce(buffer, matrices, self._is_exact), self._mean(flags.view(-1))])
         for (gradient, state), (is_used, is_stale) in zip(held, flags > 0, strict=True):
-            (share,) = passes.take_shares_([state.late], is_used.float(), is_stale)
+            share = take_share_(state.late, is_used.float(), is_stale)
             if state.if_skipped is not None:
                 state.if_skipped += share
             gradient += share.mul_(schedule.loss_scale)
 
     def _average_whole(self, buffer: Tensor, matrices: list[Matrix]) -> Steps:
         """Average a copy, because the sum inside a host would also overwrite what lies between the matrices."""
-        if gradients := [_view(buffer, matrix) for matrix in matrices if matrix.numel]:
-            flat, packed, means = _concatenated(gradients)
-            yield from self._reduce(flat, packed, self._is_exact)
-            torch._foreach_copy_(gradients, means)
+        if matrices := [matrix for matrix in matrices if matrix.numel]:
+            gradients = [buffer.narrow(0, matrix.offset, matrix.numel) for matrix in matrices]
+            flat = torch.cat(gradients)
+            yield from self._reduce(flat, _packed(matrices), self._is_exact)
+            torch._foreach_copy_(gradients, flat.split_with_sizes([matrix.numel for matrix in matrices]))
 
     # -- helpers -------------------------------------------------------------------------------------------------
 
-    def _stacks(self, buffer: Tensor, delayed: dict[Hashable, Matrix], step: int) -> Iterator[_Stack]:
-        alike = defaultdict(list)
-        for key, matrix in delayed.items():
-            gradient = _view(buffer, matrix)
-            if (state := self._states.get(key)) is None:
-                late = torch.zeros_like(gradient, dtype=torch.bfloat16)
-                basis = low_rank.first_basis(matrix, buffer.device)
-                state = self._states[key] = _Delayed(late, basis, rate=basis.new_zeros(1, 1))
-                self._devices.add(buffer.device)
-            alike[gradient.shape, state.step == step].append((gradient, state))
-            state.step = step
-        for (_, is_repeated), pairs in alike.items():
-            for batch in batched(pairs, lambda pair: pair[0].numel(), MAX_ELEMENTS):
-                yield _Stack([gradient for gradient, _ in batch], [state for _, state in batch], is_repeated)
+    def _state_of(self, key: Hashable, matrix: Matrix, device: torch.device) -> _Delayed:
+        if (state := self._states.get(key)) is None:
+            late = torch.zeros(matrix.rows, matrix.columns, dtype=torch.bfloat16, device=device)
+            basis = low_rank.first_basis(matrix, device)
+            state = self._states[key] = _Delayed(low_rank.rank_of(matrix), late, basis, rate=basis.new_zeros(()))
+            self._devices.add(device)
+        return state
 
-    def _mean(self, tensors: Sequence[Tensor]) -> tuple[Steps, list[Tensor]]:
-        """Return a reduction of bfloat16 tensors without quantization, and the tensors that it fills."""
-        flat = torch.cat([tensor.flatten() for tensor in tensors])
-        parts = flat.split_with_sizes([tensor.numel() for tensor in tensors])
-        means = [part.view(tensor.shape) for part, tensor in zip(parts, tensors, strict=True)]
-        return self._reduce(flat, [Matrix(0, 1, len(flat))], True), means
+    def _mean(self, flat: Tensor) -> Steps:
+        """Return a reduction without quantization."""
+        return self._reduce(flat, [Matrix(0, 1, len(flat))], True)
 
     def _on_own_streams(self, work: Callable[[], None]) -> None:
         """Run work on slices. Their memory outlasts a call, and is safe to free only on its own stream."""
@@ -337,47 +307,24 @@ class FreshAndLate:
             yield
 
 
-def _add_to_carry(stack: _Stack, schedule: Schedule) -> tuple[Tensor, Tensor]:
-    """Run step 1. Return C V, and this rank's `_Flags` as columns."""
-    is_stale = _stale_flags(stack.states)
-    for state in stack.states:
-        if not stack.is_repeated:
-            state.begin_step(schedule)
-        elif schedule.is_cumulative:  # The earlier pass's share returns to `late`, or it would wait for another period.
-            share = state.late * (state.rate / (1 - state.rate))
-            state.late += share
-            state.carry.sub_(share)
-            if state.if_skipped is not None:
-                state.if_skipped -= share
-    sketches, counts = passes.add_and_sketch_(stack.carries, stack.gradients, stack.bases, schedule.loss_scale)
-    nonzeros, elements = counts.unbind(1)
-    flags = [nonzeros > share * elements for share in (0, _FULL_SHARE, _DENSE_SHARE)]
-    return sketches.bfloat16(), torch.stack([*flags, is_stale], dim=1)
+def _enter(state: _Delayed, matrix: Matrix, schedule: Schedule) -> Entry:
+    """Begin the matrix's step, unless an earlier backward pass has, and return what the passes need of it."""
+    is_stale = state.stale_steps > 0
+    is_repeated = state.step == schedule.step
+    if not is_repeated:
+        state.begin_step(schedule)
+    tensors = state.carry, state.late, state.if_skipped, state.basis, state.rate
+    return Entry(matrix.offset, min(state.rank, schedule.max_rank), is_stale, is_repeated, *tensors)
 
 
-def _deliver(stack: _Stack, left: Tensor, right: Tensor, flags: _Flags, schedule: Schedule) -> None:
-    """Run step 3. If the engine adds up the results of a step's backward passes, only the first gets a share."""
-    rates = flags.is_used.float() * (2 / (schedule.spread + 1))
-    if stack.is_repeated and not schedule.is_cumulative:
-        rates.zero_()
-    for state, rate, is_stale in zip(stack.states, rates, flags.is_stale, strict=True):
-        state.rate = rate
-        if state.if_skipped is not None:
-            state.if_skipped += state.late.masked_fill(is_stale, 0) * rate
-    factors = left, low_rank.on_grid(right)
-    passes.deliver_(stack.gradients, stack.lates, *factors, rates, flags.is_dense, flags.is_stale, schedule.loss_scale)
-
-
-def _stale_flags(states: list[_Delayed]) -> Tensor:
-    flags = states[0].late.new_zeros(len(states))
-    for index in (index for index, state in enumerate(states) if state.stale_steps):
-        flags[index].fill_(1)
-    return flags
+@lru_cache(maxsize=4096)
+def _slice_of(rows: int, columns: int, turn: int, period: int) -> Matrix:
+    return Turn(turn, period, may_halve=True).slice_of(Matrix(0, rows, columns))
 
 
 @lru_cache(maxsize=4096)
 def _bands(matrix: Matrix) -> tuple[Matrix, ...]:
-    """Cut a matrix into bands that each fit a stack. Return none if its factors would cost too much."""
+    """Cut a matrix into bands of about `MAX_ELEMENTS` at most. Return none if its factors would cost too much."""
     count = max(1, -(-matrix.numel // MAX_ELEMENTS))
     cuts = pairwise(matrix.rows * index // count for index in range(count + 1))
     bands = tuple(Matrix(matrix.offset + first * matrix.columns, stop - first, matrix.columns) for first, stop in cuts)
@@ -388,9 +335,7 @@ def _view(buffer: Tensor, matrix: Matrix) -> Tensor:
     return buffer.narrow(0, matrix.offset, matrix.numel).view(matrix.rows, matrix.columns)
 
 
-def _concatenated(tensors: list[Tensor]) -> tuple[Tensor, list[Matrix], list[Tensor]]:
-    """Copy matrices into a flat buffer, and return it with their places and their views."""
-    flat = torch.cat([tensor.view(-1) for tensor in tensors])
-    offsets = accumulate((tensor.numel() for tensor in tensors), initial=0)
-    matrices = [Matrix(offset, *tensor.shape) for offset, tensor in zip(offsets, tensors, strict=False)]
-    return flat, matrices, [_view(flat, matrix) for matrix in matrices]
+def _packed(matrices: list[Matrix]) -> list[Matrix]:
+    """Return the places of matrices that follow each other in a flat buffer."""
+    offsets = accumulate((matrix.numel for matrix in matrices), initial=0)
+    return [Matrix(offset, rows, columns) for offset, (_, rows, columns) in zip(offsets, matrices, strict=False)]

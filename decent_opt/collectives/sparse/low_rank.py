@@ -1,4 +1,4 @@
-"""One warm-started step of subspace iteration (PowerSGD, arXiv 1905.13727), for a stack of matrices of one shape.
+"""One warm-started step of subspace iteration (PowerSGD, arXiv 1905.13727), in torch.
 
     L = mean of C V           the left factor, from each rank's matrix C and the previous basis V
     R = C^T L (L^T L)^-1      a rank's right factor, so that L R^T projects C onto the columns of L
@@ -15,9 +15,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.compression.tiles import Matrix
-
-MAX_RANK = 4
-_RIDGE = 1e-3  # It bounds R if columns of L are nearly parallel, where the rounding of R would be amplified.
+from decent_opt.native.passes_table import MAX_RANK, RIDGE
 
 
 def rank_of(matrix: Matrix) -> int:
@@ -27,16 +25,17 @@ def rank_of(matrix: Matrix) -> int:
 
 
 def first_basis(matrix: Matrix, device: torch.device) -> Tensor:
-    """Return a random V, which is the same on all ranks."""
+    """Return a random V^T, which is the same on all ranks. Zeros pad it to `MAX_RANK` rows."""
     generator = torch.Generator().manual_seed(0)
     basis = torch.randn(matrix.columns, rank_of(matrix), generator=generator, dtype=torch.float32, device="cpu")
+    basis = torch.cat([basis.T, basis.new_zeros(MAX_RANK - rank_of(matrix), matrix.columns)]).contiguous()
     return (basis.pin_memory() if device.type == "cuda" else basis).to(device, non_blocking=True)
 
 
 def left_factor(sketch: Tensor) -> Tensor:
     """Return L, given the mean of C V."""
-    largest = sketch.abs().amax(1, keepdim=True).float().clamp_min(1e-30)
-    return on_grid(sketch / largest)  # (matrices, rows, rank)
+    largest = sketch.abs().amax(-2, keepdim=True).float().clamp_min(1e-30)
+    return on_grid(sketch / largest)  # (rows, rank)
 
 
 def dual_of(left: Tensor) -> Tensor:
@@ -48,9 +47,9 @@ def dual_of(left: Tensor) -> Tensor:
 def next_basis(left: Tensor, right: Tensor, basis: Tensor) -> Tensor:
     """Return the new V. A matrix whose factors are zero or not finite keeps its `basis`."""
     directions = right.float() @ (left.mT @ left)
-    directions /= directions.abs().amax(1, keepdim=True)
+    directions /= directions.abs().amax(-2, keepdim=True)
     directions = directions @ _whitening(directions).mT
-    return torch.where(directions.sum((1, 2), keepdim=True).isfinite(), directions, basis)
+    return torch.where(directions.sum().isfinite(), directions, basis)
 
 
 def on_grid(factor: Tensor) -> Tensor:
@@ -59,14 +58,14 @@ def on_grid(factor: Tensor) -> Tensor:
     Sums of four products then fit float32's 24 bits, so L R^T is exact in any order of summation, and also with TF32.
     """
     factor = factor.bfloat16().float()
-    shift = factor.abs().amax(2, keepdim=True) * 2**14
+    shift = factor.abs().amax(-1, keepdim=True) * 2**14
     return (factor + shift) - shift
 
 
 def _whitening(columns: Tensor) -> Tensor:
     """Return the triangular T for which `columns` T^T is about orthonormal. Unlike `cholesky`, it never waits."""
     gram = columns.mT @ columns
-    gram.diagonal(dim1=1, dim2=2).mul_(1 + _RIDGE).add_(_RIDGE)
-    identity = torch.eye(gram.shape[1], dtype=gram.dtype, device=gram.device)
+    gram.diagonal().mul_(1 + RIDGE).add_(RIDGE)
+    identity = torch.eye(len(gram), dtype=gram.dtype, device=gram.device)
     whitening: Tensor = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L, identity, upper=False)
     return whitening

@@ -1,99 +1,96 @@
-"""The three passes of `fresh_and_late.py` over whole matrices: in C on a CPU, and otherwise in torch.
-
-Each takes contiguous matrices of one shape, and float32 stacks of their factors, (matrices, rows or columns, rank).
-Carries and late parts are bfloat16. Only `deliver_` must give the same bits in all implementations.
-
-Unless a matrix `is_dense`, L R^T counts as zero where its late part is. No slice has had a nonzero there, as with a
-mask. Late parts are the same on all ranks, and do not change between the second pass and the third.
-"""
+"""The choice between the C, Triton and torch code of the passes that `passes_reference.py` defines."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from decent_opt.native import cpu, passes_cpu
+from decent_opt.collectives.sparse import passes_reference
+from decent_opt.native import cpu, gpu, passes_cpu, passes_gpu
+from decent_opt.native.passes_table import MAX_RANK, Bucket, Entry, Slice
 
 
-def add_and_sketch_(
-    carries: Sequence[Tensor], gradients: Sequence[Tensor], bases: Tensor, loss_scale: Tensor | float
-) -> tuple[Tensor, Tensor]:
-    """Apply carry += gradient / `loss_scale`, and return carry V and two counts per gradient.
+class Passes(Protocol):
+    """A module that implements the passes. None of them waits for a GPU."""
 
-    They are its nonzeros, and its elements outside the rows and columns that are all zero.
+    def add_and_sketch_(self, bucket: Bucket) -> None: ...
+    def project_(self, bucket: Bucket) -> None: ...
+    def deliver_(self, bucket: Bucket) -> None: ...
+    def take_slices_(self, slices: Sequence[Slice], flat: Tensor) -> None: ...
+    def add_slices_(self, slices: Sequence[Slice], flat: Tensor) -> None: ...
+
+
+def passes_for(device: torch.device, dtype: torch.dtype) -> Passes:
+    """Return the fastest implementation for gradients of this dtype."""
+    if device.type == "cpu" and dtype in passes_cpu.DTYPES and cpu.available():
+        return passes_cpu
+    if has_kernels(device, dtype):
+        return passes_gpu
+    return passes_reference
+
+
+def has_kernels(device: torch.device, dtype: torch.dtype) -> bool:
+    """Return whether the Triton kernels are usable on `device`. The first call compiles and tests them."""
+    return dtype in passes_gpu.DTYPES and gpu.usable(device, _SelfTest(dtype))
+
+
+@dataclass(frozen=True)
+class _SelfTest:
+    """Compares the Triton kernels for this dtype with the torch code on the CPU.
+
+    It may run in a DDP hook: it uses only the current stream, for which it waits, and no peer or global random state.
     """
-    if _uses_c(gradients[0]):
-        return passes_cpu.add_and_sketch_(carries, gradients, bases, float(loss_scale))
-    sums = stacked(gradients)
-    nonzeros = sums.abs().sign_()  # Sums of floats are much faster than those of booleans.
-    by_row = nonzeros.sum(2)
-    counts = torch.stack([by_row.sum(1), by_row.sign().sum(1) * nonzeros.sum(1).sign_().sum(1)], dim=1)
-    del nonzeros
-    if is_scaled(loss_scale):
-        sums /= loss_scale
-    torch._foreach_add_(sums.unbind(), list(carries))
-    torch._foreach_copy_(list(carries), sums.unbind())
-    return sums @ bases, counts
+
+    dtype: torch.dtype
+
+    def __call__(self, device: torch.device) -> bool:
+        expected = self._sample(torch.device("cpu"))
+        found = self._sample(device)
+        with torch.autocast("cpu", enabled=False):
+            own_expected, shared_expected = _run(passes_reference, expected, means=expected)
+            own, shared = _run(passes_gpu, found, means=expected)
+        # Sums differ in their order, which can move a bfloat16 result to its neighbor.
+        is_close = all((a - b).norm() <= 2**-7 * b.norm() for a, b in zip(own, own_expected, strict=True))
+        return is_close and all(map(torch.equal, shared, shared_expected))
+
+    def _sample(self, device: torch.device) -> Bucket:
+        """Return an aligned matrix in its first backward pass, and one with a mask and odd rows in its second."""
+        entries = []
+        offset = 0
+        for rows, columns, rank, is_repeated in ((passes_gpu.PROJECT_ROWS + 3, 24, 4, False), (19, 37, 2, True)):
+            values = gpu.random(3 * rows + MAX_RANK, columns, device)
+            carry, late, if_skipped = (part.bfloat16() for part in values[MAX_RANK:].chunk(3))
+            late[:, ::5].zero_()
+            rate = values.new_full((), 0.4)
+            entries.append(Entry(offset, rank, False, is_repeated, carry, late, if_skipped, values[:MAX_RANK], rate))
+            offset += rows * columns
+        buffer = gpu.random(1, offset, device)[0].flip(0).to(self.dtype)
+        buffer[entries[1].offset :: 5].zero_()
+        return Bucket(buffer, entries, rate=2 / 9, loss_scale=3.0, is_cumulative=True)
 
 
-def project_out_(
-    carries: Sequence[Tensor], lates: Sequence[Tensor], left: Tensor, dual: Tensor, is_dense: Tensor
-) -> Tensor:
-    """Return R = carry^T `dual` in bfloat16, and apply carry -= L R^T. What is not finite then becomes zero."""
-    if _uses_c(carries[0]):
-        return passes_cpu.project_out_(carries, lates, left, dual, is_dense)
-    sums = stacked(carries)
-    right = (sums.mT @ dual).bfloat16()
-    sums.sub_(_product(left, right.float(), lates, is_dense)).nan_to_num_(0, 0, 0)
-    torch._foreach_copy_(list(carries), sums.unbind())
-    return right
+def _run(passes: Passes, bucket: Bucket, means: Bucket) -> tuple[list[Tensor], list[Tensor]]:
+    """Run all passes with another bucket's factors as the means. Return a rank's own results, and the shared ones."""
+    passes.add_and_sketch_(bucket)
+    own = [bucket.sketches.clone()]
+    bucket.sketches.copy_(means.sketches)
+    passes.project_(bucket)
+    own.append(bucket.rights.clone())
+    bucket.rights.copy_(means.rights)
+    passes.deliver_(bucket)
 
+    flat = bucket.rights.new_empty(100 * len(bucket.entries))
+    passes.take_slices_([Slice(24, 124, entry.carry, entry.if_skipped) for entry in bucket.entries], flat)
+    own.append(flat)
+    arrived = gpu.random(1, len(flat), flat.device)[0].bfloat16()
+    passes.add_slices_([Slice(24, 124, entry.late) for entry in bucket.entries], arrived)
 
-def deliver_(
-    gradients: Sequence[Tensor],
-    lates: Sequence[Tensor],
-    left: Tensor,
-    right: Tensor,
-    rates: Tensor,
-    is_dense: Tensor,
-    is_stale: Tensor,
-    loss_scale: Tensor | float,
-) -> None:
-    """Run `take_shares_`, and overwrite each gradient with (L R^T + share) `loss_scale`. L R^T must be exact."""
-    if _uses_c(gradients[0]):
-        passes_cpu.deliver_(gradients, lates, left, right, rates, is_dense, is_stale, float(loss_scale))
-        return
-    values = _product(left, right, lates, is_dense).add_(take_shares_(lates, rates, is_stale))
-    if is_scaled(loss_scale):
-        values *= loss_scale
-    torch._foreach_copy_(list(gradients), values.unbind())
-
-
-def take_shares_(lates: Sequence[Tensor], rates: Tensor, is_stale: Tensor) -> Tensor:
-    """Zero the stale late parts, and move a share out of each. All operations are elementwise and round once."""
-    late = stacked(lates).masked_fill_(is_stale, 0)
-    shares = late * rates
-    torch._foreach_copy_(list(lates), late.sub_(shares).unbind())
-    return shares
-
-
-def stacked(matrices: Sequence[Tensor]) -> Tensor:
-    """Return a float32 copy of the matrices."""
-    stack = matrices[0].new_empty((len(matrices), *matrices[0].shape), dtype=torch.float32)
-    torch._foreach_copy_(stack.unbind(), list(matrices))
-    return stack
-
-
-def is_scaled(loss_scale: Tensor | float) -> bool:
-    """Return whether the script uses a loss scale, without reading it from the device."""
-    return isinstance(loss_scale, Tensor) or loss_scale != 1
-
-
-def _product(left: Tensor, right: Tensor, lates: Sequence[Tensor], is_dense: Tensor) -> Tensor:
-    return (left @ right.mT).masked_fill_(torch.stack(list(lates)).eq(0).logical_and_(~is_dense), 0)
-
-
-def _uses_c(matrix: Tensor) -> bool:
-    return matrix.is_cpu and matrix.dtype in passes_cpu.DTYPES and cpu.available()
+    shared = [bucket.buffer]
+    for entry in bucket.entries:
+        own += [tensor for tensor in (entry.carry, entry.if_skipped, entry.basis) if tensor is not None]
+        shared += entry.late, entry.rate
+    return [tensor.cpu().float() for tensor in own], [tensor.cpu() for tensor in shared]

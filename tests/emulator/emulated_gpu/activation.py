@@ -16,6 +16,7 @@ KERNEL_PATCHES = {
     "decent_opt.native.gpu": "patch_usable",
     "decent_opt.native.hadamard_gpu": "patch_hadamard",
     "decent_opt.native.lossless_gpu": "patch_lossless",
+    "decent_opt.native.passes_gpu": "patch_passes",
 }
 _is_active = False
 

@@ -2,7 +2,7 @@
 
 The stand-ins of the default method are its C kernels, each reported as one launch with the synchronizations of the real
 launcher. They give the same bytes, except that the Hadamard encoders round a few elements to different levels
-(`tests/gpu/test_emulated_kernels.py`). `sparse` has a stand-in too. The other methods use their torch equivalents, as
+(`tests/gpu/test_emulated_kernels.py`). `sparse` has stand-ins too. The other methods use their torch equivalents, as
 where Triton is missing.
 """
 
@@ -28,6 +28,7 @@ _HAVE_STAND_INS = (
     "compression.lossless",
     "compression.public_copy",
     "collectives.allreduce.intra_node",
+    "collectives.sparse.passes",
 )
 _setting = SimpleNamespace(is_real=False, runs_self_tests=False)
 
@@ -104,6 +105,11 @@ def patch_lossless(module: ModuleType) -> None:
 
 def patch_public_copy(module: ModuleType) -> None:
     _add_stand_ins(module, _publish_in_triton_=_publish_)
+
+
+def patch_passes(module: ModuleType) -> None:
+    _add_stand_ins(module, **{name: partial(_run_pass, name) for name in ("add_and_sketch_", "project_", "deliver_")})
+    _add_stand_ins(module, **{name: partial(_move_slices, name) for name in ("take_slices_", "add_slices_")})
 
 
 def _add_stand_ins(module: ModuleType, **stand_ins: Callable[..., Any]) -> None:
@@ -226,3 +232,42 @@ def _publish_(segments: Sequence[Any], before: Tensor, look_ahead: float, share:
     tensors = [tensor for segment in segments for tensor in segment]
     _on_cpu(publish, before, *tensors)
     _launch("publish", [before], tensors)
+
+
+def _run_pass(name: str, bucket: Any) -> None:
+    """The C kernels find the matrices by the addresses in the table, which are those of host memory."""
+    from decent_opt.native import passes_cpu
+
+    on_cpu = SimpleNamespace(**vars(bucket))
+    for field, value in vars(bucket).items():
+        if isinstance(value, Tensor) and value.is_cuda:
+            setattr(on_cpu, field, native().alias_on_cpu(value))
+    buffer = on_cpu.buffer
+    on_cpu.buffer = _for_c(buffer)
+    getattr(passes_cpu, name)(on_cpu)
+
+    entries = bucket.entries
+    gradients = [bucket.buffer.narrow(0, entry.offset, entry.late.numel()) for entry in entries]
+    carries = [entry.carry for entry in entries]
+    bases = [entry.basis for entry in entries]
+    held = [one for entry in entries for one in (entry.late, entry.if_skipped, entry.rate) if one is not None]
+    scales = [bucket.loss_scale] if isinstance(bucket.loss_scale, Tensor) and bucket.loss_scale.is_cuda else []
+    if name == "add_and_sketch_":
+        _launch("add_and_sketch", [*gradients, *bases, *scales], [bucket.sketches, *carries, *held])
+    elif name == "project_":
+        _launch("left_factor", [bucket.sketches], [bucket.factors])
+        _launch("project", carries, [bucket.rights, bucket.factors])
+    else:
+        if on_cpu.buffer is not buffer:
+            buffer.copy_(on_cpu.buffer)
+        factors = bucket.sketches, bucket.rights, bucket.factors
+        _launch("deliver", [*factors, *scales], [*gradients, *carries, *bases, *held])
+        torch.autograd.graph.increment_version(bucket.buffer)
+
+
+def _move_slices(name: str, slices: Sequence[Any], flat: Tensor) -> None:
+    from decent_opt.native import passes_cpu
+
+    getattr(passes_cpu, name)(slices, flat)
+    parts = [one.view(-1)[start:stop] for start, stop, *matrices in slices for one in matrices if one is not None]
+    _launch("move_slices", [], [flat, *parts])
