@@ -6,6 +6,10 @@
     python -m benchmarks.second_host all        `train` and `time`
     python -m benchmarks.second_host report     write the tables and draw the chart from the stored runs
 
+`--hosts`, `--methods` and `--seeds` select among the missing runs. This times `sparse` beside `cpd` with one seed:
+
+    python -m benchmarks.second_host time --methods sparse cpd --seeds 0
+
 Each run appends a row to the output, and stored runs are not repeated. Runs need root, iproute2, torchft and a model
 from Hugging Face.
 """
@@ -19,19 +23,25 @@ from pathlib import Path
 from benchmarks import jsonl
 from benchmarks.cluster import raise_on_termination, why_not
 from benchmarks.second_host import plan, report
-from benchmarks.second_host.protocol import COMPARISONS, HOSTS, RESULTS, Run
+from benchmarks.second_host.protocol import ALONE, COMPARISONS, HOSTS, METHODS, RESULTS, Run
+from benchmarks.time_to_quality.protocol import SEEDS
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("command", choices=["missing", "train", "time", "all", "report"])
     parser.add_argument("--hosts", type=int, choices=HOSTS, help="run only the comparisons of this many hosts")
+    parser.add_argument("--methods", nargs="+", choices=[ALONE, *METHODS], help="time only these methods")
+    parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, help="time only these seeds")
     parser.add_argument("--output", type=Path, default=RESULTS, help="the report goes beside it, as .md and .svg")
     options = parser.parse_args()
     comparisons = [comparison for comparison in COMPARISONS if options.hosts in (None, comparison.hosts)]
 
     def is_wanted(run: Run) -> bool:
-        return options.command != ("train" if run.kind == "time" else "time")
+        if not run.is_timed:
+            return options.command != "time"
+        is_selected = run.method in (options.methods or [run.method]) and run.seed in (options.seeds or SEEDS)
+        return is_selected and options.command != "train"
 
     def missing() -> str:
         rows = jsonl.read(options.output)

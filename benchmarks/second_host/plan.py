@@ -12,7 +12,9 @@ from benchmarks.second_host.protocol import (
     JOB,
     LENGTHS,
     METHODS,
+    PAIR,
     PLAIN,
+    REFERENCE,
     TUNED_LR,
     USUAL_LR,
     Comparison,
@@ -79,6 +81,31 @@ def results(rows: Sequence[Row], method: str, comparison: Comparison) -> Iterato
         }
 
 
+def pairs(rows: Sequence[Row], comparison: Comparison) -> Iterator[Row]:
+    """Yield the runs of pairs. None of their times is divided by a time from the turns of one host.
+
+    `relative_speed` compares a run with its pair's `cpd`, at the same loss. `speedup` multiplies that by the figure of
+    `cpd` from the turns. Both are None unless that run of `cpd` had the same torch and CPU.
+    """
+    reference_speedups = [run["speedup"] for run in results(rows, REFERENCE, comparison)]
+    paired = select(rows, kind="pair", **asdict(comparison))
+    for row in paired:
+        plain = plain_loss(rows, comparison, row["seed"])
+        alone = schedules(rows, comparison, row["seed"])
+        reference = select(paired, method=REFERENCE, **{key: row[key] for key in ("seed", "torch", "cpu")})
+        relative = None
+        if reference and len(alone) == len(LENGTHS):
+            floor = plain if comparison.lr == USUAL_LR else 0.0
+            own, other = (seconds_alone(max(run["loss"], floor), alone) / run["seconds"] for run in (row, reference[0]))
+            relative = own / other if other else None
+        has_speedup = relative is not None and reference_speedups
+        yield row | {
+            "loss_gap": None if plain is None else row["loss"] / plain - 1,
+            "relative_speed": relative,
+            "speedup": relative * median(reference_speedups) if has_speedup else None,
+        }
+
+
 def _tuning(rows: Sequence[Row], hosts: int) -> Iterator[Run]:
     """Yield the best trial so far of one host and of each rival, and its neighbors in each setting."""
     for name in (ALONE, *Comparison(hosts, TUNED_LR).methods):
@@ -108,6 +135,7 @@ def _runs(rows: Sequence[Row], comparison: Comparison) -> Iterator[Run]:
     for seed in SEEDS:
         yield from (_alone(run(ALONE, seed), length) for length in LENGTHS)
         yield from (replace(run(name, seed), steps=short_steps.get(name, JOB.steps)) for name in comparison.methods)
+    yield from (Run("pair", name, comparison.hosts, comparison.lr, seed) for seed in SEEDS for name in PAIR)
 
 
 def _alone(run: Run, length: float) -> Run:

@@ -36,6 +36,8 @@ LENGTHS = (1.0, 0.7, 0.5, 0.35)  # one host's tokens, relative to those of all h
 LOSS_PER_DOUBLING = 0.075  # of one host's time, at the tuned rate
 ALONE = "alone"
 PLAIN = "ddp"
+REFERENCE = "cpd"
+PAIR = ("sparse", REFERENCE)  # a row that was added later, and the one that is timed again beside it
 
 Settings = dict[str, float]
 
@@ -56,6 +58,7 @@ class Method:
         overlaps: Whether the traffic overlaps with compute.
         scales_lr: Whether the script's learning rate is multiplied by the square root of the number of hosts.
         on_two_hosts: Whether the comparisons of two hosts include this row.
+        is_added_later: Whether it is timed only in pairs, and never in the turns of one host.
     """
 
     label: str
@@ -70,6 +73,7 @@ class Method:
     overlaps: bool = False
     scales_lr: bool = False
     on_two_hosts: bool = True
+    is_added_later: bool = False
 
 
 _PERIODS = (16, 32, 64, 128)
@@ -79,6 +83,7 @@ _RIVALS_DDP = "gradient_as_bucket_view=true,init_sync=false"
 ONE_HOST = Method("One host", choices={"sequences": (8, 16)}, start={"sequences": 8}, has_fixed_work=False)
 METHODS = {
     "cpd": Method("`cpd`", "cpd"),
+    "sparse": Method("`sparse`", "sparse", is_added_later=True),
     "streaming": Method(
         "Streaming DiLoCo",
         hook="diloco:fragments=4",
@@ -127,7 +132,9 @@ class Comparison:
         return [
             name
             for name, method in METHODS.items()
-            if (method.on_two_hosts or self.hosts > 2) and not (method.scales_lr and self.lr == TUNED_LR)
+            if (method.on_two_hosts or self.hosts > 2)
+            and not (method.scales_lr and self.lr == TUNED_LR)
+            and not method.is_added_later
         ]
 
 
@@ -139,18 +146,22 @@ class Run:
     """One launch.
 
     Attributes:
-        kind: Only "time" runs on the slow link. "tune" is scored on the validation split.
+        kind: "time" and "pair" run on the slow link. "tune" is scored on the validation split.
         hosts: The comparison's hosts, also for a run of one host.
         lr: The comparison's learning rate.
     """
 
-    kind: Literal["tune", "loss", "time"]
+    kind: Literal["tune", "loss", "time", "pair"]
     method: str
     hosts: int
     lr: float
     seed: int
     steps: int = JOB.steps
     settings: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def is_timed(self) -> bool:
+        return self.kind in ("time", "pair")
 
     @property
     def workers(self) -> int:

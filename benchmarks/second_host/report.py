@@ -36,6 +36,10 @@ the emulated link also raises it for methods that send while they compute."""
 CAPTION = """Each bar is one host's time to that run's final loss, divided by the run's time. Gaps below 20% are ties.
 Blue: decent-opt without options. Gray: torch and torchft. Whole runs of distilgpt2 (46M) on CPUs.
 Whiskers show the range of the seeds, and other bars are single runs. † Extrapolated from a few steps."""
+PAIRS = """`sparse` was added after the runs above, so `cpd` was timed again beside it, and one host was not. \
+**Compare these seconds only with each other.** *Speed / `cpd`'s* compares the two runs of a seed at the same loss. \
+The *speed-up* is **calculated, not measured**: that ratio times the speed-up of `cpd` above. It assumes that `cpd` \
+and one host have changed their speed alike since then. DDP's loss is also that of the earlier runs."""
 FORWARD = "Forward, ms per token"
 
 
@@ -60,10 +64,11 @@ def tables(rows: Sequence[Row]) -> str:
     parts = [INTRODUCTION]
     for comparison in COMPARISONS:
         parts.append(f"## {_title(comparison)}")
-        if plan.missing(rows, comparison):
+        if any(run.kind != "pair" for run in plan.missing(rows, comparison)):
             parts.append("**Runs of this comparison are missing**, so not every row has the protocol's three turns.")
         if methods := ranking(rows, comparison):
             parts += [markdown([_line(runs) for runs in methods]), *_one_host(rows, comparison)]
+    parts += _pairs(rows)
     parts += ["## Tuning", _tuning(rows), "## GPU clusters with the same ratio", *_same_ratio(rows)]
     return "\n\n".join(parts) + "\n"
 
@@ -120,6 +125,28 @@ def _line(runs: Sequence[Row]) -> dict[str, str]:
         "Bits per parameter, in all": f"{median(run['bits'] for run in runs):.0f}",
         FORWARD: _forward(runs),
     }
+
+
+def _pairs(rows: Sequence[Row]) -> list[str]:
+    lines = [
+        {
+            "Comparison": _title(comparison),
+            "Method": METHODS[run["method"]].label,
+            "Seed": str(run["seed"]),
+            "Seconds": _median([run], "seconds", ".0f"),
+            "Test loss": _median([run], "loss", ".3f"),
+            "Loss vs. DDP": _median([run], "loss_gap", "+.1%"),
+            "Speed / `cpd`'s": _median([run], "relative_speed", ".2f"),
+            "Speed-up, calculated": _median([run], "speedup", ".2f"),
+            "Bits per parameter, in all": f"{run['bits']:.0f}",
+            FORWARD: _forward([run]),
+            "Commit": run["commit"],
+            "torch": run["torch"],
+        }
+        for comparison in COMPARISONS
+        for run in plan.pairs(rows, comparison)
+    ]
+    return ["## `sparse` beside `cpd`", PAIRS, markdown(lines)] if lines else []
 
 
 def _one_host(rows: Sequence[Row], comparison: Comparison) -> list[str]:

@@ -42,7 +42,7 @@ def write_inputs(folder: Path) -> None:
 def measure(runs: Sequence[Run], inputs: Path) -> list[jsonl.Row]:
     """Do one run on several hosts, or several runs on one host each, and return their rows."""
     first = runs[0]
-    link = (Comparison(first.hosts, first.lr).mbit * 10**6, 1e6 * ROUND_TRIP / 2) if first.kind == "time" else ()
+    link = (Comparison(first.hosts, first.lr).mbit * 10**6, 1e6 * ROUND_TRIP / 2) if first.is_timed else ()
     source = provenance()
     with Cluster(first.hosts, *link, name=f"do{os.getpid()}s") as cluster, tempfile.TemporaryDirectory() as folder:
         others = other_cpu_seconds()
@@ -65,8 +65,8 @@ def measure_missing(output: Path, comparison: Comparison, is_wanted: Callable[[R
             [run for run in ready if run.method == ALONE and run.seed == first.seed] if first.workers == 1 else [first]
         )
         attempted += runs
-        if first.kind == "time":
-            require_comparable_times(row["cpu"] for row in jsonl.select(stored, kind="time", **asdict(comparison)))
+        if first.is_timed:
+            require_comparable_times(row["cpu"] for row in jsonl.select(stored, kind=first.kind, **asdict(comparison)))
         print(*runs, sep="\n", flush=True)
         try:
             rows = measure(runs, inputs)
@@ -74,7 +74,7 @@ def measure_missing(output: Path, comparison: Comparison, is_wanted: Callable[[R
             print(f"Not stored: {error}", file=sys.stderr)
             continue
         for row in rows:
-            if first.kind == "time" and row["other_load"] > MAX_OTHER_LOAD:
+            if first.is_timed and row["other_load"] > MAX_OTHER_LOAD:
                 print(f"Not stored: other processes used {row['other_load']} cores during this run", file=sys.stderr)
             else:
                 jsonl.append(output, row)

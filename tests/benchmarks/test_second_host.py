@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import sys
 from dataclasses import asdict
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from typer.testing import CliRunner
 from benchmarks import jsonl
 from benchmarks.jsonl import select
 from benchmarks.second_host import plan, report, runs
+from benchmarks.second_host.__main__ import main
 from benchmarks.second_host.protocol import (
     ALONE,
     COMPARISONS,
@@ -31,7 +33,7 @@ from benchmarks.second_host.protocol import (
 from decent_opt.cli import app
 
 # The bits per parameter and step, and the steps that a method needs relative to plain training.
-MADE_UP = {ALONE: (0, 1), PLAIN: (24, 1), "cpd": (0.1, 1.25), "averaging-scaled": (1, 0.5)}
+MADE_UP = {ALONE: (0, 1), PLAIN: (24, 1), "cpd": (0.1, 1.25), "sparse": (0.5, 1), "averaging-scaled": (1, 0.5)}
 BEST = {"sequences": 16, "period": 16, "outer_lr": 0.4, "outer_momentum": 0.9, "rank": 32}
 FOUR_TUNED, FOUR_USUAL = Comparison(4, TUNED_LR), Comparison(4, USUAL_LR)
 STORED = jsonl.read(RESULTS)
@@ -39,6 +41,7 @@ STORED = jsonl.read(RESULTS)
 
 def made_up(batch: list[Run], inputs: Path) -> list[jsonl.Row]:
     """Return rows of a job whose best settings are far from where tuning starts, and whose last turn is slow."""
+    source = {"cpu": "any", "torch": "any", "commit": "any"}
     rows = []
     for run in batch:
         bits, factor = MADE_UP.get(run.method, (1, 1.5))
@@ -50,7 +53,7 @@ def made_up(batch: list[Run], inputs: Path) -> list[jsonl.Row]:
         step *= 3 if run.seed == 2 and run.method == "cpd" else 1
         times = {"seconds": run.steps * step, "cpu_seconds": run.steps * compute, "step_seconds": step}
         sizes = {"parameters": 46 * 10**6, "bits": bits * run.steps, "forward_seconds": compute / 3}
-        rows.append(asdict(run) | times | sizes | {"loss": loss, "cpu": "any", "other_load": 0})
+        rows.append(asdict(run) | times | sizes | {"loss": loss, "other_load": 0} | source)
     return rows
 
 
@@ -123,6 +126,32 @@ def test_the_report_shows_every_row_and_marks_what_is_missing_or_extrapolated(
     assert chart.count(">one host<") == chart.count(">cpd<") == chart.count(">DDP, bf16 traffic<") == len(COMPARISONS)
 
 
+def test_sparse_is_compared_only_with_the_cpd_that_ran_beside_it(rows: list[jsonl.Row]) -> None:
+    sparse, cpd, *_ = plan.pairs(rows, FOUR_TUNED)
+    assert (sparse["method"], cpd["method"], cpd["relative_speed"]) == ("sparse", "cpd", 1)
+    assert sparse["relative_speed"] == pytest.approx(1.25 * (1.6 + 0.092) / (1.6 + 0.46))
+    earlier = report.speedup(list(plan.results(rows, "cpd", FOUR_TUNED)))
+    assert sparse["speedup"] == pytest.approx(sparse["relative_speed"] * earlier)
+
+    faster_day = [row | {"seconds": row["seconds"] / 2} if row["kind"] == "pair" else row for row in rows]
+    assert next(plan.pairs(faster_day, FOUR_TUNED))["speedup"] == pytest.approx(sparse["speedup"])
+    assert report.ranking(faster_day, FOUR_TUNED) == report.ranking(rows, FOUR_TUNED)
+    other_torch = [row | {"torch": "other"} if row["method"] == "sparse" else row for row in rows]
+    assert next(plan.pairs(other_torch, FOUR_TUNED))["speedup"] is None
+    assert report.tables(other_torch).count("| `sparse` |") == 3 * len(COMPARISONS)
+
+
+def test_methods_and_seeds_select_the_timed_runs(rows: list[jsonl.Row], tmp_path: Path, monkeypatch, capsys) -> None:
+    for row in rows:
+        if row["kind"] != "pair" and row["seed"] != 2:
+            jsonl.append(tmp_path / "runs.jsonl", row)
+    arguments = ["missing", "--methods", "sparse", "cpd", "--seeds", "0", "--output", str(tmp_path / "runs.jsonl")]
+    monkeypatch.setattr(sys, "argv", ["second_host", *arguments])
+    main()
+    expected = [Run("pair", name, one.hosts, one.lr, 0) for one in COMPARISONS for name in ("sparse", "cpd")]
+    assert capsys.readouterr().out.splitlines() == list(map(str, expected))
+
+
 def stored_speedups(comparison: Comparison) -> dict[str, float]:
     return {runs[0]["method"]: report.speedup(runs) for runs in report.ranking(STORED, comparison)}
 
@@ -151,4 +180,8 @@ def test_the_planner_picks_the_measured_winner_or_a_tie(comparison: Comparison) 
     link = f"--bandwidth {comparison.mbit}mbit --latency {1000 * ROUND_TRIP / 2}ms"
     result = CliRunner().invoke(app, f"plan {job} {rate} {hosts} {link} --json", catch_exceptions=False)
     measured = stored_speedups(comparison) | {"one host": 1.0}
-    assert 1.2 * measured[json.loads(result.stdout)["answer"]] > max(measured.values())  # the manual's limit of a tie
+    found = json.loads(result.stdout)
+    answer = found["answer"]
+    if answer == "sparse":  # It was not timed in these turns.
+        answer = next(row["method"] for row in found["rows"] if row["method"] != "sparse")
+    assert 1.2 * measured[answer] > max(measured.values())  # the manual's limit of a tie
