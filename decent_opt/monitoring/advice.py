@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from decent_opt.config.shares import MOST_SLICES_OF_REPLICAS
 from decent_opt.monitoring.costs import Costs
 from decent_opt.monitoring.description import Method, Network
 from decent_opt.monitoring.pace import NOTABLE_SHARE, HostTime, pacesetters
@@ -14,6 +15,7 @@ _VERY_SLOW = 0.5  # from this share of the time spent waiting for the network, l
 _CLEAR_GAIN = 1.05  # that fewer hosts must promise
 _ACCUMULATE = "use more gradient accumulation"
 _QUANTIZED = ("allreduce", "sparse")
+_CPD = "which sends only what the network can carry while the next steps compute, but may need more steps"
 
 
 def advice_for_run(
@@ -77,20 +79,33 @@ def _remedy(method: Method, usage: Usage, share: float, is_latency: bool) -> str
     if not has_rounds or method.bits is None:
         return _ACCUMULATE
     options = usage.spell(algorithm="cpd", period="auto") if method.algorithm == "cpd" else usage.spell(algorithm="cpd")
-    return (
-        f"{_ACCUMULATE}, or try {options}, which sends only what the network can carry while the next steps compute, "
-        "but may need more steps (docs/choose.md)"
-    )
+    if method.algorithm in _QUANTIZED and not is_latency and (sparse := _sparse_options(method, usage)):
+        return (
+            f"{_ACCUMULATE}, or if you fine-tune, try {sparse}, which keeps the replicas identical. "
+            f"Otherwise try {options}, {_CPD} (docs/choose.md)"
+        )
+    return f"{_ACCUMULATE}, or try {options}, {_CPD} (docs/choose.md)"
 
 
 def _remedy_without_local_steps(method: Method, usage: Usage) -> str:
     """Return the remedies for steps of the all-reduce or of `sparse` that mostly wait for the network."""
+    if (options := _sparse_options(method, usage)) is None:
+        return _ACCUMULATE
+    effect = "sends less" if method.has_weights else "in fine-tuning sends less, mostly while the next step computes,"
+    return f"{_ACCUMULATE}, or try {options}, which {effect} but may raise the loss (docs/sparse.md)"
+
+
+def _sparse_options(method: Method, usage: Usage) -> str | None:
+    """Return the options with which `sparse` may send less than the method does, if there are any."""
     if method.is_lossless or method.bits is None or method.adapts:
-        return _ACCUMULATE
-    if method.bits > 1:  # whole gradients
-        options = "compression=SparseCompression()" if usage is Usage.HOROVOD else usage.spell(algorithm="sparse")
-    elif method.has_weights and method.slices < 4:
-        options = usage.spell(algorithm="sparse", tau=0.25, weight_share=min(method.weight_share, 0.05))
-    else:
-        return _ACCUMULATE
-    return f"{_ACCUMULATE}, or try {options}, which sends less but may raise the loss (docs/sparse.md)"
+        return None
+    is_whole = method.bits > 1
+    if method.has_weights and not is_whole:
+        stronger = usage.spell(algorithm="sparse", tau=0.25, weight_share=min(method.weight_share, 0.05))
+        return stronger if method.slices < 4 else None
+    if method.slices >= MOST_SLICES_OF_REPLICAS:
+        return None
+    if usage is Usage.HOROVOD:
+        return "compression=SparseCompression()"
+    is_fixed = method.algorithm == "sparse" and not method.has_weights  # The preset knows what the rate allows.
+    return usage.spell(algorithm="sparse", tau="auto") if is_fixed else usage.spell(algorithm="sparse")

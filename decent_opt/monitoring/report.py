@@ -22,7 +22,7 @@ from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method import REQUESTED, TITLES, options_to_save
 from decent_opt.config.method_rules import SHARDING_OPTIONS, is_active
 from decent_opt.config.presets import PRESETS
-from decent_opt.config.shares import FIXED_SHARES
+from decent_opt.config.shares import FIXED_SHARES, most_slices
 from decent_opt.monitoring import announcements, job_sinks, job_times
 from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice
 from decent_opt.monitoring.announcements import with_details
@@ -47,6 +47,7 @@ _EARLY_EXCHANGES = 5  # that it also needs, which matters with a long period
 _STEADY_STEPS = 40  # timed ones, before any advice
 _EXPORT_STEPS = 50  # between summaries in the metrics file, because a job that is killed writes no final one
 _TRAFFIC_STEPS = 20  # before the host's traffic is judged, unless the run ends earlier
+_SHARE_STEPS = 16  # within which `tau="auto"` takes a share that the run's length has begun to allow
 _CALL_SECONDS = 60.0  # between the summaries that follow an actor's calls
 _IDLE_LEADER_STEPS = 8  # A report becomes the leader after this many steps in which its leader took none.
 
@@ -104,6 +105,7 @@ class RunReport:
         self._finished_at = 0
         self._is_early_done = False
         self._is_advised = False
+        self._chosen_slices: int | None = None  # by `tau="auto"`
         self._has_noted_traffic = False
         self._is_new = True
         self._is_running = False
@@ -213,6 +215,9 @@ class RunReport:
         self._measurement.exchanges += 1
         if self._method is None or (method.has_gradients and not self._method.has_gradients):
             self._start(method)
+        if method.adapts and method.slices != self._chosen_slices:
+            self._chosen_slices = method.slices
+            self._measurement.steady = Costs()  # Advice is about the current share.
         self._confirm(method)
 
     def end_optimizer_step(self) -> None:
@@ -299,8 +304,19 @@ class RunReport:
             self._summarize("so far")
         elif self._steps % _EXPORT_STEPS == 0:
             self._export_summary(summarize(measurement, self._has_times, hosts=()), is_final=False)
-        if self._is_early_done and not self._is_advised and measurement.steady.steps >= _STEADY_STEPS:
+        is_steady = measurement.steady.steps >= _STEADY_STEPS and self._has_final_share
+        if self._is_early_done and not self._is_advised and is_steady:
             self._advise()
+
+    @property
+    def _has_final_share(self) -> bool:
+        """Whether something other than the run's length so far keeps `tau="auto"` from sending less."""
+        if self._chosen_slices is None:
+            return True
+        allowed, most = (
+            most_slices(0.0, steps, self.is_sharded) for steps in (self._steps - _SHARE_STEPS, sys.maxsize)
+        )
+        return self._chosen_slices < allowed or self._chosen_slices >= most
 
     @property
     def _network(self) -> Network:

@@ -508,7 +508,9 @@ def test_the_waiting_share_agrees_with_the_clock_at_100_mbit(algorithm: str, tmp
     ("method", "usage", "wait", "expected"),
     [
         (ALLREDUCE, Usage.KEYWORDS, 0.15, None),
-        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'accumulation, or try algorithm="cpd",'),
+        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'accumulation, or if you fine-tune, try algorithm="sparse",'),
+        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'Otherwise try algorithm="cpd",'),
+        (Method("sparse", 2, adapts=True), Usage.KEYWORDS, 0.7, 'accumulation, or try algorithm="cpd",'),
         (ALLREDUCE, Usage.LAUNCHER, 0.7, "try decent-opt run --config cpd,"),
         (ALLREDUCE, Usage.LAUNCHER, 0.3, "try decent-opt run --config sparse,"),
         (ALLREDUCE, Usage.TRAINER, 0.3, 'try decent_opt={"algorithm": "sparse"},'),

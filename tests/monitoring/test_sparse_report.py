@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from decent_opt import DecentConfig
+from decent_opt.config.shares import most_slices
 from decent_opt.monitoring.description import Method
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
 from tests.helpers.reports import fresh_reports
@@ -59,7 +60,8 @@ def test_the_announcement_describes_what_runs(options, is_sharded: bool, ending:
     [
         (SPARSE, True, ', or try algorithm="sparse", tau=0.25, weight_share=0.05'),
         ({"weight_share": 0.2}, True, ', or try algorithm="sparse"'),
-        (SPARSE, False, ""),
+        (SPARSE, False, ', or try algorithm="sparse", tau="auto"'),
+        (SPARSE | {"tau": 1 / 64}, False, ""),
         (AUTO, True, ""),
         (SPARSE | {"tau": 0.25}, True, ""),
         ({"weight_share": 0.2, "lossless": True}, True, ""),
@@ -73,6 +75,20 @@ def test_stronger_options_are_advised_within_limits(options, is_sharded: bool, s
         .partition(". ")[0]
         .endswith(f"use more gradient accumulation{stronger}")
     )
+
+
+@pytest.mark.parametrize(("most", "last_wait", "advised_at"), [(1, 0.3, 50), (8, 0.3, 136), (16, 0.0, None)])
+def test_advice_waits_until_the_share_has_stopped_falling(most: int, last_wait: float, advised_at, capsys) -> None:
+    run = waiting_run(AUTO, False, steps=0)
+    slices = 1
+    advised = []
+    for step in range(1, 300):
+        if step == 8 or step % 16 == 0:
+            slices = min(most, most_slices(0.0, step, is_sharded=False))
+        run.report.end_exchange(replace(run.method, slices=slices))
+        run.train(1, compute=0.1, wait=last_wait if slices == most else 0.3)
+        advised += [step for line in lines(capsys) if line.startswith("advice")]
+    assert advised == ([advised_at] if advised_at else [])
 
 
 def test_advised_options_keep_the_method(capsys) -> None:
