@@ -13,7 +13,7 @@ import math
 from itertools import accumulate
 from statistics import mean, median
 
-from benchmarks import jsonl, sparse_shares
+from benchmarks import jsonl, sparse_replicas, sparse_shares
 from benchmarks.second_host import plan
 from benchmarks.second_host.protocol import HOSTS, TUNED_LR, USUAL_LR, WEIGHT_RMS, Comparison
 from benchmarks.second_host.protocol import RESULTS as TIMED_RUNS
@@ -32,12 +32,10 @@ def cpd_steps() -> dict[float, dict[int, float]]:
     """Return the steps of fine-tuning with `cpd` relative to DDP, for each relative rate and number of workers."""
     high = {"model": "BERT-Tiny", "lr": 1e-3, "sequences": 4}
     usual = high | {"lr": 2e-5}
-    short, long = (_loss(usual, "DDP", 4, steps=steps) for steps in (160, 1000))
     # On two workers, the tuned job of `time_to_quality` has the larger gap, and a period of 8.
     high_gaps = {2: _tuned_gap("finetune", "cpd")} | {n: _gap(high, n, 1) for n in (8, 16)}
     measured = {
-        USUAL_RATE: _timed_steps(USUAL_LR)
-        | _factors({n: _gap(usual, n, 32) for n in (8, 16)}, (short - long) / math.log2(1000 / 160)),
+        USUAL_RATE: _timed_steps(USUAL_LR) | _factors({n: _gap(usual, n, 32) for n in (8, 16)}, _usual_per_doubling()),
         TUNED_RATE: _timed_steps(TUNED_LR),
         HIGH_RATE: _factors(high_gaps, _per_doubling("finetune")),
     }
@@ -68,6 +66,33 @@ def sparse_steps() -> dict[int, float]:
     for slices in (2, 4, 8, 16):
         found[slices] = sparse_shares.step_factor(Case("finetune", True, sparse_shares.USUAL_RATE, slices, 240), rows)
     return {slices: round(factor, 2) for slices, factor in found.items()}
+
+
+def sparse_steps_of_replicas() -> dict[int, dict[int, float]]:
+    """Return the steps of `sparse` relative to DDP, for each 1 / tau and number of workers.
+
+    Only BERT-Tiny with AdamW has a known slope. Its runs count up to the highest rate at which the preset delays. No
+    run is taken to beat whole gradients, or one with a shorter period or fewer workers.
+    """
+    rows = jsonl.select(jsonl.read(sparse_replicas.RESULTS), model="BERT-Tiny", optimizer="AdamW", texts="Bible")
+    slopes = {2e-5: _usual_per_doubling(), 3e-4: _per_doubling("finetune")}
+    factors = [(1, 1, sparse_steps()[1])]
+    for row in jsonl.select(rows, method="sparse"):
+        if row["lr"] in slopes:
+            plain = jsonl.find(rows, {key: row[key] for key in ("lr", "workers", "steps", "seed")} | {"method": "DDP"})
+            factor = steps_to_equal_loss(row["loss"]["Bible"] - plain["loss"]["Bible"], slopes[row["lr"]])
+            factors.append((round(1 / row["options"]["tau"]), row["workers"], round(factor, 2)))
+    return {
+        period: {n: max(factor for p, m, factor in factors if p <= period and m <= n) for n in (4, 16)}
+        for period in (8, 16, 32, 64)
+    }
+
+
+def _usual_per_doubling() -> float:
+    """Return by how much twice the steps lower BERT-Tiny's plain loss at a usual learning rate."""
+    usual = {"model": "BERT-Tiny", "lr": 2e-5, "sequences": 4}
+    short, long = (_loss(usual, "DDP", 4, steps=steps) for steps in (160, 1000))
+    return (short - long) / math.log2(1000 / 160)
 
 
 def _timed_steps(lr: float) -> dict[int, float]:
@@ -111,3 +136,4 @@ if __name__ == "__main__":
     print(f"CPD_STEPS = {cpd_steps()}")
     print(f"CPD_STEPS_FROM_SCRATCH = {cpd_steps_from_scratch()}")
     print(f"SPARSE_STEPS = {sparse_steps()}")
+    print(f"SPARSE_STEPS_OF_REPLICAS = {sparse_steps_of_replicas()}")

@@ -53,7 +53,7 @@ def run(
     Methods, for --config:
     allreduce  the default: 4-bit gradients, and a cache of sharded weights
     lossless   the default without quantization
-    sparse     part of each gradient at 2 bits, and fewer weight updates
+    sparse     for fine-tuning: a part of each gradient now, and the rest later
     pd         PD-SGDM: local steps, then averaging with neighbors (gossip)
     cpd        CPD-SGDM: like pd, with 1-bit messages sent during the next steps
     onebit     cpd with a period of 1, instead of one that fits the link

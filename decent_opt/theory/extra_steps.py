@@ -18,17 +18,27 @@ CPD_STEPS = {  # in fine-tuning, by the learning rate relative to the weights' R
     0.01: {2: 1.2, 4: 1.4, 8: 1.63, 16: 2.49},
 }
 CPD_STEPS_FROM_SCRATCH = {2: 1.2, 8: 1.68, 16: 1.68}
-SPARSE_STEPS = {1: 1.02, 2: 1.04, 4: 1.07, 8: 1.13, 16: 1.21}  # by 1 / tau, on two hosts
+SPARSE_STEPS = {1: 1.02, 2: 1.04, 4: 1.07, 8: 1.13, 16: 1.21}  # by 1 / tau, of a model that is sharded over two hosts
+SPARSE_STEPS_OF_REPLICAS = {  # by 1 / tau, and by the number of workers
+    8: {4: 1.02, 16: 1.02},
+    16: {4: 1.02, 16: 1.13},
+    32: {4: 1.08, 16: 1.13},
+    64: {4: 1.08, 16: 1.13},
+}
 
 
 def steps_factor(job: Job, method: Method) -> float:
-    """Return the factor on the job's steps, which is infinite for `cpd` on more hosts than were tested."""
+    """Return the factor on the job's steps, which is infinite for replicas on more hosts than were tested."""
     if not method.changes_training:
         return 1.0
-    if method.algorithm == "sparse":  # Its share already shrinks with the learning rate.
+    # The share of `sparse` already shrinks with the learning rate.
+    if method.algorithm == "sparse" and (method.caches_weights or method.period == 1):
         return SPARSE_STEPS[method.period]
     if job.hosts > max(CPD_STEPS_FROM_SCRATCH):
         return math.inf
+    if method.algorithm == "sparse":
+        by_period = {period: interpolated(job.hosts, factors) for period, factors in SPARSE_STEPS_OF_REPLICAS.items()}
+        return interpolated(method.period, by_period)
     if not job.pretrained:
         return interpolated(job.hosts, CPD_STEPS_FROM_SCRATCH)
     on_hosts = {rate: interpolated(job.hosts, factors) for rate, factors in CPD_STEPS.items()}

@@ -143,6 +143,12 @@ def quantized(held: float, share: float) -> float:
     return 2 * share * min(held, BUCKET)
 
 
+def fresh_and_late(job: Job, held: float, slices: int) -> float:
+    """Return the bytes of `sparse` on a replica's GPU with this many parameters: the carry, `late`, and slices."""
+    in_flight = (1 if job.hosts == 2 else 2) * held / slices
+    return BFLOAT16 * (2 * held + in_flight) + 2 * in_flight * 2 / 8  # with two messages at 2 bits
+
+
 def public_weights(job: Job, shards: int) -> float:
-    """Return the bytes of the residuals of `sparse`, and of its copy of the weights during the optimizer's step."""
+    """Return the bytes of a sharded model's residuals under `sparse`, and of its weights' copy during a step."""
     return (BFLOAT16 * job.trained + job.gradient_bytes) / shards

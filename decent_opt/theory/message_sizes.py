@@ -4,6 +4,8 @@ If a model is sharded over n hosts, each host sends per optimizer step and train
 
     (n - 1) / n (gradient bits + weight bits + 32 / n with Muon)
 
+Replicas send 2 (n - 1) / n gradient bits, to which `sparse` adds the bits of its low-rank factors.
+
 `tests/theory/test_message_sizes.py` compares the formulas with what the collectives send.
 """
 
@@ -15,9 +17,15 @@ import numpy as np
 
 from decent_opt.compression.tiles import TILE, Matrix
 from decent_opt.theory.job import BFLOAT16, Job
+from decent_opt.theory.workload import ModelShape
 
 SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
 MEAN_ROWS = 1.4  # in hidden sizes: the harmonic mean over the parameters of a layer with a gated MLP of 8/3
+
+# As in `collectives/sparse/`: the highest rank, the flags that travel with a matrix's factors, and its most elements.
+MAX_RANK = 4
+FLAGS = 4
+BAND_ELEMENTS = 2**25
 
 # The lossless codec's bits per bfloat16 weight, measured on normally distributed weights and updates. Without float32
 # master weights, small updates are rounded away.
@@ -50,6 +58,33 @@ def gradient_bits(job: Job, bits: int, shards: int, slices: int = 1) -> float:
     down = _matrix_bits(job.lora_rank / parts, job.width, bits, slices)
     up = _matrix_bits(job.width / parts, job.lora_rank, bits, slices)
     return (down + up) / 2
+
+
+def replica_bits(job: Job, bits: int, shards: int, slices: int) -> tuple[float, float]:
+    """Return the bits per element and step of `sparse` on replicas: those that a step waits for, and the late ones.
+
+    Each shard of a matrix has factors of its own. Vectors are not counted.
+    """
+    parts = 1 if job.replicates_weights else shards
+    width = job.width or ModelShape.typical(job.parameters).width
+    shapes = [(job.lora_rank, width), (width, job.lora_rank)] if job.lora_rank else [(MEAN_ROWS * width, width)]
+    fresh = 0.0
+    late = 0.0
+    for all_rows, columns in shapes:
+        rows = all_rows / parts
+        rows /= math.ceil(rows * columns / BAND_ELEMENTS)
+        if slices > 1 and (rank := factor_rank(rows, columns)):
+            fresh += 16 * (rank * (rows + columns) + FLAGS) / (rows * columns)
+            late += _matrix_bits(rows, columns, bits, slices)
+        else:
+            fresh += _matrix_bits(rows, columns, bits, 1)
+    return fresh / len(shapes), late / len(shapes)
+
+
+def factor_rank(rows: float, columns: float) -> int:
+    """Return the rank of a matrix's factors, or 0 if it travels whole, as `low_rank.rank_of` does."""
+    elements_per_entry = int(rows * columns / (rows + columns))
+    return 0 if elements_per_entry < 16 else min(MAX_RANK, max(1, elements_per_entry // 32))
 
 
 def _matrix_bits(rows: float, columns: float, bits: int, slices: int) -> float:

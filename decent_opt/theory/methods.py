@@ -51,6 +51,11 @@ class Method:
         """Whether each host caches the weights that the other hosts own."""
         return self.layout is Layout.FULLY_SHARDED and not self.is_plain
 
+    @property
+    def is_sparse_on_replicas(self) -> bool:
+        """Whether it is `sparse` on a model that each GPU or each host holds whole, which sends a low-rank part."""
+        return self.algorithm == "sparse" and not self.caches_weights
+
     def shards(self, job: Job) -> int:
         """Return the number of GPUs that divide one copy of the model."""
         if self.layout is Layout.REPLICATED:
@@ -80,6 +85,8 @@ def methods(job: Job) -> list[Method]:
     if job.uses_megatron:  # Only its own distributed optimizer can keep one instance per host.
         layouts.remove(Layout.HOST_SHARDS)
     found += [Method("allreduce", layout) for layout in layouts]
+    of_replicas = [layout for layout in layouts if layout is not Layout.FULLY_SHARDED]
+    found += [Method("sparse", layout) for layout in of_replicas]
     if not job.offload:  # FSDP2 does not support local steps with it, and their cost with ZeRO was not counted.
-        found += [Method("cpd", layout) for layout in layouts if layout is not Layout.FULLY_SHARDED]
+        found += [Method("cpd", layout) for layout in of_replicas]
     return [*found, Method("sparse", Layout.FULLY_SHARDED)]

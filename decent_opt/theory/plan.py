@@ -73,8 +73,6 @@ def rows_of(job: Job, link: Link, processor: Processor) -> list[Row]:
     """Return the rows on all of a job's hosts. A script with DDP is not asked to shard for a method that fits."""
     rows = [row_of(job, link, processor, method) for method in methods(job)]
     with_ddp = {row.method.algorithm for row in rows if row.fits and not row.method.is_sharded}
-    if "cpd" in with_ddp:
-        with_ddp.add("sparse")  # It is planned only for sharded models.
     return [row for row in rows if not (row.method.is_sharded and row.method.algorithm in with_ddp)]
 
 
@@ -126,10 +124,10 @@ def memory_per_gpu(job: Job, method: Method) -> float:
         nbytes += memory.ddp_buckets(job)
     if method.caches_weights:
         nbytes += memory.staging(job)
-    elif method.algorithm == "allreduce":
-        nbytes += memory.quantized(job.nbytes / shards, 4 / 32)
-    if method.algorithm == "sparse" and not job.offload:
-        nbytes += memory.public_weights(job, shards)
+        if method.algorithm == "sparse" and not job.offload:
+            nbytes += memory.public_weights(job, shards)
+    elif not method.is_plain:
+        nbytes += memory.quantized(job.nbytes / shards, 4 / 32) + step_time.delayed_bytes(job, method)
     return nbytes
 
 
@@ -140,7 +138,7 @@ def memory_per_host(job: Job, method: Method) -> float:
     nbytes = host_memory.offloaded(job, shards).nbytes + cache_per_gpu(job, method)
     if method.algorithm == "cpd":
         nbytes += host_memory.with_cpd(job, shards)
-    if method.algorithm == "sparse" and job.offload:
+    if method.algorithm == "sparse" and method.caches_weights and job.offload:
         nbytes += memory.public_weights(job, shards)
     return job.gpus_per_host * nbytes
 

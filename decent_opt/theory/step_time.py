@@ -3,6 +3,7 @@
     passes                 max(compute, collectives inside a host, copies over PCIe)
     gradients              max(passes + last bucket, passes before the last backward pass + all buckets) + codec
     plain FSDP and ZeRO    max(passes, transfer)
+    sparse on replicas     gradients, with only the factors + max(0, slices - passes before the last backward pass)
     cpd with period p      max(passes, transfer / p) + codec / p
 
     transfer = bytes / rate + (sequential messages) latency, but no less than TCP's windows allow
@@ -30,8 +31,12 @@ from decent_opt.theory.methods import Layout, Method
 # The time to encode, decode and apply one exchange, in float32 copies of the parameters that a GPU handles. It was
 # measured on CPUs (`benchmarks/codec.py`). GPUs move no more memory than that (`benchmarks/gpu_cost`).
 CODEC_COPIES = {"allreduce": 12, "cpd": 5}
-SPARSE_COPIES = 5  # assumed, on top of the all-reduce's: 1 to copy the weights, 2 to move them, and 2 for the carry
+SPARSE_COPIES = 5  # assumed for shards, on top of that: 1 to copy the weights, 2 to move them, and 2 for the carry
 
+# The same for the passes of `sparse` over a replica's matrices, without the codec of its slices. A GPU is assumed to
+# move 22 bytes per parameter, where a copy moves 8. A busy CPU took 5 at best and 9 in the median.
+LOW_RANK_COPIES_GPU = 22 / 8
+LOW_RANK_COPIES_CPU = 6
 
 # The all-gathers of metrics per micro-batch in TRL 1.16: `SFTTrainer.compute_loss` and `DPOTrainer._compute_loss`.
 TRL_GATHERS = {None: 0, "sft": 4, "dpo": 15}
@@ -54,9 +59,10 @@ def fitted(job: Job, link: Link, processor: Processor, method: Method) -> Method
         need = max(transfer / (HEADROOM * (job.step + allowed)), _codec_seconds(job, processor, method) / allowed)
         return replace(method, period=rung(need, LONGEST_AUTO_PERIOD))
     if method.algorithm == "sparse":
-        most = most_slices(message_sizes.relative_rate(job), job.steps // 2, is_sharded=True)
+        most = most_slices(message_sizes.relative_rate(job), job.steps // 2, is_sharded=method.caches_weights)
         transfer = _quantized_bytes(job, replace(method, period=1)) / link.backend_rate(job)
-        return replace(method, period=rung(transfer / (HIDDEN_SHARE * job.step), most))
+        sliced = replace(method, period=rung(transfer / (HIDDEN_SHARE * job.step), most))
+        return sliced if method.caches_weights or _has_factors(job, sliced) else replace(method, period=1)
     return method
 
 
@@ -71,13 +77,17 @@ def step(job: Job, link: Link, processor: Processor, method: Method) -> Step:
         transfer, sent = _round(job, link)
         seconds = max(passes.step, transfer / method.period) + _codec_seconds(job, processor, method) / method.period
         parts = [Step(seconds, sent / method.period)]
+    elif _has_factors(job, method):
+        parts = [_fresh_and_late(passes, link, processor, method)]
     else:
         parts = [_quantized(passes, link, processor, method), _weight_differences(passes, link, method)]
     parts.append(_optimizer_step(job, link, processor, method))
 
     sent = sum(part.sent for part in parts)
     seconds = sum(part.seconds for part in parts)
-    if sent and method.algorithm != "cpd":  # Gradients and weights share the link.
+    if _has_factors(job, method):  # Factors and slices share the link, but not its connections.
+        seconds = max(seconds, sent / (link.all_reduce_rate or link.rate))
+    elif sent and method.algorithm != "cpd":  # Gradients and weights share the link.
         seconds = max(seconds, sent / link.backend_rate(job))
     return Step(seconds + _wait_for_metrics(job, link, processor, method), sent)
 
@@ -92,8 +102,10 @@ def _seconds_inside_host(job: Job, link: Link, processor: Processor, method: Met
     """Return the time of the collectives inside a host and of the copies over PCIe, which overlap with compute."""
     if method.caches_weights:
         nbytes = job.all_gather_bytes + job.reductions * job.reduced_bytes
+    elif method.is_sharded:
+        nbytes = job.fsdp_bytes
     else:
-        nbytes = job.fsdp_bytes if method.is_sharded else 2 * job.gradient_bytes
+        nbytes = 2 * job.gradient_bytes / (method.period if _has_factors(job, method) else 1)
     collectives = (1 - 1 / job.gpus_per_host) * nbytes / link.inside
     if not processor.is_gpu:
         return collectives
@@ -148,14 +160,15 @@ def _round(job: Job, link: Link) -> Step:
 def _quantized_bytes(job: Job, method: Method) -> float:
     """Return the bytes of quantized gradients that leave a host per step."""
     preset_bits = DecentConfig(algorithm=method.algorithm).bits
-    bits = message_sizes.gradient_bits(job, preset_bits, method.shards(job), method.period)
+    slices = method.period if method.caches_weights else 1
+    bits = message_sizes.gradient_bits(job, preset_bits, method.shards(job), slices)
     if method.caches_weights:  # A reduce-scatter, which long accumulations repeat.
         return math.ceil(job.reductions / host_memory.MAX_MICRO_BATCHES) * message_sizes.to_other_hosts(job, bits)
     return 2 * message_sizes.to_other_hosts(job, bits)
 
 
 def _quantized(job: Job, link: Link, processor: Processor, method: Method) -> Step:
-    """Return a step with the quantized gradients of `allreduce` or `sparse`."""
+    """Return a step that waits for the quantized gradients of `allreduce` or `sparse`."""
     sent = _quantized_bytes(job, method)
     stages = 1 if method.caches_weights or job.hosts == 2 else 2
     buckets = memory.LAYERS if method.is_sharded else max(1.0, job.gradient_bytes / BUCKET)
@@ -179,6 +192,54 @@ def _quantized(job: Job, link: Link, processor: Processor, method: Method) -> St
     return Step(seconds + _codec_seconds(job, processor, method), sent)
 
 
+def _has_factors(job: Job, method: Method) -> bool:
+    """Return whether replicas delay anything. With whole gradients or thin matrices, `sparse` is an all-reduce."""
+    return method.is_sparse_on_replicas and _replica_bytes(job, method)[1] > 0
+
+
+def _replica_bytes(job: Job, method: Method) -> tuple[float, float]:
+    """Return the bytes that leave a host per step of `sparse`: those that the step waits for, and the late ones."""
+    preset_bits = DecentConfig(algorithm="sparse").bits
+    fresh, late = message_sizes.replica_bits(job, preset_bits, method.shards(job), method.period)
+    return 2 * message_sizes.to_other_hosts(job, fresh), 2 * message_sizes.to_other_hosts(job, late)
+
+
+def _fresh_and_late(job: Job, link: Link, processor: Processor, method: Method) -> Step:
+    """Return a step of `sparse` on replicas. Its slices leave after the last bucket, and the next first one waits."""
+    fresh, late = _replica_bytes(job, method)
+    latency = link.latency if processor.is_gpu else 2 * link.latency  # gloo waits for the receiver's notice.
+    transfers = 2 if job.hosts == 2 else 4  # of both factors
+    factors = fresh / link.backend_rate(job)
+    is_fsdp = method.is_sharded and not job.uses_zero
+    if bytes_in_flight(2 * link.latency, job.gpus_per_host) and not (is_fsdp and job.offload):
+        # A long link combines all buckets' factors after the backward pass. FSDP's ranks vote on that.
+        factors += (transfers + is_fsdp) * latency
+        seconds = job.step + factors
+    else:
+        buckets = memory.LAYERS if method.is_sharded else max(1.0, job.gradient_bytes / BUCKET)
+        factors += buckets * transfers * latency
+        seconds = job.step + factors if job.uses_zero else _during_backward(job, factors, buckets)
+
+    slices = late / link.gloo_rate(job, job.hosts - 1) + 2 * link.latency  # through host memory and gloo
+    if job.uses_zero or not (processor.is_gpu or is_fsdp):  # ZeRO waits after the backward pass, and gloo on a thread.
+        seconds = max(seconds, slices + factors)
+    else:
+        last_backward = (1 - FORWARD) * job.step / job.accumulation
+        seconds += max(0.0, slices - (job.step - last_backward))
+
+    # Under DDP, each GPU of a host has a whole carry.
+    copies = LOW_RANK_COPIES_GPU if processor.is_gpu else LOW_RANK_COPIES_CPU
+    seconds += copies * job.nbytes / method.shards(job) / processor.copies
+    return Step(seconds + _codec_seconds(job, processor, method) / method.period, fresh + late)
+
+
+def delayed_bytes(job: Job, method: Method) -> float:
+    """Return the bytes that `sparse` keeps on a replica's GPU."""
+    if not _has_factors(job, method):
+        return 0.0
+    return memory.fresh_and_late(job, job.trained / method.shards(job), method.period)
+
+
 def _weight_differences(job: Job, link: Link, method: Method) -> Step:
     """Return what the updates of the weight cache and its checksums add to a step."""
     if not method.caches_weights:
@@ -193,7 +254,7 @@ def _weight_differences(job: Job, link: Link, method: Method) -> Step:
 
 
 def carry_bytes(job: Job) -> float:
-    """Return the bytes of the gradients that one rank delays under `sparse`: the shards of its counterparts."""
+    """Return the bytes of the gradients that a rank of a sharded model delays: the shards of its counterparts."""
     return (job.hosts - 1) * BFLOAT16 * job.trained / job.workers
 
 
@@ -203,7 +264,7 @@ def _optimizer_step(job: Job, link: Link, processor: Processor, method: Method) 
     seconds = 0.0
     if job.offload:  # It is assumed to take as long as one core per GPU needs to copy what it updates.
         seconds += (2 * job.gradient_bytes + memory.moments(job)) / shards / CPU_COPIES
-    if method.algorithm == "sparse" and method.period > 1:
+    if method.algorithm == "sparse" and method.caches_weights and method.period > 1:
         seconds += SPARSE_COPIES * job.nbytes / shards / (CPU_COPIES if job.offload else processor.copies)
         if processor.is_gpu:  # It loads and stores all of the carry's slices but one.
             seconds += 2 * (1 - 1 / method.period) * carry_bytes(job) / processor.pcie

@@ -55,7 +55,9 @@ def changed_by(way: str, line: str) -> str:
 ANSWERS = {
     f"{LLAMA} --bandwidth 25gbit": "Use `allreduce`: ",
     f"{LLAMA} --bandwidth 25gbit --engine Megatron-Core": "Use `allreduce`: ",
-    f"{LLAMA} --bandwidth 1gbit --engine zero3": "Use `cpd`: ",
+    f"{LLAMA} --bandwidth 1gbit --engine zero3": "Use `sparse`: ",
+    f"{LLAMA} --bandwidth 100mbit --engine zero3": "Use `cpd`: ",
+    f"{TWO_PCS} --parameters 500M --pretrained": "Use `sparse`: ",
     f"{LLAMA} --bandwidth 400gbit": "Use plain HSDP: ",
     f"{LLAMA} --bandwidth 3200gbit --engine zero3 --micro-batch 16K": "Use plain ZeRO-3: ",
     f"{LLAMA} --bandwidth 1mbit": "Use one host: ",
@@ -85,9 +87,15 @@ def test_every_answer_fits_a_screen_and_every_command_starts_its_row(line: str) 
         assert (int(hosts.partition(":")[0]), int(gpus)) == (row["hosts"], found["job"]["gpus_per_host"])
 
 
+def test_sparse_keeps_one_replica_per_host_if_that_fits() -> None:
+    row = data_of(f"{LLAMA} --bandwidth 1gbit --engine zero3")["rows"][0]
+    assert (row["config"], row["host_memory_bytes"]) == ({"algorithm": "sparse", "shard_group_size": "host"}, 0)
+
+
 def test_a_row_is_shown_instead_of_the_answer() -> None:
     line = f"{LLAMA} --bandwidth 1gbit --engine zero3"
-    place, row = next((place, row) for place, row in enumerate(data_of(line)["rows"], 1) if row["method"] == "sparse")
+    rows = enumerate(data_of(line)["rows"], 1)
+    place, row = next((place, row) for place, row in rows if row["config"] == {"algorithm": "sparse"})
     text = text_of(f"{line} --row {place}")
     assert text.startswith(f"Row {place} is `sparse`, fully sharded: an estimated {row['seconds_per_step']:.3g} s")
     assert "--config sparse" in text and f"tau=1/{row['period']}" in text and "cpd" not in text
@@ -174,7 +182,7 @@ def test_each_way_to_fit_does(job: str, hosts: int, changes: set[str]) -> None:
             "GPU",
         ),
         ("--parameters 8B --gpu rtx4090 --offload --host-memory 64gb", "allreduce", "--host-memory 88gb", "RAM"),
-        ("--parameters 3B --gpu a100 --trainer", "cpd", "--optimizer adamw8bit", "GPU"),
+        ("--parameters 3B --gpu a100 --trainer --learning-rate 1e-4", "cpd", "--optimizer adamw8bit", "GPU"),
     ],
 )
 def test_a_far_faster_row_that_nearly_fits_is_named(job: str, method: str, way: str, full: str) -> None:
@@ -301,8 +309,8 @@ def test_a_value_in_the_wrong_unit_gets_a_warning(changed: dict[str, str], warni
         ({"learning-rate": "0"}, "--learning-rate must be a number from"),
         ({"bandwidth": None}, "--bandwidth must be given with several hosts"),
         ({"latency": "2h"}, "--latency must be a time from 0 to 60 seconds"),
-        ({"row": "99"}, "--row must be an integer from 1 to 10, got '99'"),
-        ({"row": "x"}, "--row must be an integer from 1 to 10, got 'x'"),
+        ({"row": "99"}, "--row must be an integer from 1 to 13, got '99'"),
+        ({"row": "x"}, "--row must be an integer from 1 to 13, got 'x'"),
         ({"hosts": "8"}, "one of --hosts and --workers must be given, got both"),
         ({"workers": None}, "one of --hosts and --workers must be given, got neither"),
         ({"gpus-per-host": "3"}, "--gpus-per-host must divide the 4 workers, got 3"),

@@ -27,10 +27,17 @@ def answer(job: Job, gbit: float) -> tuple[str, int]:
     return row.method.algorithm, row.job.hosts
 
 
-@pytest.mark.parametrize(("job", "on_a_slow_link"), [(SMALL, "cpd"), (MEDIUM, "cpd"), (LARGE, "sparse")])
-def test_allreduce_by_default_and_otherwise_cpd_if_the_model_fits_one_host(job: Job, on_a_slow_link: str) -> None:
+@pytest.mark.parametrize(("job", "on_a_slow_link"), [(SMALL, "sparse"), (MEDIUM, "cpd"), (LARGE, "sparse")])
+def test_allreduce_by_default_and_another_method_on_a_slow_link(job: Job, on_a_slow_link: str) -> None:
     assert answer(job, 20) == ("allreduce", job.hosts)
     assert answer(job, 1) == (on_a_slow_link, job.hosts)
+
+
+def test_identical_replicas_are_preferred_until_cpd_is_clearly_faster() -> None:
+    rows = plan(SMALL, network(1), GPU)
+    cpd = next(row for row in rows if row.method.algorithm == "cpd")
+    assert rows[0].method.is_sparse_on_replicas and cpd.seconds < rows[0].seconds
+    assert answer(SMALL, 0.05) == answer(replace(SMALL, pretrained=False), 0.3) == ("cpd", 2)
 
 
 def test_plain_training_where_no_method_pays() -> None:
@@ -67,6 +74,7 @@ def test_the_extra_steps_are_those_of_the_stored_runs() -> None:
     assert studies.cpd_steps() == extra_steps.CPD_STEPS
     assert studies.cpd_steps_from_scratch() == extra_steps.CPD_STEPS_FROM_SCRATCH
     assert studies.sparse_steps() == extra_steps.SPARSE_STEPS
+    assert studies.sparse_steps_of_replicas() == extra_steps.SPARSE_STEPS_OF_REPLICAS
 
 
 def test_cpd_needs_more_steps_at_a_higher_rate_and_on_more_hosts() -> None:
@@ -83,5 +91,5 @@ def test_cpd_needs_more_steps_at_a_higher_rate_and_on_more_hosts() -> None:
 
 def test_the_learning_rate_can_change_the_answer() -> None:
     job = Job(8, 1e9, 4.0, **TUNING)
-    assert answer(replace(job, learning_rate=2e-6), 3) == ("cpd", 8)
+    assert answer(replace(job, learning_rate=2e-6), 3) == ("sparse", 8)
     assert answer(replace(job, learning_rate=3e-4), 3) == ("allreduce", 8)

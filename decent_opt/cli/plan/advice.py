@@ -93,7 +93,7 @@ def options(row: Row) -> dict[str, Any]:
     if method.is_plain:
         return {}
     found: dict[str, Any] = {"algorithm": method.algorithm}
-    if method.algorithm == "allreduce" and method.layout is Layout.HOST_SHARDS:
+    if method.algorithm in ("allreduce", "sparse") and method.layout is Layout.HOST_SHARDS:
         found["shard_group_size"] = "host"
     if method.caches_weights and job.reductions > 1 and not job.uses_zero:  # The loop does not mark its last pass.
         found["micro_batches"] = job.accumulation
