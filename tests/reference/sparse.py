@@ -2,6 +2,7 @@
 
 In step t > 1, a sender quantizes slice j of the sum of its gradients since it last sent that slice. With p slices and n
 hosts, j = t + (d - 1) max(1, p // (n - 1)) modulo p for an owner d hosts ahead.
+The owner applies the fraction a (1 - a)^i of what has arrived i steps earlier, with a = 2 / (p + 1).
 The weights follow the optimizer's trajectory x, the sum of its updates u: those farthest from x + k u move there.
 Each step has its own p and its own share of the weights.
 """
@@ -9,7 +10,7 @@ Each step has its own p and its own share of the weights.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
@@ -23,10 +24,13 @@ History = Sequence[Tensor]
 def sharded_gradient(hosts: Sequence[History], owner: int, periods: Sequence[int], bits: int) -> Tensor:
     """Return the sum that an owner has in the latest step."""
     total = hosts[owner][-1].clone()
-    for distance in range(1, len(hosts)):
-        sender = (owner - distance) % len(hosts)
-        rows, sums = _due(hosts[sender], periods, lambda t, p, d=distance: t + (d - 1) * max(1, p // (len(hosts) - 1)))
-        total[rows] += quantize(sums, bits, sender)
+    shares = [2 / (period + 1) for period in [1, *periods[1:]]]
+    for step in range(1, len(periods) + 1):
+        fraction = shares[-1] * math.prod(1 - share for share in shares[step - 1 : -1])
+        for distance in range(1, len(hosts)):
+            sender = (owner - distance) % len(hosts)
+            rows, sums = _due(hosts[sender][:step], periods[:step], distance, len(hosts))
+            total[rows] += fraction * quantize(sums, bits, sender)
     return total
 
 
@@ -47,11 +51,11 @@ def public_weights(
     return weights.view_as(start)
 
 
-def _due(history: History, periods: Sequence[int], turn_of: Callable[[int, int], int]) -> tuple[slice, Tensor]:
+def _due(history: History, periods: Sequence[int], distance: int, hosts: int) -> tuple[slice, Tensor]:
     """Return the rows of the latest step's turn, and each one's sum since it was last sent."""
     unsent = torch.zeros_like(history[0])
     for step, (gradient, period) in enumerate(zip(history, [1, *periods[1:]], strict=True), 1):
-        turn = turn_of(step, period) % period
+        turn = (step + (distance - 1) * max(1, period // (hosts - 1))) % period
         rows = slice(len(gradient) * turn // period, len(gradient) * (turn + 1) // period)
         unsent += gradient
         sums = unsent[rows].clone()

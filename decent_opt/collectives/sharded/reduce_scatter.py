@@ -8,7 +8,7 @@
 The owner's own part is returned in every micro-batch, and the framework accumulates it as usual. While anything is
 held, the framework's gradient is incomplete, so its adapter must send the rest before anyone reads it.
 
-With `sparse`, step 3 sends one slice of each matrix, and the others wait in the carry (`collectives/sparse/`).
+With `sparse`, step 3 sends one slice of each matrix, and step 4 spreads it over the next steps (`sparse/carry.py`).
 
 On a GPU, step 1, the copies of step 2 and the network each have a side stream, and the current one runs the codec. The
 first message leaves once its host's rows are summed, and the next one is encoded while it travels. On a long link,
@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
-from functools import partial, reduce
+from functools import partial
 from itertools import groupby
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -106,7 +106,8 @@ class QuantizedReduceScatter:
         group.use_device(device)
         schedule = self._schedule(layout, self._state.lossless)
         if (sparse := self._state.sparse) is not None:
-            places = (place for batch in schedule.outgoing for place in batch.places())
+            incoming = [exchange.incoming for exchange in schedule.exchanges if exchange.incoming is not None]
+            places = (place for batch in schedule.outgoing + incoming for place in batch.places())
             sparse.carry.reserve(layout.by_key.keys(), places, device, [group.control])
         hold = hold and self._held.can_hold(layout, schedule.outgoing, device, self._state.lossless)
         if buffer.dtype == torch.float16 and scale != 1:  # The sum could overflow where the mean does not.
@@ -139,9 +140,7 @@ class QuantizedReduceScatter:
                 self._enqueue(schedule.sections, terms, output, sums[group.host])
             else:
                 totals = self._held.totals(schedule.outgoing, terms, device)
-                for batch, message in self._exchange(schedule, totals):  # 3.
-                    sums[group.host].wait()
-                    output[batch.span].add_(self._decode(batch, message))  # 4.
+                self._add_(output, self._exchange(schedule, totals), sums[group.host])  # 3. and 4.
             self._held.drop(layout.by_key.keys())
         sums[group.host].wait()
         if then is None:
@@ -246,10 +245,12 @@ class QuantizedReduceScatter:
         def steps(section: Section, sends: list[tuple[int, Tensor]]) -> Steps:
             messages = list(map(new_message, section.incoming))
             yield sends, [(section.sender, message) for message in messages]
-            own_sum.wait()
-            for batch, message in zip(section.incoming, messages, strict=True):
-                output[batch.span].add_(self._decode(batch, message))
+            arrived.extend(zip(section.incoming, messages, strict=True))
+            if self._state.sparse is None or section.sender == sections[-1].sender:  # The spread needs all senders.
+                self._add_(output, sorted(arrived, key=lambda pair: pair[0].span.start), own_sum)
+                arrived.clear()
 
+        arrived: list[tuple[Batch, Tensor]] = []
         totals = self._held.totals([batch for section in sections for batch in section.outgoing], terms, self._device)
         for section in sections:
             sends = [(batch.owner, self._encode(batch, next(totals), new_message(batch))) for batch in section.outgoing]
@@ -288,13 +289,32 @@ class QuantizedReduceScatter:
         with self._meter.decoding():
             return batch.decode(message)
 
+    def _add_(self, output: Tensor, messages: Messages, own_sum: SideWork) -> None:
+        """Run step 4. With `sparse`, the messages of each batch must be consecutive."""
+        decoded = ((batch, self._decode(batch, message)) for batch, message in messages)
+        for batch, values in decoded if self._state.sparse is None else self._totals(messages):
+            own_sum.wait()
+            output[batch.span].add_(values)
+            del values  # before the next message is decoded
+
+    def _totals(self, messages: Messages) -> Iterator[tuple[Batch, Tensor]]:
+        """Yield what the other hosts add to each batch in this exchange."""
+        for _, received in groupby(messages, lambda pair: pair[0].pieces):  # The senders' turns may differ.
+            batch, first = next(received)
+            total = self._decode(batch, first)
+            for pair in received:
+                total += self._decode(*pair)
+            if self._state.sparse is not None:
+                with self._meter.decoding():
+                    self._state.sparse.spread_(total, batch.places(), batch.turn)
+            yield batch, total
+
     def _whole_shards(self, messages: Messages) -> Iterator[tuple[Hashable, Tensor]]:
-        """Sum the messages of each batch, and yield each gradient's shard as soon as it is complete."""
+        """Yield each gradient's shard as soon as it is complete."""
         parts: list[Tensor] = []
-        for pieces, received in groupby(messages, lambda pair: pair[0].pieces):  # The senders' turns may differ.
-            total = reduce(Tensor.add_, (self._decode(*pair) for pair in received))
-            for gradient, matrix, start in pieces:
-                parts.append(total.narrow(0, start - pieces[0].start, matrix.numel))
+        for batch, total in self._totals(messages):
+            for gradient, matrix, start in batch.pieces:
+                parts.append(total.narrow(0, start - batch.span.start, matrix.numel))
                 if matrix.offset + matrix.numel == gradient.sizes[self._group.rank]:
                     yield gradient.key, _concatenated(parts)
                     parts = []

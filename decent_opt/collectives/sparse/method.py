@@ -8,7 +8,7 @@
 
 A model that is sharded across hosts has two more:
 
-    a reduce-scatter      it asks for the `turn`, and passes its gradients through the carry             `carry.py`
+    a reduce-scatter      it asks for the `turn`, and delays and spreads its gradients                   `carry.py`
     an optimizer steps    the weights move as their public copy                                 `public_weights.py`
 
 Turns depend only on what all ranks share: the step counter, which gradients were exchanged, and votes. All else may
@@ -198,6 +198,10 @@ class Sparse:
         """Run `Carry.exchange_`."""
         self.count(values)
         self.carry.exchange_(values, places, turn, self.loss_scale())
+
+    def spread_(self, values: Tensor, places: Places, turn: Turn) -> None:
+        """Run `Carry.spread_`."""
+        self.carry.spread_(values, places, turn, self.steps.number, self.loss_scale())
 
     def count(self, values: Tensor) -> None:
         """Note gradients that would cross the link if all were whole."""
