@@ -36,6 +36,15 @@ def spread_for(slices: int, is_sharded: bool) -> int:
     return 2 if is_sharded else max(2, slices)
 
 
+def owner_spread_for(slices: int) -> float:
+    """Return over how many steps the owner of a shard applies a slice.
+
+    A whole period would smooth more. But no low-rank part keeps the sharpest directions fresh, so its delay made
+    training worse on eight hosts at a high rate.
+    """
+    return max(1.0, slices / 2)
+
+
 def weight_share_for(slices: int) -> float:
     """Return the `weight_share` that goes with p."""
     return 1.0 if slices == 1 else max(0.02, 0.2 / slices)

@@ -203,6 +203,18 @@ def test_replicas_stay_bit_identical(ranks, wrap, hosts):
     assert torch.equal(runs[0].masters, runs[hosts.index(1)].masters)
 
 
+def spreads_without_waiting(train):
+    half = launched(train, algorithm="sparse", tau=0.5)
+    quarter = launched(train, algorithm="sparse", tau=0.25)
+    assert quarter.syncs.total() <= half.syncs.total(), quarter.syncs - half.syncs
+    assert torch.cosine_similarity(quarter.update, half.update, dim=0) > 0.8
+
+
+@pytest.mark.parametrize("engine", ["fsdp2", *(pytest.param(name, marks=long) for name in ("fsdp1", "zero2", "zero3"))])
+def test_owners_spread_slices_without_waiting_for_the_gpu(ranks, engine):
+    on_hosts(ranks, partial(spreads_without_waiting, SHARDED[engine]), TWO_RANKS)
+
+
 # -- float16 -------------------------------------------------------------------------------------------------------
 
 OVERFLOW = 3  # the step in which one rank's loss is infinite

@@ -2,7 +2,7 @@
 
 In step t > 1, a sender quantizes slice j of the sum of its gradients since it last sent that slice. With p slices and n
 hosts, j = t + (d - 1) max(1, p // (n - 1)) modulo p for an owner d hosts ahead.
-The owner applies the fraction a (1 - a)^i of what has arrived i steps earlier, with a = 2 / (p + 1).
+The owner applies the fraction a (1 - a)^i of what has arrived i steps earlier, with a = min(1, 4 / (p + 2)).
 The weights follow the optimizer's trajectory x, the sum of its updates u: those farthest from x + k u move there.
 Each step has its own p and its own share of the weights.
 """
@@ -24,7 +24,7 @@ History = Sequence[Tensor]
 def sharded_gradient(hosts: Sequence[History], owner: int, periods: Sequence[int], bits: int) -> Tensor:
     """Return the sum that an owner has in the latest step."""
     total = hosts[owner][-1].clone()
-    shares = [2 / (period + 1) for period in [1, *periods[1:]]]
+    shares = [min(1, 4 / (period + 2)) for period in [1, *periods[1:]]]
     for step in range(1, len(periods) + 1):
         fraction = shares[-1] * math.prod(1 - share for share in shares[step - 1 : -1])
         for distance in range(1, len(hosts)):

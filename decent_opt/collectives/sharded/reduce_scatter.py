@@ -106,9 +106,9 @@ class QuantizedReduceScatter:
         group.use_device(device)
         schedule = self._schedule(layout, self._state.lossless)
         if (sparse := self._state.sparse) is not None:
-            incoming = [exchange.incoming for exchange in schedule.exchanges if exchange.incoming is not None]
-            places = (place for batch in schedule.outgoing + incoming for place in batch.places())
-            sparse.carry.reserve(layout.by_key.keys(), places, device, [group.control])
+            sent = (place for batch in schedule.outgoing for place in batch.places())
+            own = (place for one in schedule.exchanges if one.incoming is not None for place in one.incoming.places())
+            sparse.carry.reserve(layout.by_key.keys(), sent, own, device, [group.control])
         hold = hold and self._held.can_hold(layout, schedule.outgoing, device, self._state.lossless)
         if buffer.dtype == torch.float16 and scale != 1:  # The sum could overflow where the mean does not.
             buffer.mul_(scale)

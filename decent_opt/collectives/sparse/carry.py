@@ -6,9 +6,9 @@ A sender keeps the *carry*, the sums of the slices that wait:
     2. store the slices that are not due as the new carry
     3. if one of those is not finite, make the due slice of its matrix NaN, so that its receivers learn of it now
 
-An owner spreads the slices that arrive over about p steps, as replicas do:
+An owner spreads the slices that arrive over about k = p / 2 steps:
 
-    4. late += the slices;  gradient = a late;  late -= a late,  with a = 2 / (p + 1)
+    4. late += the slices;  gradient = a late;  late -= a late,  with a = 2 / (k + 1)
 
 A slice is the sum of p gradients. Applied at once, it would raise Adam's second moment by up to a factor of p, and
 shorten the steps in exactly the directions in which the gradients agree.
@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence, Set
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import compress
+from itertools import chain, compress
 
 import torch
 from torch import Tensor
@@ -32,6 +32,7 @@ from decent_opt.collectives.turns import Turn, is_sliced
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
+from decent_opt.config.shares import owner_spread_for
 from decent_opt.errors import ConfigError
 from decent_opt.native import gpu
 
@@ -59,13 +60,17 @@ class Carry:
     def __init__(self, config: DecentConfig) -> None:
         self.memory = MemoryPool(config, warns=False)
         self._period = 2 if config.tau == "auto" else config.slices  # the smallest that may slice
+        self._may_spread = owner_spread_for(config.slices) > 1
         self._sums: dict[Hashable, _Sums] = {}
         self._reserved: set[Hashable] = set()  # on all ranks
 
     def reserve(
-        self, gradients: Set[Hashable], places: Places, device: torch.device, levels: Sequence[Transport]
+        self, gradients: Set[Hashable], sent: Places, own: Places, device: torch.device, levels: Sequence[Transport]
     ) -> None:
         """Allocate the sums of the matrices of some gradients. For new ones, it is collective over the transports.
+
+        Args:
+            sent, own: The matrices that this rank sends, and those that it receives.
 
         Raises:
             ConfigError: On all their ranks, if one lacks the memory.
@@ -73,7 +78,7 @@ class Carry:
         if gradients <= self._reserved:
             return
         fits = True
-        for key, matrix in places:
+        for key, matrix in chain(sent, own if self._may_spread else ()):
             if key not in self._sums and is_sliced(matrix, self._period):
                 if (buffer := self.memory.allocate(matrix.numel, torch.bfloat16, device)) is None:
                     fits = False
@@ -120,14 +125,14 @@ class Carry:
             if (late := self._sums.get(key)) is None:
                 continue
             part = values.narrow(0, matrix.offset, matrix.numel)
-            period = turn.of(matrix).period
+            spread = owner_spread_for(turn.of(matrix).period)
             # If every micro-batch is exchanged, only the first takes from `late`. The spread would otherwise shrink.
-            only_adds = bool(late.filled) and late.step == step and period > 1
+            only_adds = bool(late.filled) and late.step == step and spread > 1
             if late.filled and not only_adds:
                 loads.append((part, late.buffer))
-            if period > 1:
-                stores.append((part, late.buffer, 2 / (period + 1), only_adds))
-            late.filled = (slice(None),) if period > 1 else ()
+            if spread > 1:
+                stores.append((part, late.buffer, 2 / (spread + 1), only_adds))
+            late.filled = (slice(None),) if spread > 1 else ()
             late.step = step
         _load_(loads, loss_scale)
         if not stores:

@@ -54,16 +54,46 @@ def test_a_fixed_share_moves_whether_updates_are_alike_or_heavy_tailed(spread):
 def outlasts_zero_grad(rank):
     with sparse(bits=4, tau=0.25):
         run = Run("fsdp2")
-        seen = torch.cat([run.train(range(5)), run.train(range(3), factor=0)])
+        seen = torch.cat([run.train(range(5)), run.train(range(8), factor=0)])
         expected = exact_mean(range(5))
-        assert seen[-1].any()
         assert (seen.sum(0) - expected).norm() < 0.08 * expected.norm()  # the codec's error
-        assert not run.train([0], factor=0).any()
-        assert run.attachment.state.sparse.carry.memory.nbytes == 2 * expected.numel()
+        assert 0 < seen[-1].norm() < 0.001 * expected.norm()
+        assert run.attachment.state.sparse.carry.memory.nbytes == 2 * 2 * expected.numel()  # the carry and `late`
 
 
 def test_the_carry_outlasts_zero_grad_and_delivers_each_gradient_once(own_ranks):
     own_ranks.run(outlasts_zero_grad, 2)
+
+
+def spreads(rank, micro_batches):
+    with unquantized(tau=0.25):
+        run = Run("fsdp2")
+        seen = []
+        for step in range(24):
+            for _ in range(micro_batches):
+                run.model(rank / micro_batches).backward()
+            seen.append(local(run.parameter.grad)[0, 0].item())
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+        return sorted(seen[-4:], reverse=True)
+
+
+@pytest.mark.parametrize("micro_batches", [1, 4])
+def test_a_steady_gradient_arrives_spread_over_steps_rather_than_micro_batches(own_ranks, micro_batches):
+    # Each slice has 4 times the mean of 1/2. Every step applies 2/3 of what is left.
+    expected = [2 * (2 / 3) / 3**age / (1 - 3**-4) for age in range(4)]
+    assert own_ranks.run(spreads, 2, (micro_batches,))[0] == pytest.approx(expected, rel=0.02)
+
+
+def keeps_nothing_more(rank):
+    with sparse():
+        run = Run("fsdp2")
+        run.train(range(3))
+        assert run.attachment.state.sparse.carry.memory.nbytes == 2 * run.weights.numel()
+
+
+def test_a_half_is_not_spread_and_needs_only_the_carry(own_ranks):
+    own_ranks.run(keeps_nothing_more, 2)
 
 
 def lacks_memory(rank):
@@ -145,7 +175,7 @@ def test_a_skipped_gradient_never_arrives_and_its_owner_sees_an_overflow_at_once
 
 
 def skips_large_gradients(rank, engine):
-    with sparse():
+    with sparse(tau=0.25):
         run = Run(engine)
         run.train([0])
         run.train([1], factor=1e6)
@@ -159,7 +189,7 @@ def test_a_large_carry_cannot_make_a_script_skip_forever(on_hosts):
 
 
 def steps_on_nan(rank, engine):
-    with sparse():
+    with sparse(tau=0.25):
         run = Run(engine, partial(SGD, momentum=0.0))
         run.train(range(2))
         run.train([2], factor=math.nan)
@@ -191,6 +221,27 @@ def scales(rank, fused):
             assert torch.equal(run.weights, before) == (factor == math.inf)
         expected = exact_mean([0, 1, 2, 5, 6, 7, 8])
         assert (total - expected).norm() < 0.08 * expected.norm()
+
+
+def scales_late_part(rank):
+    def gradients(**scaling):
+        run = Run("fsdp2")
+        scaler = torch.amp.GradScaler("cpu", **scaling)
+        for step in range(8):
+            scaler.scale(run.model(gradient_of(step, rank))).backward()
+            scaler.unscale_(run.optimizer)
+            yield local(run.parameter.grad).clone()
+            scaler.step(run.optimizer)
+            scaler.update()
+            run.optimizer.zero_grad()
+
+    with unquantized(tau=0.25):
+        expected = list(gradients(enabled=False))
+        assert all(map(torch.equal, gradients(init_scale=4.0, growth_interval=1), expected))
+
+
+def test_the_spread_follows_the_loss_scale(own_ranks):
+    own_ranks.run(scales_late_part, 2)
 
 
 @pytest.mark.parametrize("fused", [False, True])
@@ -276,7 +327,7 @@ def test_masking_weights_after_each_step_keeps_the_residual_of_the_others(on_hos
 
 
 def loads(rank, engine):
-    with sparse():
+    with sparse(tau=0.25):
         runs = [Run(engine), Run(engine)]
         for run, factor in zip(runs, (1, -2), strict=True):
             saved = copy.deepcopy([run.model.state_dict(), run.optimizer.state_dict()])
@@ -311,7 +362,7 @@ def test_replicas_stay_identical_if_only_one_loads_weights(own_ranks):
 
 
 def pauses(rank):
-    with sparse(bits=4):
+    with sparse(bits=4, tau=0.25):
         run = Run("fsdp2")
         shadow = run.weights
         seen = [*run.train(range(4))]
@@ -330,7 +381,7 @@ def pauses(rank):
 
         run.attachment.resume()
         gradients = run.train(range(2), factor=rank)
-        assert rank or gradients.any(2).float().mean(1).tolist() == [1, 0.5]
+        assert rank or gradients.any(2).float().mean(1).tolist() == [1, 0.25]
 
 
 def test_a_pause_delivers_the_carry_and_returns_to_the_optimizers_trajectory(own_ranks):
