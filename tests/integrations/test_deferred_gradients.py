@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed import fsdp
 from torch.utils.checkpoint import checkpoint
 
-from decent_opt.collectives.sharded import fast_path
+from decent_opt.collectives.sharded import fast_path, messages
 from decent_opt.collectives.transfers import TransferQueue
 from decent_opt.errors import DecentError
 from decent_opt.testing import RankPool
@@ -123,6 +123,16 @@ def test_all_units_share_one_transfer_and_are_divided_and_cast_as_by_fsdp(pool, 
 )
 def test_results_that_arrive_during_the_pass_change_no_bit(pool, engine, settings):
     assert min(pool.run(partial(compare_links, **settings), 4, (engine, 512))) > 1
+
+
+def compare_spreads(rank):
+    """Each of four hosts sends several batches, of which two begin in one section."""
+    with mock.patch.multiple(messages, PIECE_ELEMENTS=600, QUANTIZED_PIECES=1):
+        return compare_links(rank, "fsdp2", 512, algorithm="sparse", tau=0.25, host_size=1)
+
+
+def test_sparse_spreads_the_slices_of_all_senders_together(pool):
+    assert min(pool.run(compare_spreads, 4)) > 1
 
 
 def test_ranks_without_a_shard_of_the_head_join_the_vote_of_sparse(pool):

@@ -300,10 +300,11 @@ class QuantizedReduceScatter:
     def _totals(self, messages: Messages) -> Iterator[tuple[Batch, Tensor]]:
         """Yield what the other hosts add to each batch in this exchange."""
         for _, received in groupby(messages, lambda pair: pair[0].pieces):  # The senders' turns may differ.
-            batch, first = next(received)
-            total = self._decode(batch, first)
-            for pair in received:
-                total += self._decode(*pair)
+            decoded = ((batch, self._decode(batch, message)) for batch, message in received)
+            batch, total = next(decoded)
+            for _, values in decoded:
+                total += values
+                del values  # before the next message is decoded
             if self._state.sparse is not None:
                 with self._meter.decoding():
                     self._state.sparse.spread_(total, batch.places(), batch.turn)

@@ -69,7 +69,7 @@ def spreads(rank, micro_batches):
     with unquantized(tau=0.25):
         run = Run("fsdp2")
         seen = []
-        for step in range(24):
+        for _ in range(24):
             for _ in range(micro_batches):
                 run.model(rank / micro_batches).backward()
             seen.append(local(run.parameter.grad)[0, 0].item())
