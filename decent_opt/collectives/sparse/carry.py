@@ -171,7 +171,7 @@ def _load_(pairs: Sequence[tuple[Tensor, Tensor]], loss_scale: Tensor | float) -
     torch._foreach_add_(parts, loaded.to(parts[0].dtype).split_with_sizes(sizes))
 
 
-def _store(sums: Tensor, buffers: Sequence[Tensor]) -> None:
+def _store(sums: Tensor, buffers: tuple[Tensor, ...]) -> None:
     """Divide a flat tensor among the buffers, with zeros in place of its non-finite values."""
     sums.nan_to_num_(0, 0, 0)
     torch._foreach_copy_(buffers, sums.split_with_sizes(list(map(len, buffers))), non_blocking=True)
