@@ -38,6 +38,68 @@ INLINE float zero_unless(int condition, float x) { return float_of(bits_of(x) & 
 INLINE float rounded(float x) { return from_bfloat16(to_bfloat16(x)); }
 INLINE float share_of(float late, float rate) { return fmaf(late, rate, 0); } /* A product would be fused with a sum. */
 
+/* -- registers ----------------------------------------------------------------------------------------------------- */
+
+/* The loops over a matrix are vectorized by hand, because compilers spend most of their time converting bfloat16. They
+   run `step` for each register of a row. Its `n` elements begin at `j`, and zeros pad the last register. */
+#define FOR_REGISTERS(length, step)                                                                                    \
+    do {                                                                                                               \
+        int64_t j = 0;                                                                                                 \
+        for (const int n = LANES; j + n <= (length); j += n) step;                                                     \
+        const int n = (length) - j;                                                                                    \
+        if (n) step;                                                                                                   \
+    } while (0)
+#define AHEAD 512 /* elements. Rows are too short for the CPU's own prefetching. */
+
+typedef uint16_t Halves __attribute__((vector_size(2 * LANES)));
+typedef uint32_t Bits __attribute__((vector_size(4 * LANES)));
+
+INLINE Lanes get(const float *x, int n) {
+    if (n == LANES) return load(x);
+    Lanes values = {0};
+    for (int i = 0; i < n; i++) values[i] = x[i];
+    return values;
+}
+
+INLINE void put(float *x, int n, Lanes values) {
+    if (n == LANES) store(x, values);
+    else for (int i = 0; i < n; i++) x[i] = values[i];
+}
+
+INLINE Lanes get_halves(const uint16_t *x, int n) {
+    Halves halves = {0};
+    if (n == LANES) memcpy(&halves, x, sizeof halves);
+    else for (int i = 0; i < n; i++) halves[i] = x[i];
+#ifdef __AVX2__
+    return (Lanes)_mm256_slli_epi32(_mm256_cvtepu16_epi32((__m128i)halves), 16);
+#else
+    return (Lanes)(__builtin_convertvector(halves, Bits) << 16);
+#endif
+}
+
+/* Round to nearest even. A NaN stays one if its lower half is zero, as after arithmetic on bfloat16 and finite values. */
+INLINE void put_halves(uint16_t *x, int n, Lanes values) {
+    Bits bits = (Bits)values + 0x7FFF + ((Bits)values >> 16 & 1);
+#ifdef __AVX2__
+    __m256i upper = _mm256_shuffle_epi8((__m256i)bits, _mm256_set1_epi64x(0x0F0E0B0A07060302));
+    Halves halves = (Halves)_mm256_castsi256_si128(_mm256_permute4x64_epi64(upper, 0x08));
+#else
+    Halves halves = __builtin_convertvector(bits >> 16, Halves);
+#endif
+    if (n == LANES) memcpy(x, &halves, sizeof halves);
+    else for (int i = 0; i < n; i++) x[i] = halves[i];
+}
+
+INLINE Lanes only(Words mask, Lanes values) { return (Lanes)(mask & (Words)values); }
+INLINE Lanes finite_of(Lanes values) { return only(size_of(values) < all(INFINITY), values); }
+INLINE Lanes plain_nans(Lanes values) { return (Lanes)((Words)values & ((values == values) | ~0xFFFF)); }
+
+INLINE float sum_of(Lanes values) {
+    float sum = 0;
+    for (int i = 0; i < LANES; i++) sum += values[i];
+    return sum;
+}
+
 /* -- the algebra of collectives/sparse/low_rank.py ----------------------------------------------------------------- */
 
 INLINE void put_on_grid(int64_t length, float *factor) {
@@ -115,21 +177,27 @@ static void update_basis(const Row *m, const uint16_t *right, Square left_gram, 
 
 /* -- the first pass ------------------------------------------------------------------------------------------------ */
 
+INLINE void add_register(int64_t j, int n, int64_t columns, const char *gradient, int is_half, float factor,
+                         uint16_t *carry, const float *basis, Lanes *sums, Words *nonzeros) {
+    __builtin_prefetch(gradient + (is_half ? 2 : 4) * (j + AHEAD));
+    __builtin_prefetch(carry + j + AHEAD);
+    Lanes values = is_half ? get_halves((const uint16_t *)gradient + j, n) : get((const float *)gradient + j, n);
+    Lanes total = values * factor + get_halves(carry + j, n);
+    *nonzeros -= values != 0;
+    put_halves(carry + j, n, plain_nans(total));
+    for (int k = 0; k < RANK; k++) sums[k] += total * get(basis + k * columns + j, n);
+}
+
 /* Return the number of nonzeros in a row of the gradient. */
-INLINE int32_t add_row(int64_t columns, const void *restrict gradient, int is_half, float factor,
-                       uint16_t *restrict carry, const float *restrict basis, float *restrict sketch) {
-    float a = 0, b = 0, c = 0, d = 0;
-    int32_t nonzeros = 0;
-#pragma omp simd reduction(+ : a, b, c, d, nonzeros)
-    for (int64_t j = 0; j < columns; j++) {
-        float value = element(gradient, is_half, j), sum = value * factor + from_bfloat16(carry[j]);
-        nonzeros += value != 0;
-        carry[j] = to_bfloat16(sum);
-        a += sum * basis[j], b += sum * basis[columns + j];
-        c += sum * basis[2 * columns + j], d += sum * basis[3 * columns + j];
-    }
-    sketch[0] = a, sketch[1] = b, sketch[2] = c, sketch[3] = d;
-    return nonzeros;
+INLINE int32_t add_row(int64_t columns, const char *gradient, int is_half, float factor, uint16_t *carry,
+                       const float *basis, float *sketch) {
+    Lanes sums[RANK] = {0};
+    Words nonzeros = {0};
+    FOR_REGISTERS(columns, add_register(j, n, columns, gradient, is_half, factor, carry, basis, sums, &nonzeros));
+    for (int k = 0; k < RANK; k++) sketch[k] = sum_of(sums[k]);
+    int32_t count = 0;
+    for (int i = 0; i < LANES; i++) count += nonzeros[i];
+    return count;
 }
 
 /* target += factor (rate late) */
@@ -180,24 +248,26 @@ void add_and_sketch(const Row *table, int64_t count, const char *buffer, int is_
 
 /* -- the second pass ----------------------------------------------------------------------------------------------- */
 
+INLINE void project_register(int64_t j, int n, int64_t columns, int height, const uint16_t *carry,
+                             Lanes weights[][RANK], float *right) {
+    Lanes sums[RANK];
+    for (int k = 0; k < RANK; k++) sums[k] = get(right + k * columns + j, n);
+    __builtin_prefetch(carry + height * (columns + j));
+    for (int i = 0; i < height; i++) {
+        Lanes values = get_halves(carry + i * columns + j, n);
+        for (int k = 0; k < RANK; k++) sums[k] += weights[i][k] * values;
+    }
+    for (int k = 0; k < RANK; k++) put(right + k * columns + j, n, sums[k]);
+}
+
 /* right += left carry, for `height` rows. Several at once save loads and stores of `right`. */
-INLINE void project_rows(const Row *m, int64_t first, int height, const float *left, float *restrict right) {
+INLINE void project_rows(const Row *m, int64_t first, int height, const float *left, float *right) {
     int64_t columns = m->columns;
     const uint16_t *carry = m->carry + first * columns;
-    float weights[RANK][4];
-    for (int k = 0; k < RANK; k++)
-        for (int i = 0; i < height; i++) weights[k][i] = left[k * m->rows + first + i];
-#pragma omp simd
-    for (int64_t j = 0; j < columns; j++) {
-        float a = right[j], b = right[columns + j], c = right[2 * columns + j], d = right[3 * columns + j];
-#pragma GCC unroll 4
-        for (int i = 0; i < height; i++) {
-            float value = from_bfloat16(carry[i * columns + j]);
-            a += weights[0][i] * value, b += weights[1][i] * value;
-            c += weights[2][i] * value, d += weights[3][i] * value;
-        }
-        right[j] = a, right[columns + j] = b, right[2 * columns + j] = c, right[3 * columns + j] = d;
-    }
+    Lanes weights[4][RANK];
+    for (int i = 0; i < height; i++)
+        for (int k = 0; k < RANK; k++) weights[i][k] = all(left[k * m->rows + first + i]);
+    FOR_REGISTERS(columns, project_register(j, n, columns, height, carry, weights, right));
 }
 
 void project(const Row *table, int64_t count, uint16_t *sketches, uint16_t *rights, float *factors) {
@@ -228,42 +298,48 @@ void project(const Row *table, int64_t count, uint16_t *sketches, uint16_t *righ
 
 /* -- the third pass ------------------------------------------------------------------------------------------------ */
 
-/* Return an element of left^T right, or 0 if it may be masked. */
-INLINE float product(const float *left, const float *right, int64_t columns, int64_t j, int is_dense, uint16_t late) {
-    float sum = left[0] * right[j] + left[1] * right[columns + j] + left[2] * right[2 * columns + j] +
-                left[3] * right[3 * columns + j];
-    return zero_unless(is_dense | ((late & 0x7FFF) != 0), sum);
+INLINE Lanes product(int64_t j, int n, int64_t columns, const Lanes *left, const float *right) {
+    Lanes sum = left[0] * get(right + j, n);
+    for (int k = 1; k < RANK; k++) sum += left[k] * get(right + k * columns + j, n);
+    return sum;
 }
 
-INLINE void subtract_row(int64_t columns, uint16_t *restrict carry, const uint16_t *restrict late,
-                         const float *restrict left, const float *restrict right, int is_dense) {
-    for (int64_t j = 0; j < columns; j++) {
-        float rest = from_bfloat16(carry[j]) - product(left, right, columns, j, is_dense, late[j]);
-        carry[j] = to_bfloat16(zero_unless(is_finite(rest), rest));
+/* `is_plain` if the matrix is dense and not stale. */
+INLINE void deliver_register(int64_t j, int n, int64_t columns, char *gradient, int is_half, uint16_t *carry,
+                             uint16_t *late, const Lanes *left, const float *own_right, const float *right, float rate,
+                             float scale, int is_plain, int is_dense, int is_stale) {
+    __builtin_prefetch(gradient + (is_half ? 2 : 4) * (j + AHEAD), 1);
+    __builtin_prefetch(carry + j + AHEAD);
+    __builtin_prefetch(late + j + AHEAD);
+    Lanes kept = get_halves(late + j, n);
+    Lanes own = product(j, n, columns, left, own_right), fresh = product(j, n, columns, left, right);
+    if (!is_plain) {
+        Words is_covered = (kept != 0) | -is_dense;
+        own = only(is_covered, own), fresh = only(is_covered, fresh);
+        kept = (Lanes)((Words)kept & -!is_stale);
     }
-}
-
-INLINE void deliver_row(int64_t columns, void *restrict gradient, int is_half, uint16_t *restrict late,
-                        const float *restrict left, const float *restrict right, float rate, int is_dense, int is_stale,
-                        float scale) {
-    for (int64_t j = 0; j < columns; j++) {
-        float kept = from_bfloat16(late[j] & -!is_stale), share = share_of(kept, rate);
-        float value = (product(left, right, columns, j, is_dense, late[j]) + share) * scale;
-        late[j] = to_bfloat16(kept - share);
-        if (is_half) ((uint16_t *)gradient)[j] = to_bfloat16(value);
-        else ((float *)gradient)[j] = value;
-    }
+    put_halves(carry + j, n, finite_of(get_halves(carry + j, n) - own));
+    Lanes share = multiply_add(kept, all(rate), all(0)), values = (fresh + share) * scale;
+    put_halves(late + j, n, kept - share);
+    if (is_half) put_halves((uint16_t *)gradient + j, n, values);
+    else put((float *)gradient + j, n, values);
 }
 
 INLINE void deliver_matrix(const Row *m, char *gradient, int is_half, float scale, const uint16_t *flags,
                            const float *left, const float *own_right, const float *right) {
     int64_t columns = m->columns;
     int is_dense = flags[IS_DENSE] != 0, is_stale = flags[IS_STALE] != 0;
-    for (int64_t i = 0, start = 0; i < m->rows; i++, start += columns, gradient += (is_half ? 2 : 4) * columns) {
-        float weights[RANK] = {left[i], left[m->rows + i], left[2 * m->rows + i], left[3 * m->rows + i]};
-        if (m->if_skipped && !is_stale) add_share(columns, m->if_skipped + start, m->late + start, *m->rate, 1);
-        subtract_row(columns, m->carry + start, m->late + start, weights, own_right, is_dense);
-        deliver_row(columns, gradient, is_half, m->late + start, weights, right, *m->rate, is_dense, is_stale, scale);
+    float rate = *m->rate;
+    for (int64_t i = 0; i < m->rows; i++, gradient += (is_half ? 2 : 4) * columns) {
+        uint16_t *carry = m->carry + i * columns, *late = m->late + i * columns;
+        Lanes weights[RANK];
+        for (int k = 0; k < RANK; k++) weights[k] = all(left[k * m->rows + i]);
+        if (m->if_skipped && !is_stale) add_share(columns, m->if_skipped + i * columns, late, rate, 1);
+#define DELIVER(is_plain)                                                                                              \
+    FOR_REGISTERS(columns, deliver_register(j, n, columns, gradient, is_half, carry, late, weights, own_right, right,  \
+                                            rate, scale, is_plain, is_dense, is_stale))
+        if (is_dense && !is_stale) DELIVER(1);
+        else DELIVER(0);
     }
 }
 
