@@ -77,7 +77,7 @@ INLINE Lanes get_halves(const uint16_t *x, int n) {
 #endif
 }
 
-/* Round to nearest even. A NaN stays one if its lower half is zero, as after arithmetic on bfloat16 and finite values. */
+/* Round to nearest even. A NaN stays one if its lower half is zero, as when it comes from a bfloat16. */
 INLINE void put_halves(uint16_t *x, int n, Lanes values) {
     Bits bits = (Bits)values + 0x7FFF + ((Bits)values >> 16 & 1);
 #ifdef __AVX2__

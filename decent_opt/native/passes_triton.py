@@ -3,6 +3,7 @@
 `table` has the rows of `Bucket.table` for `count` matrices, followed by the `_Starts` of `passes_gpu.py`. Factors are
 transposed, (rank, length), and padded with zeros to `RANK` rows. Matrices whose rows are aligned to four elements take
 a path with vector loads (`ALIGNED`). Four, not eight, gives float32 and bfloat16 tiles the same layout in registers.
+Loops begin at 0, because Triton 3.9 can lose the alignment of addresses that depend on a computed lower bound.
 
 Where a result needs several programs, each counts itself in when it is done, and the last one combines their parts in
 a fixed order. No program waits for another, and no float is added atomically.
@@ -123,8 +124,8 @@ def _return_share(
 ) -> None:  # fmt: skip
     """Move the share of an earlier backward pass from the carry back to `late`."""
     stop = tl.minimum(first + ROWS, rows) * columns
-    for start in range(first * columns, stop, 2 * COLUMNS):
-        element = start + tl.arange(0, 2 * COLUMNS)
+    for start in range(0, stop - first * columns, 2 * COLUMNS):
+        element = first * columns + start + tl.arange(0, 2 * COLUMNS)
         mask = element < stop
         kept = _load(late + element, mask)
         held = _load(carry + element, mask)
@@ -255,7 +256,7 @@ def _project_tile(
     column = first_column + tl.arange(0, COLUMNS)[None, :]
     sums0 = tl.zeros((4, COLUMNS), tl.float32)
     sums1, sums2, sums3 = sums0, sums0, sums0
-    for start in range(0, stop - first_row, STEP):  # With a computed lower bound, Triton 3.9 loses the alignment.
+    for start in range(0, stop - first_row, STEP):
         row = first_row + start + tl.arange(0, STEP)[:, None]
         values = _load(carry + (row * columns + column), (row < stop) & (column < columns))
         left0, left1, left2, left3 = _load_factor(left, row, rows, RANK)

@@ -40,7 +40,7 @@ from torch import Tensor
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.sparse import low_rank
 from decent_opt.collectives.sparse.late_transfers import LateTransfers
-from decent_opt.collectives.sparse.passes import passes_for
+from decent_opt.collectives.sparse.passes import Passes, passes_for
 from decent_opt.collectives.sparse.passes_reference import take_share_
 from decent_opt.collectives.transfers import Steps, together
 from decent_opt.collectives.turns import Turn
@@ -129,7 +129,7 @@ class FreshAndLate:
         self._due: list[_Delayed] = []
         self._schedule = Schedule(0, 1, 2, 1.0, is_cumulative=False)  # of the latest bucket
         self._is_exact = False
-        self._devices: set[torch.device] = set()
+        self._passes: dict[torch.device, Passes] = {}  # of the latest bucket on each device
         self._launched: dict[torch.device, SideWork] = {}
 
     def average(
@@ -203,7 +203,7 @@ class FreshAndLate:
     # -- the algorithm -------------------------------------------------------------------------------------------
 
     def _average_fresh(self, buffer: Tensor, delayed: dict[Hashable, Matrix], schedule: Schedule) -> Steps:
-        passes = passes_for(buffer.device, buffer.dtype)
+        passes = self._passes[buffer.device] = passes_for(buffer.device, buffer.dtype)
         states = [self._state_of(key, matrix, buffer.device) for key, matrix in delayed.items()]
         while not self._unfinished.isdisjoint(states):  # A layer that runs twice in a pass may still be queued.
             yield [], []
@@ -235,7 +235,7 @@ class FreshAndLate:
             shapes.append(due)
             state.turn += 1
         flat = states[0].late.new_empty(sum(shape.numel for shape in shapes))
-        passes = passes_for(flat.device, flat.dtype)
+        passes = self._passes[flat.device]
         passes.take_slices_(slices, flat)
         slices = [Slice(one.start, one.stop, state.late) for one, state in zip(slices, states, strict=True)]
         yield from self._reduce(flat, _packed(shapes), self._is_exact)
@@ -266,12 +266,17 @@ class FreshAndLate:
             gradient += share.mul_(schedule.loss_scale)
 
     def _average_whole(self, buffer: Tensor, matrices: list[Matrix]) -> Steps:
-        """Average a copy, because the sum inside a host would also overwrite what lies between the matrices."""
-        if matrices := [matrix for matrix in matrices if matrix.numel]:
-            gradients = [buffer.narrow(0, matrix.offset, matrix.numel) for matrix in matrices]
-            flat = torch.cat(gradients)
-            yield from self._reduce(flat, _packed(matrices), self._is_exact)
-            torch._foreach_copy_(gradients, flat.split_with_sizes([matrix.numel for matrix in matrices]))
+        """Average a copy if anything lies between the matrices, because the sum inside a host would overwrite it."""
+        if not (matrices := [matrix for matrix in matrices if matrix.numel]):
+            return
+        sizes = [matrix.numel for matrix in matrices]
+        if all(one.offset + one.numel == following.offset for one, following in pairwise(matrices)):
+            yield from self._reduce(buffer.narrow(0, matrices[0].offset, sum(sizes)), _packed(matrices), self._is_exact)
+            return
+        gradients = [buffer.narrow(0, matrix.offset, matrix.numel) for matrix in matrices]
+        flat = torch.cat(gradients)
+        yield from self._reduce(flat, _packed(matrices), self._is_exact)
+        torch._foreach_copy_(gradients, flat.split_with_sizes(sizes))
 
     # -- helpers -------------------------------------------------------------------------------------------------
 
@@ -280,7 +285,6 @@ class FreshAndLate:
             late = torch.zeros(matrix.rows, matrix.columns, dtype=torch.bfloat16, device=device)
             basis = low_rank.first_basis(matrix, device)
             state = self._states[key] = _Delayed(low_rank.rank_of(matrix), late, basis, rate=basis.new_zeros(()))
-            self._devices.add(device)
         return state
 
     def _mean(self, flat: Tensor) -> Steps:
@@ -293,7 +297,7 @@ class FreshAndLate:
         def launch(device: torch.device, inner: Callable[[], None]) -> None:
             self._launched[device] = SideWork("late slices", device, inner)
 
-        for device in self._devices:
+        for device in self._passes:
             work = partial(launch, device, work)
         work()
 
