@@ -27,6 +27,7 @@ from benchmarks.time_to_quality.protocol import JOBS
 from decent_opt.config.shares import weight_share_for
 
 RESULTS = jsonl.RESULTS / "sparse_shares.jsonl"
+UNSPREAD_RESULTS = jsonl.RESULTS / "sparse_shares_unspread.jsonl"  # of 0.7.0, which applied each slice at once
 PLAIN = 0
 AUTO = -1
 SLOW_RATE = 2 * 10**6  # bits per second, for `AUTO`

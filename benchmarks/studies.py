@@ -60,8 +60,11 @@ def cpd_steps_from_scratch() -> dict[int, float]:
 
 
 def sparse_steps() -> dict[int, float]:
-    """Return the steps of `sparse` relative to plain FSDP2 for each 1 / tau. Whole gradients have only its 2 bits."""
-    rows = jsonl.read(sparse_shares.RESULTS)
+    """Return the steps of `sparse` relative to plain FSDP2 for each 1 / tau. Whole gradients have only its 2 bits.
+
+    The runs without a spread give a cautious estimate. Those with it took fewer steps, but had only two hosts.
+    """
+    rows = jsonl.read(sparse_shares.UNSPREAD_RESULTS)
     found = {1: steps_to_equal_loss(_tuned_gap("finetune", "bits2"), _per_doubling("finetune"))}
     for slices in (2, 4, 8, 16):
         found[slices] = sparse_shares.step_factor(Case("finetune", True, sparse_shares.USUAL_RATE, slices, 240), rows)
