@@ -15,6 +15,7 @@ def run(
     config: Annotated[
         str | None,
         typer.Option(
+            "--config",  # Typer 0.27 would take the name from `metavar`.
             metavar="CONFIG",
             help="A method from the list above, a JSON or YAML file, or JSON text. It overrides the script, "
             "Accelerate's and DeepSpeed's files and DECENT_OPT_CONFIG, option by option.",

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from typer.models import OptionInfo
 from typer.testing import CliRunner
+from typer.utils import get_params_from_function
 
 import decent_opt
 from decent_opt._version import __version__
@@ -40,6 +42,19 @@ def test_no_command_prints_help() -> None:
 def test_help_shows_no_value_after_a_switch(command: str) -> None:
     output = runner.invoke(app, [*command.split(), "--help"]).output
     assert "--help" in output and "bool" not in output.lower()
+
+
+def test_no_option_leaves_its_name_to_a_metavar() -> None:
+    """Typer 0.27 would call the option `config` with the metavar CONFIG `--CONFIG`."""
+    commands = [
+        info
+        for group in (app, *(one.typer_instance for one in app.registered_groups))
+        for info in group.registered_commands
+    ]
+    options = [one for info in commands for one in get_params_from_function(info.callback).values()]
+    alike = [one for one in options if (getattr(one.default, "metavar", None) or "").lower() == one.name]
+    assert all(one.default.param_decls for one in alike if isinstance(one.default, OptionInfo))
+    assert alike
 
 
 def test_help_describes_each_method_on_a_line() -> None:
