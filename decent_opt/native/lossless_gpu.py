@@ -15,7 +15,7 @@ from torch import Tensor
 from decent_opt.native import gpu
 
 _BLOCK_BYTES = 8192
-_OPTIONS = {"num_warps": 8, "num_stages": 1, "enable_fp_fusion": True}
+_OPTIONS = {"num_warps": 4, "num_stages": 1, "enable_fp_fusion": True}
 _spare_zeros: defaultdict[object, list[Tensor]] = defaultdict(list)  # by device, stream and shape
 
 

@@ -13,7 +13,7 @@ import triton.language as tl
 BLOCK_BYTES = tl.constexpr(8192)
 ELEMENTS = tl.constexpr(4096)  # of a block of 16-bit floats
 WORDS = tl.constexpr(1024)  # of a block, for the checksum
-CHUNK = tl.constexpr(1024)  # values that a program holds in registers
+CHUNK = tl.constexpr(512)  # values that a program holds in registers. A block usually has about as many changes.
 RICE = tl.constexpr(1664)
 
 

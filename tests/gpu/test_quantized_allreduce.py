@@ -95,8 +95,8 @@ def average_buckets(counts):
     return mean, launches
 
 
-# Two hosts need 2 kernels and 1 exchange, and more need 5 and 2. Averaging inside a host adds 1 and 2.
-LAUNCHES = {(0, 1): 3, (0, 1, 2): 7, (0, 0, 1, 1): 6, (0, 0, 1, 1, 2, 2): 10}
+# Two hosts need 3 kernels and 1 exchange, and more need 7 and 2. Averaging inside a host adds 1 and 2.
+LAUNCHES = {(0, 1): 4, (0, 1, 2): 9, (0, 0, 1, 1): 7, (0, 0, 1, 1, 2, 2): 12}
 
 
 @pytest.mark.emulated

@@ -107,8 +107,8 @@ def describe(compiled: Any) -> dict[str, Any]:
         "shared_bytes": compiled.metadata.shared,
         "vector_accesses": len(re.findall(r"\b(?:ld|st)\.global\S*\.v4\.b32", ptx)),
         "paired_accesses": len(re.findall(r"\b(?:ld|st)\.global\S*\.v2\.b32", ptx)),  # four bfloat16 elements
-        # ptxas may fuse a multiplication and an addition unless they name their rounding mode.
-        "inexact_instructions": len(re.findall(r"\bfma\.|\.ftz\.|\b(?:mul|add)\.f32", ptx)),
+        # ptxas may fuse a multiplication and an addition unless they name their rounding mode. Times -2 is exact.
+        "inexact_instructions": len(re.findall(r"\bfma\.(?!.*0fC0000000)|\.ftz\.|\b(?:mul|add)\.f32", ptx)),
     }
 
 

@@ -73,10 +73,11 @@ def test_public_copy_kernels_compile_without_fused_arithmetic(compiled: Variants
 @pytest.mark.parametrize("case", quick([DEFAULT_HADAMARD], HADAMARD))
 def test_hadamard_kernels_compile(compiled: Variants, architecture: str, case: str) -> None:
     variants = compiled.get(case) or compile_cases(architecture, [case])[case]
-    encoder, decoder, _ = variants
-    assert [variant["kernel"] for variant in variants] == ["encode", "decode_mean", "mean_in_order"]
+    scales, codes, decoder, _ = variants
+    assert [variant["kernel"] for variant in variants] == ["write_scales", "quantize", "decode_mean", "mean_in_order"]
     assert decoder["inexact_instructions"] == 0
-    assert encoder["vector_accesses"] > 0
+    assert scales["vector_accesses"] > 0
+    assert codes["paired_accesses"] > 0
     assert decoder["vector_accesses"] > 0
     assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
 

@@ -1,6 +1,6 @@
 """Choose between decent-opt's real Triton kernels, which the interpreter runs slowly, and their stand-ins.
 
-The stand-ins of the default method are its C kernels, each reported as one launch with the synchronizations of the real
+The stand-ins of the default method are its C kernels, reported as launches with the synchronizations of the real
 launcher. They give the same bytes, except that the Hadamard encoders round a few elements to different levels
 (`tests/gpu/test_emulated_kernels.py`). `sparse` has stand-ins too. The other methods use their torch equivalents, as
 where Triton is missing.
@@ -156,7 +156,8 @@ def _quantize(buffer: Tensor, table: Tensor, levels: Sequence[int], message: Ten
         hadamard_cpu.encode(_for_c(values), table, len(levels).bit_length(), message, sender)
 
     _on_cpu(encode, buffer, table, message)
-    _launch("quantize", [*_tiles(buffer, table), table], [message])
+    for kernel in ("write_scales", "quantize"):
+        _launch(kernel, [*_tiles(buffer, table), table], [message])
 
 
 def _dequantize(messages: Tensor, table: Tensor, levels: Sequence[int], buffer: Tensor) -> None:
