@@ -91,7 +91,8 @@ def block_mean(rank: int, device: str, aggregation: str) -> Tensor:
 def test_blocks_on_a_gpu_travel_over_gloo(ranks: RankPool, aggregation: str) -> None:
     """gloo's send and receive do not support CUDA tensors."""
     found, expected = (ranks.run(block_mean, 3, (device, aggregation)) for device in ("cuda", "cpu"))
-    assert all(map(torch.equal, found, expected))
+    assert all(torch.equal(mean, found[0]) for mean in found)
+    torch.testing.assert_close(found, expected)  # CUDA divides by 3 through its reciprocal.
 
 
 def test_waits_for_late_rank(run_with: RunWith) -> None:

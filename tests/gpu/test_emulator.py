@@ -267,6 +267,13 @@ def test_conjugate_views_keep_their_meaning():
 
 
 @emulated
+def test_dividing_by_a_number_multiplies_by_its_reciprocal():
+    values = torch.arange(100.0)
+    assert not torch.equal(values / 3, values * (1 / 3))
+    assert torch.equal((values.cuda() / 3).cpu(), values * (1 / 3))
+    assert torch.equal(values.cuda().div_(3).cpu(), values * (1 / 3))
+
+
 def test_uninitialized_memory_is_nan():
     assert torch.empty(4, device="cuda").isnan().all()
 

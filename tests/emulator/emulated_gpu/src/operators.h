@@ -115,13 +115,25 @@ inline at::Generator generator_on_cpu(const std::string& name, const c10::IValue
   return generator.get<Generator>()->next_on_cpu();
 }
 
-// Run the CPU's kernel, with the float32 arithmetic that CUDA's has for some 16-bit arguments.
+// Return whether CUDA's kernel multiplies by the reciprocal instead, which may round differently.
+inline bool divides_by_number(const std::string& name, std::span<c10::IValue> arguments) {
+  if ((name != "div" && name != "div_") || arguments.size() != 2 || !arguments[1].isTensor()) return false;
+  return arguments[0].toTensor().is_floating_point() && arguments[1].toTensor().unsafeGetTensorImpl()->is_wrapped_number();
+}
+
+// Run the CPU's kernel, with CUDA's division, and its float32 arithmetic for some 16-bit arguments.
 inline void compute(const c10::OperatorHandle& op, const std::string& name, torch::jit::Stack* stack) {
   size_t first = stack->size() - op.schema().arguments().size();
   auto arguments = std::span(*stack).subspan(first);
   auto widen = [](const Tensor& tensor) { return tensor.to(c10::kFloat); };
   std::optional<c10::ScalarType> result_type;
   bool has_out = op.schema().is_mutable();
+  if (divides_by_number(name, arguments)) {
+    double reciprocal = 1 / torch::jit::pop(*stack).toTensor().item<double>();
+    Tensor dividend = stack->back().toTensor();
+    stack->back() = has_out ? dividend.mul_(reciprocal) : dividend.mul(reciprocal);
+    return;
+  }
   if (PRODUCTS.contains(name) && !has_out && c10::isReducedFloatingType(arguments[0].toTensor().scalar_type())) {
     // The CPU's kernels are also very slow for these types.
     result_type = arguments[0].toTensor().scalar_type();
