@@ -105,7 +105,7 @@ class TransferQueue:
 
     def clear(self) -> None:
         """Abandon all reductions and release the memory, without communicating."""
-        if self._on_arrival:  # The transfer still uses the staging memory, and this may be another stream.
+        if self._on_arrival:  # The transfer still uses its memory, and this may be another stream.
             self._on_arrival[0]()
             torch.get_device_module(self._device).synchronize(self._device)
         self._on_arrival = []
@@ -144,13 +144,13 @@ class TransferQueue:
     def _start(self) -> None:
         outgoing = by_peer(reduction.sends for reduction in self._traveling)
         incoming = by_peer(reduction.receives for reduction in self._traveling)
-        sizes = [sum(map(len, parts)) for parts in (*outgoing.values(), *incoming.values())]
-        padded = [size + -size % 16 for size in sizes]
-        memory = self._scratch.take(torch.empty(0, device=self._device), sum(padded))
-        buffers = [buffer[:size] for buffer, size in zip(memory.split_with_sizes(padded), sizes, strict=True)]
+        groups = [*outgoing.values(), *incoming.values()]
+        is_staged = any(len(parts) > 1 for parts in groups)
+        buffers = self._staging_buffers(groups) if is_staged else [parts[0] for parts in groups]
         sends = dict(zip(outgoing, buffers[: len(outgoing)], strict=True))
         receives = dict(zip(incoming, buffers[len(outgoing) :], strict=True))
-        _copy(places_in(sends, outgoing), list(chain(*outgoing.values())))
+        if is_staged:
+            _copy(places_in(sends, outgoing), list(chain(*outgoing.values())))
 
         transfer = partial(self._meter.send_and_receive, self._connect(), sends, receives)
         if not self._is_stream_ordered:
@@ -160,7 +160,15 @@ class TransferQueue:
         else:
             pending = self._connect().post(sends, receives, round=-1)
             self._on_arrival.append(lambda: self._meter.costs.traffic.include(pending.wait()))
-        self._on_arrival.append(partial(_copy, list(chain(*incoming.values())), places_in(receives, incoming)))
+        if is_staged:
+            self._on_arrival.append(partial(_copy, list(chain(*incoming.values())), places_in(receives, incoming)))
+
+    def _staging_buffers(self, groups: list[list[Tensor]]) -> list[Tensor]:
+        """Return an aligned buffer for each group of messages."""
+        sizes = [sum(map(len, parts)) for parts in groups]
+        padded = [size + -size % 16 for size in sizes]
+        memory = self._scratch.take(torch.empty(0, device=self._device), sum(padded))
+        return [buffer[:size] for buffer, size in zip(memory.split_with_sizes(padded), sizes, strict=True)]
 
     def _receive(self) -> list[_Reduction]:
         while self._on_arrival:
