@@ -45,11 +45,12 @@ class StepCosts:
 
     def use_device_times(self, seconds: Mapping[str, float]) -> None:
         """Replace the host's times, which are those of launching kernels. Peer -1 stands for all peers."""
-        self.traffic.wait_seconds = {-1: seconds["transfer"]} if "transfer" in seconds else {}
+        stalled = seconds.get("stalled", 0.0)
+        self.traffic.wait_seconds = {-1: seconds["transfer"] + stalled} if "transfer" in seconds else {}
         self.encode_seconds = seconds.get("encode", 0.0)
         self.decode_seconds = seconds.get("decode", 0.0)
         self.host_seconds = seconds.get("host", 0.0)
-        self.blocked_seconds = seconds.get("exposed", seconds.get("blocked", 0.0))
+        self.blocked_seconds = seconds.get("exposed", seconds.get("blocked", 0.0)) + stalled
 
     def record(self, step: int, method: str, workers: int) -> RoundRecord:
         self.traffic.waited_at_most(self.blocked_seconds)  # the rest overlapped with compute
@@ -105,6 +106,10 @@ class Meter:
     def waiting(self) -> _Span:
         """Time a transfer on the device. Its `Traffic` has the host's time."""
         return _Span(self, None, "transfer", "wait")
+
+    def stalling(self) -> _Span:
+        """Time how long the device has no work, because the host waits for messages that travel through gloo."""
+        return _Span(self, None, "stalled", "wait")
 
     def send_and_receive(
         self, transport: Transport, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]

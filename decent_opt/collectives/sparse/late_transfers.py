@@ -75,7 +75,8 @@ class LateTransfers:
             if (wait := self._wait_for_transfer) is not None:
                 self._wait_for_transfer = None
                 began = time.perf_counter()
-                traffic = wait()
+                with self._meter.stalling():
+                    traffic = wait()
                 traffic.waited_at_most(time.perf_counter() - began)
                 self._meter.costs.traffic.include(Traffic({}, {}, traffic.wait_seconds, traffic.overlapped_seconds))
 
