@@ -1,4 +1,4 @@
-"""The rule by which `sparse` chooses p = 1 / tau and `weight_share`. A run and the planner both follow it.
+"""The rules by which `sparse` chooses p = 1 / tau, the rank and `weight_share`. A run and the planner follow them.
 
 p is the smallest power of two whose gradients the link hides, but no more than training tolerates. Delay is harmful if
 the weights change much in the meantime, so that limit falls with rate / rms: the learning rate relative to the weights.
@@ -11,6 +11,8 @@ FIXED_SHARES = {"tau": 0.5, "weight_share": 0.1}  # Each applies if only the oth
 MOST_SLICES = 16
 MOST_SLICES_OF_REPLICAS = 64
 HIDDEN_SHARE = 0.25  # of a step's compute time. The weights need the link too, and the forward pass hides no gradient.
+MAX_RANK = 4
+WAITED_SHARE = 0.1  # of a step's compute time, in which the link should carry the factors of replicas
 STEPS_PER_SLICE = 4  # What is delayed when a run ends is lost, and any step may be its last.
 LARGEST_DELAY = 0.024  # p times rate / rms
 HIGHEST_RATE_OF_REPLICAS = 0.003  # They delay their own host's gradient too, and at 0.006 that cost 1% of the loss.
@@ -29,6 +31,17 @@ def most_slices(relative_rate: float, steps: int, is_sharded: bool) -> int:
 def highest_rate(is_sharded: bool) -> float:
     """Return the highest rate / rms that allows any delay."""
     return LARGEST_DELAY / 2 if is_sharded else HIGHEST_RATE_OF_REPLICAS
+
+
+def rank_of(rows: float, columns: float) -> int:
+    """Return the rank whose bfloat16 factors take about half a bit per element, or 0 if rank 1 takes over one bit."""
+    elements_per_entry = int(rows * columns // max(1, rows + columns))
+    return 0 if elements_per_entry < 16 else min(MAX_RANK, max(1, elements_per_entry // 32))
+
+
+def highest_rank(share: float) -> int:
+    """Return the limit on all ranks, if the link needs this share of a step's compute time for unlimited factors."""
+    return next((rank for rank in (MAX_RANK, 2) if share * rank / MAX_RANK <= WAITED_SHARE), 1)
 
 
 def spread_for(slices: int, is_sharded: bool) -> int:

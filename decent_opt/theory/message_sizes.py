@@ -16,14 +16,14 @@ import math
 import numpy as np
 
 from decent_opt.compression.tiles import TILE, Matrix
+from decent_opt.config.shares import rank_of
 from decent_opt.theory.job import BFLOAT16, Job
 from decent_opt.theory.workload import ModelShape
 
 SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
 MEAN_ROWS = 1.4  # in hidden sizes: the harmonic mean over the parameters of a layer with a gated MLP of 8/3
 
-# As in `collectives/sparse/`: the highest rank, the flags that travel with a matrix's factors, and its most elements.
-MAX_RANK = 4
+# As in `collectives/sparse/`: the flags that travel with a matrix's factors, and its most elements.
 FLAGS = 4
 BAND_ELEMENTS = 2**25
 
@@ -60,7 +60,7 @@ def gradient_bits(job: Job, bits: int, shards: int, slices: int = 1) -> float:
     return (down + up) / 2
 
 
-def replica_bits(job: Job, bits: int, shards: int, slices: int) -> tuple[float, float]:
+def replica_bits(job: Job, bits: int, shards: int, slices: int, max_rank: int) -> tuple[float, float]:
     """Return the bits per element and step of `sparse` on replicas: those that a step waits for, and the late ones.
 
     Each shard of a matrix has factors of its own. Vectors are not counted.
@@ -73,18 +73,12 @@ def replica_bits(job: Job, bits: int, shards: int, slices: int) -> tuple[float, 
     for all_rows, columns in shapes:
         rows = all_rows / parts
         rows /= math.ceil(rows * columns / BAND_ELEMENTS)
-        if slices > 1 and (rank := factor_rank(rows, columns)):
+        if slices > 1 and (rank := min(max_rank, rank_of(rows, columns))):
             fresh += 16 * (rank * (rows + columns) + FLAGS) / (rows * columns)
             late += _matrix_bits(rows, columns, bits, slices)
         else:
             fresh += _matrix_bits(rows, columns, bits, 1)
     return fresh / len(shapes), late / len(shapes)
-
-
-def factor_rank(rows: float, columns: float) -> int:
-    """Return the rank of a matrix's factors, or 0 if it travels whole, as `low_rank.rank_of` does."""
-    elements_per_entry = int(rows * columns / (rows + columns))
-    return 0 if elements_per_entry < 16 else min(MAX_RANK, max(1, elements_per_entry // 32))
 
 
 def _matrix_bits(rows: float, columns: float, bits: int, slices: int) -> float:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Literal
 
+from decent_opt.config.shares import MAX_RANK
 from decent_opt.theory.job import Job
 
 Algorithm = Literal["plain", "allreduce", "cpd", "sparse"]
@@ -25,11 +26,13 @@ class Method:
 
     Attributes:
         period: The steps in which the whole model is exchanged once: the period of `cpd`, or 1 / tau of `sparse`.
+        max_rank: The limit on the rank of the factors of `sparse` on replicas.
     """
 
     algorithm: Algorithm
     layout: Layout
     period: int = 1
+    max_rank: int = MAX_RANK
 
     @property
     def is_plain(self) -> bool:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from decent_opt.communication.link_probe import rung
 from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in_flight, transfer_bytes
 from decent_opt.config import DecentConfig
-from decent_opt.config.shares import HIDDEN_SHARE, most_slices, weight_share_for
+from decent_opt.config.shares import HIDDEN_SHARE, MAX_RANK, highest_rank, most_slices, weight_share_for
 from decent_opt.config.values import LONGEST_AUTO_PERIOD, share_of_pace
 from decent_opt.theory import host_memory, memory, message_sizes
 from decent_opt.theory.collectives import Group, all_reduce
@@ -62,7 +62,12 @@ def fitted(job: Job, link: Link, processor: Processor, method: Method) -> Method
         most = most_slices(message_sizes.relative_rate(job), job.steps // 2, is_sharded=method.caches_weights)
         transfer = _quantized_bytes(job, replace(method, period=1)) / link.backend_rate(job)
         sliced = replace(method, period=rung(transfer / (HIDDEN_SHARE * job.step), most))
-        return sliced if method.caches_weights or _has_factors(job, sliced) else replace(method, period=1)
+        if method.caches_weights:
+            return sliced
+        if not _has_factors(job, sliced):
+            return replace(method, period=1)
+        factors, _ = _replica_bytes(job, replace(sliced, max_rank=MAX_RANK))
+        return replace(sliced, max_rank=highest_rank(factors / link.backend_rate(job) / job.step))
     return method
 
 
@@ -200,7 +205,7 @@ def _has_factors(job: Job, method: Method) -> bool:
 def _replica_bytes(job: Job, method: Method) -> tuple[float, float]:
     """Return the bytes that leave a host per step of `sparse`: those that the step waits for, and the late ones."""
     preset_bits = DecentConfig(algorithm="sparse").bits
-    fresh, late = message_sizes.replica_bits(job, preset_bits, method.shards(job), method.period)
+    fresh, late = message_sizes.replica_bits(job, preset_bits, method.shards(job), method.period, method.max_rank)
     return 2 * message_sizes.to_other_hosts(job, fresh), 2 * message_sizes.to_other_hosts(job, late)
 
 
@@ -254,8 +259,8 @@ def _weight_differences(job: Job, link: Link, method: Method) -> Step:
 
 
 def carry_bytes(job: Job) -> float:
-    """Return the bytes of the gradients that a rank of a sharded model delays: the shards of its counterparts."""
-    return (job.hosts - 1) * BFLOAT16 * job.trained / job.workers
+    """Return the bytes of the gradients that a rank of a sharded model delays: its counterparts' shards and its own."""
+    return job.hosts * BFLOAT16 * job.trained / job.workers
 
 
 def _optimizer_step(job: Job, link: Link, processor: Processor, method: Method) -> Step:

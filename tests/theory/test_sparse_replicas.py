@@ -11,9 +11,8 @@ import torch
 
 from benchmarks import jsonl, sparse_plan
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.sparse import fresh_and_late, low_rank
-from decent_opt.compression.tiles import Matrix
-from decent_opt.config import DecentConfig
+from decent_opt.collectives.sparse import fresh_and_late
+from decent_opt.config import DecentConfig, shares
 from decent_opt.theory import message_sizes
 from decent_opt.theory.extra_steps import steps_factor
 from decent_opt.theory.job import Job
@@ -57,10 +56,14 @@ def test_replicas_send_the_planned_bytes(hosts: int, period: int, lora: int, ran
     assert planned == pytest.approx(sum(sent) / hosts, rel=0.08)  # The planner does not know each matrix's shape.
 
 
-def test_the_planner_knows_the_rank_and_the_bands() -> None:
-    for shape in ((1, 4096), (16, 4096), (17, 4096), (31, 31), (32, 32), (128, 128), (200, 200), (4096, 4096)):
-        assert message_sizes.factor_rank(*shape) == low_rank.rank_of(Matrix(0, *shape))
+def test_the_planner_knows_the_highest_rank_and_the_bands() -> None:
+    assert shares.MAX_RANK == fresh_and_late.MAX_RANK
     assert message_sizes.BAND_ELEMENTS == fresh_and_late.MAX_ELEMENTS
+
+
+def test_the_rank_falls_with_the_bandwidth() -> None:
+    rows = [row_of(TUNING, network(gbit), GPU, HOST_SHARDS) for gbit in (1, 0.4, 0.1)]
+    assert [row.method.max_rank for row in rows] == [4, 2, 1]
 
 
 @pytest.mark.parametrize("case", sparse_plan.CASES, ids=str)

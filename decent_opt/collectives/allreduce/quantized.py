@@ -238,7 +238,7 @@ class QuantizedAllReduce:
         self.meter.costs.gradient_bytes += sum(part.numel for part in parts) * buffer.itemsize
         is_exact = self.state.is_exact
         if schedule is not None and (sparse := self._sparse) is not None:
-            sparse.count(buffer)
+            sparse.count(buffer, matrices)
             keys = [None if key in sparse.dense_keys else key for key in parameters]
             delayed = sparse.replicas_over(self.transport, self._reduction, self.meter)
             if steps := delayed.average(buffer, list(zip(keys, matrices, strict=True)), schedule, is_exact):

@@ -1,4 +1,4 @@
-"""`tau="auto"`: take the measurements that the rule in `config/shares.py` needs, and agree on p.
+"""`tau="auto"`: take the measurements that the rule in `config/shares.py` needs, and agree on p and the rank.
 
 A run starts with whole gradients. The ranks compare their learning rates at steps 8, 16, 32, 48 and so on, which takes
 a few round trips. They measure the weights and the link at steps 8, 16, 32, 64 and so on, and later at every 256th.
@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.communication import Transport
 from decent_opt.communication.link_probe import Link, LinkProbe, MaxOverRanks, rung
-from decent_opt.config.shares import HIDDEN_SHARE, highest_rate, most_slices, weight_share_for
+from decent_opt.config.shares import HIDDEN_SHARE, MAX_RANK, highest_rank, highest_rate, most_slices, weight_share_for
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.wording import format_seconds
@@ -40,6 +40,8 @@ class AutoShare:
         parameters: Returns the model's, including frozen ones. Without any, the optimizers' tensors count.
         max_over_peers: Includes ranks that `levels` do not reach, and that must choose alike.
         elements: Counts the gradients on `device` that this rank would have sent so far, if all were whole.
+        factor_entries: Counts the elements of their low-rank factors, likewise.
+        max_rank: The limit on the rank of those factors, which `choose` fits to the link.
         report: The model's, from its first exchange on.
     """
 
@@ -48,6 +50,8 @@ class AutoShare:
         self.parameters: Callable[[], Iterable[Tensor]] = tuple
         self.max_over_peers: MaxOverRanks = list
         self.elements = 0
+        self.factor_entries = 0
+        self.max_rank = MAX_RANK
         self.device = torch.device("cpu")
         self.report = RunReport()
         self._levels = levels
@@ -92,8 +96,9 @@ class AutoShare:
         rate = self._peak_rate()
         expected = rate * self._rate_step / step if rate > self._rate else rate
         self._rate = rate
-        own = [expected / self._rms if self._rms > 0 else math.inf, expected, self._ranks]
-        ratio, expected, ranks = self._max_over_ranks(own)
+        factors = 16 * self.factor_entries / (self._bits * max(1, self.elements))  # relative to a whole gradient
+        own = [expected / self._rms if self._rms > 0 else math.inf, expected, self._ranks, factors]
+        ratio, expected, ranks, factors = self._max_over_ranks(own)
         # Other groups may hold copies of these weights. A vote with them could deadlock a pipeline.
         has_other_groups = dist.is_initialized() and ranks < dist.get_world_size() and self.max_over_peers is list
         if has_other_groups:
@@ -102,6 +107,7 @@ class AutoShare:
         limit = f", and any delay needs at most {highest_rate(self._is_sharded):g}" if most == 1 else ""
         reasons = [f"the learning rate is {ratio:.2g} times the weights' RMS{limit}"] if ratio < math.inf else []
         slices = 1
+        earlier_rank = self.max_rank
         if has_other_groups:
             slices = min(most, 2)
             reasons.append("the job has other data-parallel groups, so the RMS is assumed and the link is not measured")
@@ -111,13 +117,16 @@ class AutoShare:
             compute, transfer = self._times
             need = transfer / (HIDDEN_SHARE * compute) if compute and transfer > _MIN_TRANSFER else 0.0
             slices = min(most, rung(need, most, current))
+            self.max_rank = highest_rank(need * HIDDEN_SHARE * factors if slices > 1 else 0.0)
             spelled = [format_seconds(round(seconds, 4)) for seconds in self._times]
             reasons.append("a step computes for {}; a whole gradient takes {} to send".format(*spelled))
             if slices == 1:
                 reasons.append("the link is fast enough for that")
             elif (later := rung(need, most_slices(ratio, sys.maxsize, self._is_sharded))) > most:
                 reasons.append(f"the link calls for 1/{later}, which a longer run gets")
-        if slices != current or is_first:
+        if slices > 1 and self.max_rank < MAX_RANK:
+            reasons.append(f"the low-rank part has a rank of at most {self.max_rank}, because a step waits for it")
+        if slices != current or is_first or (slices > 1 and self.max_rank != earlier_rank):
             sent = "whole gradients" if slices == 1 else f"1/{slices} of each gradient"
             options = self.report.spell(algorithm="sparse", tau=1 / slices, weight_share=weight_share_for(slices))
             choice = f"chose {sent} from step {earlier_steps + step}; to keep that fixed, use {options}"

@@ -311,6 +311,12 @@ class FreshAndLate:
             yield
 
 
+@lru_cache(maxsize=4096)
+def factor_entries(matrices: tuple[Matrix, ...]) -> int:
+    """Return the elements in the factors of a bucket, if `max_rank` does not limit them."""
+    return sum(low_rank.rank_of(band) * (band.rows + band.columns) for matrix in matrices for band in _bands(matrix))
+
+
 def _enter(state: _Delayed, matrix: Matrix, schedule: Schedule) -> Entry:
     """Begin the matrix's step, unless an earlier backward pass has, and return what the passes need of it."""
     is_stale = state.stale_steps > 0

@@ -15,13 +15,13 @@ import torch
 from torch import Tensor
 
 from decent_opt.compression.tiles import Matrix
+from decent_opt.config import shares
 from decent_opt.native.passes_table import MAX_RANK, RIDGE
 
 
 def rank_of(matrix: Matrix) -> int:
-    """Return the rank whose bfloat16 factors take about half a bit per element, or 0 if rank 1 takes over one bit."""
-    elements_per_entry = matrix.numel // max(1, matrix.rows + matrix.columns)
-    return 0 if elements_per_entry < 16 else min(MAX_RANK, max(1, elements_per_entry // 32))
+    """Return the rank of a matrix's factors on a fast link, or 0 if it has none."""
+    return shares.rank_of(matrix.rows, matrix.columns)
 
 
 def first_basis(matrix: Matrix, device: torch.device) -> Tensor:

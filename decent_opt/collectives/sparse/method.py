@@ -2,7 +2,7 @@
 
     an exchange begins    the carry is dropped if the script has discarded gradients                     `usage.py`
                           the ranks vote on whether its steps are regular                              `pattern.py`
-    a step begins         with `tau="auto"`, the ranks may change p and `weight_share`                `auto_share.py`
+    a step begins         with `tau="auto"`, the ranks may change p, the rank and `weight_share`      `auto_share.py`
     an all-reduce sends   it asks for the `schedule`, and averages low-rank factors             `fresh_and_late.py`
     an exchange ends      the all-reduce's slices leave
 
@@ -34,15 +34,16 @@ from decent_opt._private_api import SPARSE
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.sparse.auto_share import AutoShare
 from decent_opt.collectives.sparse.carry import Carry, Places
-from decent_opt.collectives.sparse.fresh_and_late import FreshAndLate, Reduce, Schedule
+from decent_opt.collectives.sparse.fresh_and_late import FreshAndLate, Reduce, Schedule, factor_entries
 from decent_opt.collectives.sparse.optimizers import additive_class, follow_base_step, inherits_step, momentum_of
 from decent_opt.collectives.sparse.pattern import StepPattern
 from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, PublicWeights, Spans
 from decent_opt.collectives.sparse.usage import GradientUsage
 from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.communication import Transport
+from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
-from decent_opt.config.shares import spread_for, weight_share_for
+from decent_opt.config.shares import MAX_RANK, spread_for, weight_share_for
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.optimizer_events import Order, follow_scalers, members_of, scaled_step, subscribe
 from decent_opt.monitoring.report import RunReport
@@ -83,6 +84,7 @@ class Sparse:
         self._replicas: dict[int, FreshAndLate] = {}  # by the ID of the transport; Megatron's experts have their own
         self._scaler: GradScaler | None = None  # of the current gradients
         self._stepping_scaler: GradScaler | None = None  # of the latest scaled step
+        self._has_scaled: bool | None = None  # a loss since the last step; None if its `scale` bypasses our patch
         self._exchanges = 0
         self._earlier_steps = 0  # of a checkpoint
         self._notes: dict[str, str | None] = {}  # by topic; None once it is printed
@@ -166,7 +168,8 @@ class Sparse:
         period = self._current_period()
         self._extend_streaks(keys)
         spread = spread_for(period, self.sends_weights)
-        return Schedule(self.steps.number, period, spread, self.loss_scale(), is_cumulative)
+        max_rank = self.auto.max_rank if self.auto else MAX_RANK
+        return Schedule(self.steps.number, period, spread, self.loss_scale(), is_cumulative, max_rank)
 
     def replicas_over(self, transport: Transport, reduce: Reduce, meter: Meter) -> FreshAndLate:
         """Return the delayed gradients of the all-reduce over a transport."""
@@ -203,10 +206,11 @@ class Sparse:
         """Run `Carry.spread_`."""
         self.carry.spread_(values, places, turn, self.steps.number, self.loss_scale())
 
-    def count(self, values: Tensor) -> None:
-        """Note gradients that would cross the link if all were whole."""
+    def count(self, values: Tensor, matrices: tuple[Matrix, ...] = ()) -> None:
+        """Note gradients that would cross the link if all were whole, and the matrices of replicas among them."""
         if self.auto:
             self.auto.elements += values.numel()
+            self.auto.factor_entries += factor_entries(matrices)
             self.auto.device = values.device
 
     def drop_delayed(self) -> None:
@@ -348,6 +352,8 @@ class Sparse:
         self.usage.step(own)
         self.pattern.has_stepped = True
         self.has_optimizer = True
+        if self._has_scaled:
+            self._has_scaled = False
         if self.ends_steps:
             self.steps.end_step()
 
@@ -355,6 +361,8 @@ class Sparse:
         """Follow a scaler that scales a loss. A new one replaces the model's, unless that is used again."""
         if scaler is self._stepping_scaler or (is_new and self._scaler is not None):
             self._use_scaler(scaler)
+        if scaler is self._scaler:
+            self._has_scaled = True
 
     def on_zero_grad(self, owner: Optimizer | nn.Module) -> None:
         """Note which of the model's gradients the script clears."""
@@ -401,8 +409,16 @@ class Sparse:
         return not self.is_draining and self.steps.number > self.warmup_steps
 
     def _use_scaler(self, scaler: GradScaler) -> None:
+        if scaler is not self._scaler:
+            self._has_scaled = None
         self._scaler = scaler
-        self.loss_scale = lambda: scale if (scale := getattr(scaler, "_scale", None)) is not None else 1.0
+        self.loss_scale = self._scale_of_scaler
+
+    def _scale_of_scaler(self) -> Tensor | float:
+        # A rank that has joined scales no loss and runs no backward pass, but must keep the other ranks' scale.
+        is_unused = self._has_scaled is False and not self.usage.has_stepped
+        scale: Tensor | None = getattr(self._scaler, "_scale", None)
+        return 1.0 if scale is None or is_unused else scale
 
     def _own(self, owner: Optimizer | nn.Module) -> list[Tensor]:
         return list(filter(self.weights.knows, _tensors_of(owner)))

@@ -10,6 +10,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from decent_opt.collectives.attachment import attachment_of
 from decent_opt.collectives.sparse.auto_share import AutoShare
+from decent_opt.collectives.sparse.fresh_and_late import FreshAndLate
 from decent_opt.config.shares import most_slices
 from decent_opt.integrations.ddp_quantized import QuantizedState
 from tests.helpers.slow_link import link
@@ -91,6 +92,27 @@ def in_two_groups(rank):
 
 def test_groups_with_other_links_and_weights_choose_alike(own_ranks):
     assert own_ranks.run(in_two_groups, 4) == [2] * 4
+
+
+def factor_bytes(rank, transfer):
+    """Return the bytes of a step's factors. Only rank 1 computes slowly."""
+    with launcher(host_size=1, algorithm="sparse"), link(transfer, compute=float(rank)):
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(256, 256, bias=False))
+        optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
+        for step in range(9):
+            with mock.patch.object(FreshAndLate, "_mean", autospec=True, side_effect=FreshAndLate._mean) as mean:
+                model(
+                    torch.randn(4, 256, generator=torch.Generator().manual_seed(step + rank))
+                ).square().sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return sum(call.args[1].nbytes for call in mean.call_args_list)
+
+
+@pytest.mark.parametrize(("transfer", "rank"), [(0.39, 4), (0.6, 2), (9.0, 1)])
+def test_the_factors_of_replicas_take_at_most_a_tenth_of_a_step(own_ranks, transfer, rank):
+    """At rank 4, they have a quarter of the bytes of this whole gradient."""
+    assert own_ranks.run(factor_bytes, 2, (transfer,)) == pytest.approx([2 * 512 * rank] * 2, abs=32)  # with the flags
 
 
 def agrees(rank, driver):

@@ -6,6 +6,7 @@ import random
 import threading
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -368,6 +369,9 @@ def test_the_last_gradient_before_a_join_is_applied_once(own_ranks, extra_batche
     assert own_ranks.run(joins, 2, (extra_batches, is_scaled)) == pytest.approx([1, 1], abs=0.02)
 
 
+NO_SCALER = SimpleNamespace(scale=lambda loss: loss, unscale_=id, step=lambda one: one.step(), update=lambda: None)
+
+
 def changes_scalers(rank, scales):
     norms = []
     with sparse(tau=0.25, **hosts(2)):
@@ -375,7 +379,7 @@ def changes_scalers(rank, scales):
         model = nn.parallel.DistributedDataParallel(module)
         optimizer = torch.optim.SGD(model.parameters(), 1e-3)
         for scale in scales:
-            scaler = torch.amp.GradScaler("cpu", init_scale=scale or 1.0, enabled=scale > 0)
+            scaler = NO_SCALER if scale is None else torch.amp.GradScaler("cpu", scale or 1.0, enabled=scale > 0)
             for _ in range(12):
                 optimizer.zero_grad()
                 scaler.scale(model(noise(len(norms), rank) / 128)).backward()
@@ -386,7 +390,9 @@ def changes_scalers(rank, scales):
     return max(norms)
 
 
-@pytest.mark.parametrize("scales", [(65536.0, 0.0), (0.0, 65536.0), (1024.0, 65536.0), (65536.0, 1024.0)], ids=str)
+@pytest.mark.parametrize(
+    "scales", [(65536.0, 0.0), (65536.0, None, 1024.0), (0.0, 65536.0), (1024.0, 65536.0), (65536.0, 1024.0)], ids=str
+)
 def test_a_new_scaler_does_not_rescale_what_is_delayed(own_ranks, scales):
     assert max(own_ranks.run(changes_scalers, 2, (scales,))) < 2  # The mean gradient has a norm of 0.7.
 
