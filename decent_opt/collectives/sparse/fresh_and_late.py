@@ -207,22 +207,24 @@ class FreshAndLate:
         states = [self._state_of(key, matrix, buffer.device) for key, matrix in delayed.items()]
         while not self._unfinished.isdisjoint(states):  # A layer that runs twice in a pass may still be queued.
             yield [], []
-        self._unfinished.update(states)
         due = [state for state in states if state.step != schedule.step]
         entries = [_enter(state, matrix, schedule) for state, matrix in zip(states, delayed.values(), strict=True)]
         bucket = Bucket(buffer, entries, 2 / (schedule.spread + 1), schedule.loss_scale, schedule.is_cumulative)
-        # 1.
-        with self._computing(buffer.device):
-            passes.add_and_sketch_(bucket)
-        # 2.
-        yield from self._mean(bucket.sketches)
-        with self._computing(buffer.device):
-            passes.project_(bucket)
-        yield from self._mean(bucket.rights)
-        # 3.
-        with self._computing(buffer.device):
-            passes.deliver_(bucket)
-        self._unfinished.difference_update(states)
+        self._unfinished.update(states)
+        try:
+            # 1.
+            with self._computing(buffer.device):
+                passes.add_and_sketch_(bucket)
+            # 2.
+            yield from self._mean(bucket.sketches)
+            with self._computing(buffer.device):
+                passes.project_(bucket)
+            yield from self._mean(bucket.rights)
+            # 3.
+            with self._computing(buffer.device):
+                passes.deliver_(bucket)
+        finally:  # A script may continue after it has run out of memory.
+            self._unfinished.difference_update(states)
         self._due += due
 
     def _average_slices(self, states: list[_Delayed], period: int) -> Steps:

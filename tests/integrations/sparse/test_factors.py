@@ -1,7 +1,9 @@
 """The low-rank part of `sparse` for replicas, on one rank whose reductions take a round trip and change nothing."""
 
+from itertools import islice
 from unittest import mock
 
+import pytest
 import torch
 
 from decent_opt.collectives.sparse.fresh_and_late import FreshAndLate, Schedule
@@ -49,3 +51,12 @@ def test_a_layer_that_is_queued_twice_gets_the_same_results_as_on_a_short_link()
     rank = Alone()
     list(together([rank.average(gradient, step=1) for gradient in queued]))
     assert torch.equal(queued, in_turn)
+
+
+def test_a_bucket_that_has_failed_does_not_block_the_next_step():
+    rank = Alone()
+    failed, following = gradients(2)
+    out_of_memory = mock.patch.object(rank.delayed, "_reduce", side_effect=torch.OutOfMemoryError)
+    with out_of_memory, pytest.raises(torch.OutOfMemoryError):
+        list(rank.average(failed, step=1))
+    assert len(list(islice(rank.average(following, step=2), 10))) == 2
