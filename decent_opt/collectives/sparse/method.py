@@ -84,7 +84,7 @@ class Sparse:
         self._replicas: dict[int, FreshAndLate] = {}  # by the ID of the transport; Megatron's experts have their own
         self._scaler: GradScaler | None = None  # of the current gradients
         self._stepping_scaler: GradScaler | None = None  # of the latest scaled step
-        self._has_scaled: bool | None = None  # a loss since the last step; None if its `scale` bypasses our patch
+        self._scaled_in: object = None  # the iteration of its latest loss; None if its `scale` bypasses our patch
         self._exchanges = 0
         self._earlier_steps = 0  # of a checkpoint
         self._notes: dict[str, str | None] = {}  # by topic; None once it is printed
@@ -352,8 +352,6 @@ class Sparse:
         self.usage.step(own)
         self.pattern.has_stepped = True
         self.has_optimizer = True
-        if self._has_scaled:
-            self._has_scaled = False
         if self.ends_steps:
             self.steps.end_step()
 
@@ -362,7 +360,7 @@ class Sparse:
         if scaler is self._stepping_scaler or (is_new and self._scaler is not None):
             self._use_scaler(scaler)
         if scaler is self._scaler:
-            self._has_scaled = True
+            self._scaled_in = _iteration_of(scaler)
 
     def on_zero_grad(self, owner: Optimizer | nn.Module) -> None:
         """Note which of the model's gradients the script clears."""
@@ -410,13 +408,14 @@ class Sparse:
 
     def _use_scaler(self, scaler: GradScaler) -> None:
         if scaler is not self._scaler:
-            self._has_scaled = None
+            self._scaled_in = None
         self._scaler = scaler
         self.loss_scale = self._scale_of_scaler
 
     def _scale_of_scaler(self) -> Tensor | float:
         # A rank that has joined scales no loss and runs no backward pass, but must keep the other ranks' scale.
-        is_unused = self._has_scaled is False and not self.usage.has_stepped
+        is_over = self._scaled_in is not None and self._scaled_in is not _iteration_of(self._scaler)
+        is_unused = is_over and not self.usage.has_stepped
         scale: Tensor | None = getattr(self._scaler, "_scale", None)
         return 1.0 if scale is None or is_unused else scale
 
@@ -431,6 +430,11 @@ def _tensors_of(owner: Optimizer | nn.Module) -> Iterator[Tensor]:
     if isinstance(owner, nn.Module):
         return owner.parameters()
     return (tensor for group in owner.param_groups for tensor in group["params"])
+
+
+def _iteration_of(scaler: GradScaler | None) -> object:
+    """Return an object that each `update` replaces. Steps cannot tell: an iteration may have none, or several."""
+    return getattr(scaler, "_per_optimizer_states", None)
 
 
 def _is_wrapper(optimizer: Optimizer) -> bool:

@@ -397,6 +397,41 @@ def test_a_new_scaler_does_not_rescale_what_is_delayed(own_ranks, scales):
     assert max(own_ranks.run(changes_scalers, 2, (scales,))) < 2  # The mean gradient has a norm of 0.7.
 
 
+def stops_scaling_after_an_overflow(rank):
+    with unquantized(**hosts(2)), Replica(is_scaled=True).choosing() as run:
+        run.train([4] * 12)
+        run.train([4], factor=math.inf, counts=False)
+        run.scaler = NO_SCALER
+        run.train([4, 4, 1])
+    return run.errors
+
+
+def test_a_script_may_stop_calling_its_scaler_after_an_overflow(own_ranks):
+    assert max(own_ranks.run(stops_scaling_after_an_overflow, 2)[0]) < 0.15  # as with other overflows
+
+
+def scales_two_losses_at_once(rank):
+    norms = []
+    with sparse(tau=0.25, **hosts(2)):
+        model = fsdp.fully_shard(OneMatrix())
+        optimizers = [torch.optim.SGD(model.parameters(), 1e-3) for _ in range(2)]
+        scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
+        for step in range(6):
+            losses = scaler.scale([model(noise(step, index, rank) / 128) for index in range(2)])
+            for loss, optimizer in zip(losses, optimizers, strict=True):
+                loss.backward()
+                scaler.unscale_(optimizer)
+                norms.append(float(local(model.weight.grad).norm()))
+                scaler.step(optimizer)
+                optimizer.zero_grad()
+            scaler.update()
+    return max(norms)
+
+
+def test_a_loss_that_was_scaled_before_another_optimizers_step_counts_as_scaled(own_ranks):
+    assert max(own_ranks.run(scales_two_losses_at_once, 2)) < 2  # as above
+
+
 def meets_another_scaler(rank):
     norms = []
     with sparse(tau=0.25, **hosts(2)):
