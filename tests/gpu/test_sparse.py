@@ -14,6 +14,7 @@ from torch.distributed import fsdp
 from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
+from decent_opt.collectives.sparse.auto_share import AutoShare
 from decent_opt.collectives.sparse.carry import Carry
 from decent_opt.collectives.sparse.late_transfers import LateTransfers
 from decent_opt.collectives.sparse.usage import GradientUsage
@@ -201,6 +202,33 @@ def test_owners_move_a_tenth_of_their_weights(ranks, engine, hosts, kernels):
 def test_replicas_stay_bit_identical(ranks, wrap, hosts):
     runs = on_hosts(ranks, partial(beside_the_default, partial(with_torch, wrap)), hosts)
     assert torch.equal(runs[0].masters, runs[hosts.index(1)].masters)
+
+
+def returns_to_whole_gradients():
+    periods = [1, 2, 2, 1, 1, 1, 2, 2, 1, 1, 1, 1, 1]
+
+    def train():
+        model = ddp(torch.float32)
+        optimizer = sgd(model)
+        x = micro_batches()[0]
+
+        def take_step(step):
+            with mock.patch.object(AutoShare, "choose", return_value=periods[step]):
+                model(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+        return record(take_step, list(model.parameters()), len(periods))
+
+    default = launched(train, algorithm="allreduce")
+    sparse = launched(train, algorithm="sparse")
+    assert sparse.has_carried
+    assert sparse.syncs.total() <= default.syncs.total(), sparse.syncs - default.syncs
+    return sparse.masters
+
+
+def test_replicas_stay_identical_and_do_not_wait_after_a_return_to_whole_gradients(ranks):
+    assert torch.equal(*on_hosts(ranks, returns_to_whole_gradients, TWO_RANKS))
 
 
 def spreads_without_waiting(train):

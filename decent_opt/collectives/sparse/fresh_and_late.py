@@ -21,6 +21,8 @@ only as a flag that travels with L, and that stays on the device:
     dense    otherwise its zeros may be a mask's or a ReLU's, and L R^T fills only those where a slice has had a nonzero
     stale    a rank has discarded gradients that `late` may include, so all ranks zero it
 
+With p = 1, a step gets all that is delayed. Once no rank holds anything of a matrix, its state is released.
+
 `passes_reference.py` has the arithmetic of all five steps, and `passes.py` chooses the kernels that replace it.
 """
 
@@ -37,6 +39,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.sparse import low_rank
 from decent_opt.collectives.sparse.late_transfers import LateTransfers
@@ -127,6 +130,7 @@ class FreshAndLate:
         self._states: dict[Hashable, _Delayed] = {}
         self._unfinished: set[_Delayed] = set()  # between steps 1 and 3
         self._due: list[_Delayed] = []
+        self._caught_up: list[tuple[list[Hashable], HostCopy]] = []  # in this step, with which were held before it
         self._schedule = Schedule(0, 1, 2, 1.0, is_cumulative=False)  # of the latest bucket
         self._is_exact = False
         self._passes: dict[torch.device, Passes] = {}  # of the latest bucket on each device
@@ -150,6 +154,10 @@ class FreshAndLate:
         elif schedule.step != self._schedule.step:
             self._on_own_streams(self.transfers.receive)
         self._wait_for_own_streams()  # A model's buckets may be on several streams.
+        if schedule.period > 1:
+            self._caught_up.clear()
+        elif schedule.step != self._schedule.step:
+            self._release_empty()
         self._schedule = schedule
         self._is_exact = is_exact
         whole: list[Matrix] = []
@@ -161,7 +169,7 @@ class FreshAndLate:
             delayed |= {(key, index, *band[1:], buffer.device): band for index, band in enumerate(bands)}
 
         if schedule.period == 1:
-            held = [(_view(buffer, band), self._states[key]) for key, band in delayed.items() if key in self._states]
+            held = {key: band for key, band in delayed.items() if key in self._states}
             plain = [matrix for _, matrix in matrices]
             return self._catch_up(buffer, plain, held, schedule) if held else None
         if not delayed:
@@ -199,6 +207,7 @@ class FreshAndLate:
         self._states.clear()
         self._unfinished.clear()
         self._due.clear()
+        self._caught_up.clear()
 
     # -- the algorithm -------------------------------------------------------------------------------------------
 
@@ -245,14 +254,18 @@ class FreshAndLate:
         passes.add_slices_(slices, flat)
 
     def _catch_up(
-        self, buffer: Tensor, matrices: list[Matrix], held: list[tuple[Tensor, _Delayed]], schedule: Schedule
+        self, buffer: Tensor, matrices: list[Matrix], delayed: dict[Hashable, Matrix], schedule: Schedule
     ) -> Steps:
         """Average whole gradients, together with all that is delayed."""
+        held = [(_view(buffer, matrix), self._states[key]) for key, matrix in delayed.items()]
         used = torch.stack([gradient.any() for gradient, _ in held])
-        flags = torch.stack([used, torch.zeros_like(used)], 1).bfloat16()
-        for (gradient, state), is_used, (_, is_stale) in zip(held, used, flags, strict=True):
+        filled = torch.stack([state.carry.any() | state.late.any() for _, state in held])
+        flags = torch.stack([used, torch.zeros_like(used), filled], 1).bfloat16()
+        for (gradient, state), is_used, (_, is_stale, is_held) in zip(held, used, flags, strict=True):
             if state.stale_steps:
                 is_stale.fill_(1)
+            if state.step == schedule.step:  # A skip would bring back what an earlier pass has delivered.
+                is_held.fill_(1)
             if state.step != schedule.step or state.if_skipped is None:
                 state.begin_step(schedule)
                 if state.if_skipped is not None:
@@ -261,11 +274,20 @@ class FreshAndLate:
             gradient += (state.carry.float() * schedule.loss_scale).mul_(is_used)
             state.carry.masked_fill_(is_used, 0)
         yield from together([self._reduce(buffer, matrices, self._is_exact), self._mean(flags.view(-1))])
-        for (gradient, state), (is_used, is_stale) in zip(held, flags > 0, strict=True):
+        for (gradient, state), (is_used, is_stale, _) in zip(held, flags > 0, strict=True):
             share = take_share_(state.late, is_used.float(), is_stale)
             if state.if_skipped is not None:
                 state.if_skipped += share
             gradient += share.mul_(schedule.loss_scale)
+        self._caught_up.append((list(delayed), HostCopy(flags[:, 2] > 0)))
+
+    def _release_empty(self) -> None:
+        """Forget the matrices that were empty on all ranks before the previous step. It waits only for that step."""
+        while self._caught_up:
+            keys, are_held = self._caught_up.pop()
+            for key, is_held in zip(keys, are_held.read().tolist(), strict=True):
+                if not is_held:
+                    self._states.pop(key, None)
 
     def _average_whole(self, buffer: Tensor, matrices: list[Matrix]) -> Steps:
         """Average a copy if anything lies between the matrices, because the sum inside a host would overwrite it."""

@@ -152,6 +152,25 @@ def test_nothing_is_lost_with_unused_layers_accumulation_overflows_and_new_perio
     assert max(errors) < 0.15
 
 
+def returns_to_whole_gradients(rank, count):
+    """Layer 0 is unused from the return on, and an overflow takes back the step that delivers the other layers."""
+    with unquantized(**hosts(count)), Replica(is_scaled=True).choosing() as run:
+        run.train([4] * 6)
+        (replicas,) = attachment_of(run.model).state.sparse._replicas.values()
+        run.train([1], unused=[0], factor=math.inf, counts=False)
+        run.train([1] * 3, unused=[0])
+        assert [state.late.shape for state in replicas._states.values()] == [SHAPES[0]]
+        run.train([1] * 3)
+        assert not replicas._states
+        run.train([4, 4, 4, 1])
+    return run.errors
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_whole_gradients_release_each_matrix_once_nothing_of_it_is_delayed(own_ranks, count):
+    assert max(own_ranks.run(returns_to_whole_gradients, count, (count,))[0]) < 0.15  # as above
+
+
 def stays_identical(rank, count, seed):
     generator = random.Random(seed)
     with ExitStack() as stack:
