@@ -93,5 +93,4 @@ nav:
       - benchmarks/results/usual_rate.md
       - benchmarks/sft/README.md
       - benchmarks/gpu/README.md
-      - benchmarks/gpu_cost/README.md
       - benchmarks/MEASUREMENTS.md

@@ -9,9 +9,10 @@ These runs check the limits in `decent_opt/config/shares.py`. Measuring needs a 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
+from unittest import mock
 
 import torch
 
@@ -44,11 +45,14 @@ RUNS = [
     with_period(16, workers=16),
     with_period(8, workers=2, steps=80, optimizer="Muon", lr=3e-4),
     with_period(8, model="distilgpt2", workers=2, steps=64, lr=3e-4),
+    with_period(8, sequences=32),
 ]
+# On the slowest links, the preset limits the factors to rank 1. No option does, so these runs have a file of their own.
+RANK_ONE = [with_period(16), with_period(8, lr=3e-4), with_period(8, model="distilgpt2", workers=2, steps=64, lr=3e-4)]
 
 
-def table(rows: Sequence[jsonl.Row]) -> str:
-    """Return the table of the manual."""
+def table(rows: Sequence[jsonl.Row], runs: Sequence[Run] = RUNS) -> str:
+    """Return a table of the manual."""
 
     def line(run: Run) -> dict[str, str]:
         cells = compared(run, list(rows))
@@ -56,7 +60,24 @@ def table(rows: Sequence[jsonl.Row]) -> str:
         after = {name: cells[name] for name in ("Loss vs. DDP", "Decrease / DDP's")}
         return before | {"`tau`": f"1/{1 / run.options['tau']:g}"} | after
 
-    return markdown(list(map(line, RUNS)))
+    return markdown(list(map(line, runs)))
+
+
+def rank_one_file(output: Path) -> Path:
+    """Return the file of the runs with factors of rank 1."""
+    return output.with_stem(f"{output.stem}_rank_1")
+
+
+def rank_one_table(output: Path) -> str:
+    """Return the table of those runs."""
+    return table([*jsonl.select(jsonl.read(output), method="DDP"), *jsonl.read(rank_one_file(output))], RANK_ONE)
+
+
+def measure_missing(runs: Iterable[Run], output: Path) -> None:
+    """Append the runs that a file lacks."""
+    for run in runs:
+        if not jsonl.has(output, asdict(run)):
+            jsonl.append(output, asdict(run) | measure(run) | provenance())
 
 
 def main() -> None:
@@ -64,10 +85,10 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=RESULTS, help="a new file measures all runs again")
     output = parser.parse_args().output
     torch.set_num_threads(1)
-    for run in (each for ours in RUNS for each in (baseline_of(ours), ours)):
-        if not jsonl.has(output, asdict(run)):
-            jsonl.append(output, asdict(run) | measure(run) | provenance())
-    print(table(jsonl.read(output)))
+    measure_missing((each for ours in RUNS for each in (baseline_of(ours), ours)), output)
+    with mock.patch("decent_opt.collectives.sparse.method.MAX_RANK", 1):
+        measure_missing(RANK_ONE, rank_one_file(output))
+    print(table(jsonl.read(output)), rank_one_table(output), sep="\n\n")
 
 
 if __name__ == "__main__":

@@ -128,7 +128,7 @@ PROCESS_GROUPS = PrivateApi(
 
 ALLREDUCE = PrivateApi("the quantized all-reduce", {"torch": _foreach("add_ copy_ mul_ norm sub_ zero_")})
 
-SPARSE = PrivateApi("sparse", {"torch.amp": ("GradScaler()._scale",)})
+SPARSE = PrivateApi("sparse", {"torch.amp": ("GradScaler()._scale", "GradScaler()._per_optimizer_states")})
 
 OPTIMIZER_UPDATES = PrivateApi(
     "sparse", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks", "Optimizer()._optimizer_step_post_hooks")}

@@ -1,6 +1,6 @@
 """What a job keeps in host memory, and what it copies over PCIe: the weight cache, offloaded state and `cpd`'s copies.
 
-All sizes are bytes per GPU. The cache's formulas agree with the counts of `python -m benchmarks.gpu_cost sharded`.
+All sizes are bytes per GPU. The cache's formulas agree with a real GPU's memory and an emulated GPU's copies.
 Those for offloading follow the frameworks' documented layouts, and have not been compared with a run.
 """
 

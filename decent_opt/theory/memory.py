@@ -15,7 +15,7 @@ ZERO3_SUB_GROUP = 1e9  # the parameters that ZeRO-3 steps at once, `sub_group_si
 MOST_NEIGHBORS = 4  # of `topology="auto"`
 NCCL_BUFFER = 12 * 2**20  # bytes per peer and channel
 
-# The peak bytes of the sharded collectives' buffers, as counted by `python -m benchmarks.gpu_cost sharded`.
+# The peak bytes of the sharded collectives' buffers, counted for 8B and 70B. With 1B, an H200 needed 0.41 GB.
 STAGING = 0.52e9
 
 # The scratch memory of `cpd` in bytes per element, counted on the emulated GPU. Triton's kernels for signs need less.

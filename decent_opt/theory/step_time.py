@@ -28,15 +28,15 @@ from decent_opt.theory.hardware import CPU_COPIES, HEADROOM, Link, Processor
 from decent_opt.theory.job import BFLOAT16, BUCKET, FORWARD, Job
 from decent_opt.theory.methods import Layout, Method
 
-# The time to encode, decode and apply one exchange, in float32 copies of the parameters that a GPU handles. It was
-# measured on CPUs (`benchmarks/codec.py`). GPUs move no more memory than that (`benchmarks/gpu_cost`).
-CODEC_COPIES = {"allreduce": 12, "cpd": 5}
+# The time to encode, decode and apply one exchange, in float32 copies of the parameters that a device handles. It was
+# measured on a CPU (`benchmarks/codec.py`) and on an H200 (`benchmarks/gpu`), where a copy takes 1.9 ms per billion.
+CODEC_COPIES_CPU = {"allreduce": 12, "cpd": 5}
+CODEC_COPIES_GPU = {"allreduce": 6, "cpd": 12}
 SPARSE_COPIES = 5  # assumed for shards, on top of that: 1 to copy the weights, 2 to move them, and 2 for the carry
 
-# The same for the passes of `sparse` over a replica's matrices, without the codec of its slices. A GPU is assumed to
-# move 22 bytes per parameter, where a copy moves 8. A busy CPU took 5 at best and 9 in the median.
-LOW_RANK_COPIES_GPU = 22 / 8
+# The same for the passes of `sparse` over a replica's matrices, without the codec of its slices.
 LOW_RANK_COPIES_CPU = 6
+LOW_RANK_COPIES_GPU = 6
 
 # The all-gathers of metrics per micro-batch in TRL 1.16: `SFTTrainer.compute_loss` and `DPOTrainer._compute_loss`.
 TRL_GATHERS = {None: 0, "sft": 4, "dpo": 15}
@@ -98,9 +98,10 @@ def step(job: Job, link: Link, processor: Processor, method: Method) -> Step:
 
 
 def _codec_seconds(job: Job, processor: Processor, method: Method) -> float:
+    copies = CODEC_COPIES_GPU if processor.is_gpu else CODEC_COPIES_CPU
     if method.algorithm == "cpd":  # Under DDP, each GPU of a host encodes the whole model.
-        return CODEC_COPIES["cpd"] * job.nbytes / method.shards(job) / processor.copies
-    return CODEC_COPIES["allreduce"] * job.nbytes / job.gpus_per_host / processor.copies
+        return copies["cpd"] * job.nbytes / method.shards(job) / processor.copies
+    return copies["allreduce"] * job.nbytes / job.gpus_per_host / processor.copies
 
 
 def _seconds_inside_host(job: Job, link: Link, processor: Processor, method: Method) -> float:

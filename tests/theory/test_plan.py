@@ -27,17 +27,17 @@ def answer(job: Job, gbit: float) -> tuple[str, int]:
     return row.method.algorithm, row.job.hosts
 
 
-@pytest.mark.parametrize(("job", "on_a_slow_link"), [(SMALL, "sparse"), (MEDIUM, "cpd"), (LARGE, "sparse")])
-def test_allreduce_by_default_and_another_method_on_a_slow_link(job: Job, on_a_slow_link: str) -> None:
+@pytest.mark.parametrize("job", [SMALL, MEDIUM, LARGE])
+def test_allreduce_by_default_and_sparse_on_a_slow_link(job: Job) -> None:
     assert answer(job, 20) == ("allreduce", job.hosts)
-    assert answer(job, 1) == (on_a_slow_link, job.hosts)
+    assert answer(job, 1) == ("sparse", job.hosts)
 
 
 def test_identical_replicas_are_preferred_until_cpd_is_clearly_faster() -> None:
-    rows = plan(SMALL, network(1), GPU)
+    rows = plan(SMALL, network(0.1), GPU)
     cpd = next(row for row in rows if row.method.algorithm == "cpd")
     assert rows[0].method.is_sparse_on_replicas and cpd.seconds < rows[0].seconds
-    assert answer(SMALL, 0.05) == answer(replace(SMALL, pretrained=False), 0.3) == ("cpd", 2)
+    assert answer(SMALL, 0.02) == answer(replace(SMALL, pretrained=False), 0.3) == ("cpd", 2)
 
 
 def test_plain_training_where_no_method_pays() -> None:
@@ -49,7 +49,7 @@ def test_plain_training_where_no_method_pays() -> None:
 def test_a_script_with_ddp_is_asked_to_shard_only_for_a_method_that_does_not_fit_otherwise() -> None:
     job = Job(16, 1e9, 4.0, 8, **TUNING)
     assert not any(row.method.is_sharded for row in plan(job, network(1), GPU))
-    rows = plan(replace(job, parameters=3e9), network(0.3), GPU)
+    rows = plan(replace(job, parameters=3e9), network(0.1), GPU)
     assert (rows[0].method.algorithm, rows[0].method.is_sharded) == ("cpd", True)
     assert not any(row.method.is_sharded for row in rows if not row.method.changes_training)
 

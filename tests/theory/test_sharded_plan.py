@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
+from benchmarks import jsonl
 from decent_opt.collectives.sharded.held import MAX_MICRO_BATCHES
 from decent_opt.theory import host_memory, memory
 from decent_opt.theory.hardware import Link
@@ -16,7 +15,6 @@ from decent_opt.theory.methods import Method, methods
 from decent_opt.theory.plan import Row, row_of
 from tests.theory.estimates import ALLREDUCE_HOST_SHARDS, ALLREDUCE_SHARDED, FSDP, GPU, HSDP, SPARSE, network
 
-BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks" / "gpu_cost" / "README.md"
 JOB = Job(16, 7e9, 5.5, 8, precision="bf16-mixed", engine="fsdp2")
 LINK = network(10)
 
@@ -25,23 +23,12 @@ def row(method: Method, **changed: object) -> Row:
     return row_of(replace(JOB, **changed), LINK, GPU, method)
 
 
-def per_step(cell: str) -> float:
-    return sum(map(float, cell.split("/")))
-
-
-@pytest.mark.parametrize(("engine", "layout"), [("fsdp2", "FSDP2"), ("zero3", "ZeRO-3")])
-@pytest.mark.parametrize(("model", "parameters", "width", "hosts"), [("8B", 8.03e9, 4096, 2), ("70B", 70.6e9, 8192, 4)])
-def test_the_collectives_cost_what_was_counted(engine, layout, model, parameters, width, hosts) -> None:
-    lines = re.findall(rf"^\| {model}, {layout} \| (.+) \|$", BENCHMARKS.read_text("utf-8"), re.MULTILINE)
-    _, _, moved, sizes = (line.split(" | ") for line in lines)
-    *_, upload, download = (1e9 * per_step(cell) for cell in moved)
-    *peaks, nccl, pinned = (1e9 * float(cell) for cell in sizes)
-    job = replace(JOB, workers=8 * hosts, parameters=parameters, embeddings=2 * 128256 * width)
-    job = replace(job, engine=engine, accumulation=3)
-    cache = host_memory.cache(job)
-    assert (cache.upload, cache.download) == pytest.approx((upload, download), rel=0.03)
-    assert cache.nbytes == pytest.approx(pinned, rel=0.08)  # Pinned slabs have unused ends.
-    assert memory.staging(job) == pytest.approx(max(peaks) + nccl, rel=0.04)
+@pytest.mark.parametrize("engine", ["fsdp2", "zero3"])
+def test_the_collectives_take_the_memory_that_a_gpu_needed(engine: str) -> None:
+    measured = jsonl.find(jsonl.read(jsonl.RESULTS / "gpu.jsonl"), {"name": f"overhead:1B:{engine}:allreduce:1"})
+    job = replace(JOB, workers=2, gpus_per_host=1, parameters=1.236e9, engine=engine, accumulation=2)
+    assert host_memory.cache(job).nbytes == pytest.approx(measured["pinned_bytes"], rel=0.1)  # Slabs have unused ends.
+    assert 0.7 * memory.staging(job) < measured["peak_gpu_bytes"] < memory.staging(job)
 
 
 def test_long_accumulations_send_their_gradients_early() -> None:

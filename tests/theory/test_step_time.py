@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import pytest
@@ -17,7 +18,7 @@ from decent_opt.theory.hardware import CPU_COPIES, Link, Processor
 from decent_opt.theory.job import FORWARD, Job
 from decent_opt.theory.methods import methods
 from decent_opt.theory.plan import row_of
-from decent_opt.theory.step_time import CODEC_COPIES, step
+from decent_opt.theory.step_time import CODEC_COPIES_GPU, step
 from decent_opt.topology import make_topology
 from decent_opt.worker.auto_period import Times, fit_period
 from tests.theory.estimates import ALLREDUCE, ALLREDUCE_HOST_SHARDS, CPD, DDP, GPU, SPARSE, network
@@ -58,7 +59,7 @@ def test_a_gpu_sends_one_tcp_window_per_round_trip(method, gpus: int) -> None:
 @pytest.mark.parametrize("gpus", [1, 2, 8])
 def test_a_round_fills_the_windows_of_eight_connections(gpus: int) -> None:
     job = replace(JOB, workers=2 * gpus, gpus_per_host=gpus, step=0.01)
-    seconds, sent = step(job, network(10, latency=0.05), GPU, CPD)
+    seconds, sent = step(job, network(10, latency=0.05), replace(GPU, copies=math.inf), CPD)
     assert sent / seconds == pytest.approx(8 * 2.7e6 / 0.1, rel=0.05)
 
 
@@ -73,7 +74,7 @@ def test_a_round_sends_a_bit_per_parameter_to_each_neighbor(hosts: int) -> None:
 def test_the_planned_period_is_the_one_that_a_run_chooses(seconds: float, gbit: float) -> None:
     job = Job(4, 1e9, seconds)
     link = network(gbit)
-    times = Times(seconds, link.latency, 3 * 1e9 / 8 / link.rate, CODEC_COPIES["cpd"] * job.nbytes / GPU.copies)
+    times = Times(seconds, link.latency, 3 * 1e9 / 8 / link.rate, CODEC_COPIES_GPU["cpd"] * job.nbytes / GPU.copies)
     assert row_of(job, link, GPU, CPD).method.period == fit_period(times, DecentConfig(algorithm="cpd"), Fit()).period
 
 

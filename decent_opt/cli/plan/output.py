@@ -58,7 +58,7 @@ def show(rows: Sequence[Row], scenario: Scenario, show_all: bool = False, explai
     _show_table(rows, shown, ["s/step", "steps", "hours", "GPU memory", "host RAM", "sent/step"], cells)
     typer.echo()
     _say(
-        f"Nothing was timed on a GPU, and step times can be off by {ERROR:.0%} or more.",
+        f"No GPU cluster was timed, and step times can be off by {ERROR:.0%} or more.",
         "" if job.activations else "Memory excludes activations (--activations).",
     )
     _say(passed_over(rows, shown))

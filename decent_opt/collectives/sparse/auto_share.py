@@ -125,7 +125,7 @@ class AutoShare:
             elif (later := rung(need, most_slices(ratio, sys.maxsize, self._is_sharded))) > most:
                 reasons.append(f"the link calls for 1/{later}, which a longer run gets")
         if slices > 1 and self.max_rank < MAX_RANK:
-            reasons.append(f"the low-rank part has a rank of at most {self.max_rank}, because a step waits for it")
+            reasons.append(f"the link also limits the factors to rank {self.max_rank}, which a fixed tau does not")
         if slices != current or is_first or (slices > 1 and self.max_rank != earlier_rank):
             sent = "whole gradients" if slices == 1 else f"1/{slices} of each gradient"
             options = self.report.spell(algorithm="sparse", tau=1 / slices, weight_share=weight_share_for(slices))
