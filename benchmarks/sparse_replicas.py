@@ -28,6 +28,7 @@ def with_period(period: int, **settings: object) -> Run:
     return replace(Run(method="sparse", options={"tau": 1 / period}), **settings)
 
 
+GPT = {"model": "distilgpt2", "workers": 2, "steps": 64}
 RUNS = [
     *(with_period(period) for period in (8, 16, 32)),
     with_period(8, lr=3e-4),
@@ -44,11 +45,11 @@ RUNS = [
     with_period(8, workers=16),
     with_period(16, workers=16),
     with_period(8, workers=2, steps=80, optimizer="Muon", lr=3e-4),
-    with_period(8, model="distilgpt2", workers=2, steps=64, lr=3e-4),
     with_period(8, sequences=32),
+    *(with_period(8, lr=lr, **GPT) for lr in (1.4e-4, 3e-4)),
 ]
 # On the slowest links, the preset limits the factors to rank 1. No option does, so these runs have a file of their own.
-RANK_ONE = [with_period(16), with_period(8, lr=3e-4), with_period(8, model="distilgpt2", workers=2, steps=64, lr=3e-4)]
+RANK_ONE = [with_period(16), with_period(8, lr=3e-4), *RUNS[-2:]]
 
 
 def table(rows: Sequence[jsonl.Row], runs: Sequence[Run] = RUNS) -> str:
