@@ -1,7 +1,7 @@
 """Time the codecs, what one rank adds to a step, and an unchanged Llama script on shaped links, all on one GPU.
 
     python -m benchmarks.gpu                      measure what is not stored for this GPU, and print the tables
-    python -m benchmarks.gpu.kernels overhead      only the measurements whose names match one of these patterns
+    python -m benchmarks.gpu codecs overhead       only the measurements whose names match one of these patterns
     python -m benchmarks.gpu --tiny               rehearse with a tiny model, also on CPUs
     python -m benchmarks.gpu --report             print the tables of the stored results
 

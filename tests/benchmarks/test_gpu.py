@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks import jsonl
 from benchmarks.cluster import why_not
-from benchmarks.gpu import links
+from benchmarks.gpu import links, report
 from tests.recipes.launching import ROOT
 
 
@@ -49,6 +49,13 @@ def test_the_script_sends_what_its_method_implies(tmp_path, pattern):
 
 
 @pytest.mark.long
+def test_the_readme_shows_the_stored_results():
+    page = (ROOT / "benchmarks/gpu/README.md").read_text("utf-8")
+    _, *tables = report.tables(jsonl.read(jsonl.RESULTS / "gpu.jsonl")).split("\n\n")
+    assert len(tables) == 3
+    assert all(table in page for table in tables)
+
+
 def test_the_real_size_needs_a_gpu(tmp_path):
     done = benchmark(tmp_path / "gpu.jsonl")
     assert done.returncode == 1 and "needs a GPU" in done.stderr
