@@ -119,7 +119,7 @@ def _check_gradient_options(config: OptionSchema) -> None:
         slices = 1 / config.tau
         if slices > MAX_SLICES + 0.5 or abs(round(slices) * config.tau - 1) > 0.011:  # so that 0.33 stands for 1/3
             raise ConfigError(
-                f"tau must be 1/p for an integer p from 1 to {MAX_SLICES} with cyclic blocks, such as 0.5 or 0.25, got "
+                f"tau must be 1/p for an integer p from 1 to {MAX_SLICES} with sparse, such as 0.5 or 0.25, got "
                 f"{config.tau}."
             )
     if config.lossless and config.bits != OptionSchema.model_fields["bits"].default:

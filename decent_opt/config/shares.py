@@ -16,6 +16,7 @@ WAITED_SHARE = 0.1  # of a step's compute time, in which the link should carry t
 STEPS_PER_SLICE = 4  # What is delayed when a run ends is lost, and any step may be its last.
 LARGEST_DELAY = 0.024  # p times rate / rms
 HIGHEST_RATE_OF_REPLICAS = 0.003  # They delay their own host's gradient too, and at 0.006 that cost 1% of the loss.
+HIGHEST_RATE_OF_LOW_RANKS = 0.0015  # At 0.0022, rank 1 cost distilgpt2 another 1.4%.
 
 
 def most_slices(relative_rate: float, steps: int, is_sharded: bool) -> int:
@@ -39,8 +40,10 @@ def rank_of(rows: float, columns: float) -> int:
     return 0 if elements_per_entry < 16 else min(MAX_RANK, max(1, elements_per_entry // 32))
 
 
-def highest_rank(share: float) -> int:
-    """Return the limit on all ranks, if the link needs this share of a step's compute time for unlimited factors."""
+def highest_rank(share: float, relative_rate: float) -> int:
+    """Return the limit on the factors' rank, if without one, the link needs this share of a step's compute time."""
+    if relative_rate > HIGHEST_RATE_OF_LOW_RANKS:
+        return MAX_RANK
     return next((rank for rank in (MAX_RANK, 2) if share * rank / MAX_RANK <= WAITED_SHARE), 1)
 
 

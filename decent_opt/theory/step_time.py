@@ -67,7 +67,8 @@ def fitted(job: Job, link: Link, processor: Processor, method: Method) -> Method
         if not _has_factors(job, sliced):
             return replace(method, period=1)
         factors, _ = _replica_bytes(job, replace(sliced, max_rank=MAX_RANK))
-        return replace(sliced, max_rank=highest_rank(factors / link.backend_rate(job) / job.step))
+        share = factors / link.backend_rate(job) / job.step
+        return replace(sliced, max_rank=highest_rank(share, message_sizes.relative_rate(job)))
     return method
 
 

@@ -64,6 +64,7 @@ def test_the_planner_knows_the_highest_rank_and_the_bands() -> None:
 def test_the_rank_falls_with_the_bandwidth() -> None:
     rows = [row_of(TUNING, network(gbit), GPU, HOST_SHARDS) for gbit in (1, 0.4, 0.1)]
     assert [row.method.max_rank for row in rows] == [4, 2, 1]
+    assert row_of(replace(TUNING, learning_rate=5e-5), network(0.1), GPU, HOST_SHARDS).method.max_rank == 4
 
 
 @pytest.mark.parametrize("case", sparse_plan.CASES, ids=str)

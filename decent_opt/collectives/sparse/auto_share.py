@@ -117,7 +117,7 @@ class AutoShare:
             compute, transfer = self._times
             need = transfer / (HIDDEN_SHARE * compute) if compute and transfer > _MIN_TRANSFER else 0.0
             slices = min(most, rung(need, most, current))
-            self.max_rank = highest_rank(need * HIDDEN_SHARE * factors if slices > 1 else 0.0)
+            self.max_rank = highest_rank(need * HIDDEN_SHARE * factors if slices > 1 else 0.0, ratio)
             spelled = [format_seconds(round(seconds, 4)) for seconds in self._times]
             reasons.append("a step computes for {}; a whole gradient takes {} to send".format(*spelled))
             if slices == 1:
@@ -128,7 +128,8 @@ class AutoShare:
             reasons.append(f"the link also limits the factors to rank {self.max_rank}, which a fixed tau does not")
         if slices != current or is_first or (slices > 1 and self.max_rank != earlier_rank):
             sent = "whole gradients" if slices == 1 else f"1/{slices} of each gradient"
-            options = self.report.spell(algorithm="sparse", tau=1 / slices, weight_share=weight_share_for(slices))
+            weights = {"weight_share": weight_share_for(slices)} if self._is_sharded else {}
+            options = self.report.spell(algorithm="sparse", tau=1 / slices, **weights)
             choice = f"chose {sent} from step {earlier_steps + step}; to keep that fixed, use {options}"
             self.report.note(with_details(choice, "; ".join(reasons)))
         return slices
