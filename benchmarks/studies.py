@@ -79,10 +79,11 @@ def sparse_steps_of_replicas() -> dict[int, dict[int, float]]:
     """
     rows = jsonl.select(jsonl.read(sparse_replicas.RESULTS), model="BERT-Tiny", optimizer="AdamW", texts="Bible")
     slopes = {2e-5: _usual_per_doubling(), 3e-4: _per_doubling("finetune")}
+    job = ("lr", "workers", "steps", "sequences", "seed")
     factors = [(1, 1, sparse_steps()[1])]
     for row in jsonl.select(rows, method="sparse"):
         if row["lr"] in slopes:
-            plain = jsonl.find(rows, {key: row[key] for key in ("lr", "workers", "steps", "seed")} | {"method": "DDP"})
+            plain = jsonl.find(rows, {key: row[key] for key in job} | {"method": "DDP"})
             factor = steps_to_equal_loss(row["loss"]["Bible"] - plain["loss"]["Bible"], slopes[row["lr"]])
             factors.append((round(1 / row["options"]["tau"]), row["workers"], round(factor, 2)))
     return {

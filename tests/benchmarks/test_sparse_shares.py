@@ -10,3 +10,4 @@ from benchmarks.speed import ROOT
 def test_the_manual_shows_the_stored_results(script) -> None:
     page = (ROOT / "benchmarks/MEASUREMENTS.md").read_text("utf-8")
     assert script.table(jsonl.read(script.RESULTS)) in page
+    assert sparse_replicas.rank_one_table(sparse_replicas.RESULTS) in page

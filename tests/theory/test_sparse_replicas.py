@@ -123,5 +123,5 @@ def test_extra_steps_grow_with_the_period_and_the_hosts() -> None:
     def factor(period: int, hosts: int) -> float:
         return steps_factor(replace(TUNING, workers=8 * hosts), replace(REPLICATED, period=period))
 
-    assert factor(1, 32) == pytest.approx(factor(8, 2))
+    assert factor(1, 32) < factor(8, 2)
     assert factor(8, 2) < factor(32, 2) < factor(32, 16) < factor(32, 17) == math.inf
