@@ -195,7 +195,7 @@ def kernels_of_correct_run(results: list[tuple[Tensor, Tensor, set[str]]]) -> se
 
 
 def test_fsdp_on_two_hosts_uses_the_hadamard_and_lossless_kernels(ranks: RankPool) -> None:
-    needed = {"encode", "decode_mean", "checksum", "measure_codes", "write_codes", "decode_codes"}
+    needed = {"write_scales", "quantize", "decode_mean", "checksum", "measure_codes", "write_codes", "decode_codes"}
     assert needed <= kernels_of_correct_run(ranks.run(train_fsdp, 4))
 
 
@@ -208,4 +208,5 @@ def train_ddp(rank: int) -> tuple[Tensor, Tensor, set[str]]:
 
 
 def test_ddp_on_two_hosts_uses_the_hadamard_and_mean_kernels(ranks: RankPool) -> None:
-    assert kernels_of_correct_run(ranks.run(train_ddp, 4)) == {"checksum", "encode", "decode_mean", "mean_in_order"}
+    expected = {"checksum", "write_scales", "quantize", "decode_mean", "mean_in_order"}
+    assert kernels_of_correct_run(ranks.run(train_ddp, 4)) == expected
