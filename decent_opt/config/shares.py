@@ -41,7 +41,11 @@ def rank_of(rows: float, columns: float) -> int:
 
 
 def highest_rank(share: float, relative_rate: float) -> int:
-    """Return the limit on the factors' rank, if without one, the link needs this share of a step's compute time."""
+    """Return the limit on the rank of the factors.
+
+    Args:
+        share: The time that the link needs for the factors without a limit, relative to a step's compute time.
+    """
     if relative_rate > HIGHEST_RATE_OF_LOW_RANKS:
         return MAX_RANK
     return next((rank for rank in (MAX_RANK, 2) if share * rank / MAX_RANK <= WAITED_SHARE), 1)
