@@ -179,9 +179,9 @@ def test_the_planner_picks_the_measured_winner_or_a_tie(comparison: Comparison) 
     hosts = f"--device cpu --step {plan.host_step_seconds(STORED, comparison)} --hosts {comparison.hosts} --memory 12gb"
     link = f"--bandwidth {comparison.mbit}mbit --latency {1000 * ROUND_TRIP / 2}ms"
     result = CliRunner().invoke(app, f"plan {job} {rate} {hosts} {link} --json", catch_exceptions=False)
-    measured = stored_speedups(comparison) | {"one host": 1.0}
-    found = json.loads(result.stdout)
-    answer = found["answer"]
-    if answer == "sparse":  # It was not timed in these turns.
-        answer = next(row["method"] for row in found["rows"] if row["method"] != "sparse")
+    measured = stored_speedups(comparison) | {
+        "one host": 1.0,
+        "sparse": next(plan.pairs(STORED, comparison))["speedup"],
+    }
+    answer = json.loads(result.stdout)["answer"]
     assert 1.2 * measured[answer] > max(measured.values())  # the manual's limit of a tie
