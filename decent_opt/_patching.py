@@ -26,12 +26,6 @@ _ZERO3 = "deepspeed.runtime.zero.partition_parameters"
 _TRANSFORMERS_ZERO = "transformers.integrations.deepspeed"
 _MEGATRON = "megatron.core.distributed"
 _HOROVOD_OPS = "horovod.torch.mpi_ops"
-COLLECTIVES_OF_SCRIPTS = (
-    "all_reduce reduce broadcast broadcast_object_list all_gather all_gather_into_tensor all_gather_single "
-    "all_gather_object gather gather_into_tensor gather_single gather_object scatter scatter_object_list "
-    "reduce_scatter reduce_scatter_tensor reduce_scatter_single all_to_all all_to_all_single "
-    "all_reduce_coalesced all_gather_coalesced"
-)
 _TRL_METRICS = "_metrics _total_train_tokens"
 _FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
 
@@ -69,7 +63,6 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
             "register_comm_hook _register_builtin_comm_hook",
             "Replace a script's hook only if it computes the same mean.",
         ),
-        ("torch.optim.Optimizer", "load_state_dict", "Resume with the method that saved the state."),
         ("torch.distributed.fsdp", "fully_shard", "Attach the method, and form shard groups if it needs them."),
         (_FULLY_SHARD, "fully_shard", "Cover another import path."),
         ("torch.distributed._composable.fsdp", "fully_shard", "Cover another import path."),
@@ -101,41 +94,6 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("os.environ.__class__", "__getitem__", "Supply torchrun's variables on demand, only in a Slurm task."),
         ("accelerate.commands.config", "load_config_from_file", "Read the decent_opt key, only in accelerate launch."),
         ("os", "execvp", "Keep the launcher on PYTHONPATH, only in the process that becomes a Ray worker."),
-    ],
-    "Under the launcher, with local steps": [
-        (
-            "torch.nn.utils",
-            "clip_grad_norm_",
-            "Clip as DDP would, also in modules that have imported it by name.",
-        ),
-        ("torch.nn.Module", "train state_dict __getstate__", "Average the replicas before evaluation and saving."),
-        ("torch.nn.Module", "load_state_dict", "Let a slower rank read the weights first."),
-        ("torch.serialization", "location_tag", "Average them before a parameter is pickled."),
-        ("safetensors.torch", "storage_ptr", "Do the same for safetensors."),
-        ("torch.distributed", "destroy_process_group", "Average them while the ranks are still connected."),
-        ("sys", "exit", "Do not wait for the other ranks after a failure."),
-        ("multiprocessing.process.BaseProcess", "_bootstrap", "Do the same in a forked rank."),
-        ("torch.distributed", "barrier monitored_barrier", "Average the replicas at barriers."),
-        ("torch.distributed.checkpoint", "save async_save", "Average FSDP2's replicas before their shards are saved."),
-        ("torch.distributed.checkpoint.state_dict_saver", "save async_save", "Cover another import path."),
-        (DDP, "_pre_forward", "Keep the gradients local."),
-        (DDP, "__init__", "Average the replicas before a model is wrapped again."),
-        (DDP, "register_comm_hook _register_builtin_comm_hook", "Reject a hook that would never run."),
-        ("torch.distributed.algorithms.join.Join", "__init__ __enter__ __exit__", "Take empty steps without batches."),
-        ("torch.distributed.tensor.DTensor", "to_local from_local __get_tensor_shard__", "Follow a host's shards."),
-        ("torch.distributed.device_mesh.DeviceMesh", "get_group get_local_rank", "Answer as FSDP2's own mesh would."),
-        ("torch.optim.Optimizer", "__init__", "Find a model's optimizers before their first step."),
-        ("torch.nn.utils", "get_total_norm clip_grads_with_norm_", "Let all ranks decide on the same norm."),
-        ("torch.distributed", COLLECTIVES_OF_SCRIPTS, "First join the round of a step that this rank has skipped."),
-        ("torch.distributed", "destroy_process_group", "Do the same after the last step."),
-        ("torch.optim.Optimizer", "zero_grad", "Notice a skipped step."),
-        ("torch.nn.Module", "zero_grad", "Notice a skipped step."),
-        ("torch.utils.data.DataLoader", "__iter__", "Average the replicas at epoch boundaries."),
-        ("accelerate.data_loader.DataLoaderShard", "__iter__", "Average the replicas at epoch boundaries."),
-        ("lightning.pytorch.strategies.strategy.Strategy", "on_train_end", "Average the replicas after training."),
-        ("pytorch_lightning.strategies.strategy.Strategy", "on_train_end", "Cover another import path."),
-        ("torch.amp.GradScaler", "update", "Keep the loss scale equal on all ranks."),
-        ("torch.optim.lr_scheduler.ReduceLROnPlateau", "step", "Use the mean of the ranks' metrics."),
     ],
     "With ZeRO or FSDP2 under the launcher, the Trainer, Accelerate or initialize": [
         ("accelerate.accelerator.Accelerator", "_prepare_deepspeed _prepare_fsdp2", "Shard all models within hosts."),

@@ -368,7 +368,6 @@ LAUNCHER_DDP = PrivateApi(
         "torch.nn.parallel": (
             "DistributedDataParallel()._join_config",
             "DistributedDataParallel._lazy_init",
-            "DistributedDataParallel._pre_forward",
             "DistributedDataParallel()._delay_all_reduce_params",
             "DistributedDataParallel._register_builtin_comm_hook",
             "DistributedDataParallel()._comm_hooks",
@@ -388,20 +387,6 @@ LAUNCHER_FSDP1 = PrivateApi(
             "_root_pre_forward",
             "FullyShardedDataParallel()._is_root",
         )
-    },
-)
-
-LAUNCHER_LOCAL_STEPS = PrivateApi(
-    "local steps in an unmodified script",
-    {
-        "torch": (
-            "Tensor._make_wrapper_subclass",
-            "amp.GradScaler()._per_optimizer_states",
-            "autograd._unsafe_preserve_version_counter",
-            "nn.Module()._forward_pre_hooks",
-        ),
-        "torch._C._distributed_c10d": ("Backend._get_sequence_number_for_group",),
-        "torch.utils._pytree": ("tree_map_only",),
     },
 )
 

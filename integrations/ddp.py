@@ -35,7 +35,6 @@ from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.integration import DDPIntegration
 from decent_opt.integrations._internal.ddp.pipeline_stages import reject_pipeline_stages
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
-from decent_opt.monitoring.optimizer_events import notify_decentralize
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import CombinedOptimizer, together
 from decent_opt.state.initial_sync import parameters_of
@@ -193,7 +192,6 @@ class GossipState:
                     "find_unused_parameters must be False, got True, which makes DDP all-reduce at every step with any "
                     "hook. Build DDP with find_unused_parameters=False, or use decentralize()."
                 )
-        notify_decentralize(optimizer)
         module = None if ddp is None else ddp.module
         self._connect(optimizer, module, resolve(config, options, "cpd"), sinks, process_group)
         if ddp is not None:
@@ -215,7 +213,7 @@ class GossipState:
         self.monitor = Monitor(sinks)
         self.monitor.report.info = engine_info.DDP
         buffers = [] if module is None else list(module.buffers())
-        if getattr(config, "shard_state", False):  # An unmodified script would save only one rank's shard.
+        if getattr(config, "shard_state", False):  # The script would save only one rank's shard.
             config = ConfigError("shard_state must be False in a training loop without decentralize(), got True.")
         transport = connect(process_group, getattr(config, "timeout", None))
         self.rounds = Worker(optimizer, config, transport, self.monitor, buffers, module)
@@ -317,9 +315,6 @@ class GossipState:
         if self._probe:
             return
         self._backwards = 0
-        self._end_update(optimizer)
-
-    def _end_update(self, member: torch.optim.Optimizer) -> None:
         self.rounds.after_step()
 
     def all_reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:

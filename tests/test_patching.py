@@ -134,6 +134,8 @@ def accepts_all_arguments(replacement: object, original: object) -> bool:
 
 
 def apply_all() -> None:
+    from decent_opt.integrations._internal.launcher.host_mesh import _patch_dtensors
+
     from decent_opt.integrations._internal.deepspeed.gathered_edits import _patch_gathered_parameters
     from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import _patch_all_gathers
     from decent_opt.integrations._internal.fsdp.adapter import _patch_all_gather, _patch_reduce
@@ -141,7 +143,6 @@ def apply_all() -> None:
     from decent_opt.integrations._internal.fsdp.muon import patch_muon
     from decent_opt.integrations._internal.fsdp1.adapter import _patch_collectives as patch_fsdp1
     from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
-    from decent_opt.integrations._internal.launcher.host_mesh import _patch_dtensors
     from decent_opt.integrations._internal.launcher.install import apply_patches
     from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
 

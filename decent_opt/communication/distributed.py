@@ -153,11 +153,6 @@ class DistributedTransport:
         """Whether CPU tensors are sent over gloo, which reports a dead peer."""
         return _is_gloo(self.group, torch.device("cpu"))
 
-    @property
-    def has_lost_peer(self) -> bool:
-        """Whether a call has raised `PeerLost`, unlike one that a signal has interrupted."""
-        return self._group is not None and self._group in broken
-
     def is_stream_ordered(self, device: torch.device) -> bool:
         """Return whether waiting for messages on this device only orders streams, as with NCCL, and never blocks."""
         return device.type != "cpu" and not _is_gloo(self.group, device)

@@ -1,8 +1,6 @@
 """The one owner of process-wide hooks on optimizers. It passes their events to all methods in a fixed order.
 
     event            listener's arguments      when
-    create           optimizer                 it has been constructed, perhaps to replace another
-    decentralize     optimizer                 the script is about to give it a method of its own choice
     before_step      optimizer, has_closure    `step` begins, before the optimizer's own hooks
     before_update    optimizer                 after those hooks and the closure, so the gradients are complete
     after_update     optimizer                 the weights are updated, and no other hook has seen them
@@ -35,8 +33,6 @@ from decent_opt._patching import add_global_hook, on_revert, once, patch
 from decent_opt._private_api import OPTIMIZER_UPDATES
 
 Event = Literal[
-    "create",
-    "decentralize",
     "before_step",
     "before_update",
     "after_update",
@@ -52,7 +48,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 class Order(IntEnum):
     """The order in which listeners get each event, whichever of them has subscribed first."""
 
-    LAUNCHER = 1  # It may start a method in this step.
+    LAUNCHER = 1  # It may refuse this step.
     MONITORING = 2  # It must count a step before a method starts at its end.
     METHOD = 3
 
@@ -78,11 +74,6 @@ def subscribe(event: Event, order: Order, listener: Callable[..., None]) -> None
     _listeners[event] = sorted([*_listeners[event], (order.value, listener)], key=lambda entry: entry[0])
 
 
-def notify_decentralize(optimizer: Optimizer) -> None:
-    """Let the launcher end its own method for an optimizer's parameters. Collective."""
-    _notify("decentralize", optimizer)
-
-
 def members_of(optimizer: Optimizer) -> list[Optimizer]:
     """Return the optimizers that a container or a wrapper holds, alone or in a list or a dict."""
     if type(optimizer).__module__.startswith("torch.optim."):  # It has none, but may refer to its own container.
@@ -93,13 +84,6 @@ def members_of(optimizer: Optimizer) -> list[Optimizer]:
             items = list(value.values()) if isinstance(value, Mapping) else value
             found += items if isinstance(items, list | tuple) else [items]
     return list(dict.fromkeys(one for one in found if isinstance(one, Optimizer) and one is not optimizer))
-
-
-def is_container(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer has members, and no parameter that they lack."""
-    members = members_of(optimizer)
-    held = {id(p) for member in members for group in member.param_groups for p in group["params"]}
-    return bool(members) and all(id(p) in held for group in optimizer.param_groups for p in group["params"])
 
 
 @once
@@ -147,7 +131,6 @@ def _install_hooks() -> None:
 
 def _patch_methods(event: Event) -> None:
     for own_event, path, owner, name in (
-        ("create", "torch.optim.Optimizer", Optimizer, "__init__"),
         ("zero_grad", "torch.optim.Optimizer", Optimizer, "zero_grad"),
         ("zero_grad", "torch.nn.Module", nn.Module, "zero_grad"),
         ("load", "torch.optim.Optimizer", Optimizer, "load_state_dict"),

@@ -23,7 +23,6 @@ from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.config.method import DEFAULT, SavedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.monitoring.optimizer_events import notify_decentralize
 from decent_opt.optim.connection import ConnectedOptimizer, initial_config
 from decent_opt.optim.integration import Integration
 from decent_opt.state.initial_sync import check_steps_alone
@@ -97,7 +96,6 @@ class Decentralized(ConnectedOptimizer):
                 f"base must be a torch optimizer that is not already decentralized, got {type(base).__name__}"
             )
         check_steps_alone(base)
-        notify_decentralize(base)
         integration = integration or Integration(model, process_group, transport)
         self.__setstate__(
             {"base": base, "_config": self._resolve(config, options, default_algorithm), "_at_start": None}

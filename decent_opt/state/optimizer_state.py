@@ -218,16 +218,6 @@ def without_own_entries(state_dict: dict[str, Any]) -> dict[str, Any]:
     return {**others, "state": {i: e for i, e in state.items() if e}, "param_groups": groups}
 
 
-def remove_own_entries(optimizer: torch.optim.Optimizer) -> None:
-    """Remove decent_opt's entries from an optimizer's state and groups."""
-    plain = without_own_entries({"state": optimizer.state, "param_groups": optimizer.param_groups})
-    optimizer.state.clear()
-    optimizer.state.update(plain["state"])
-    for group, kept in zip(optimizer.param_groups, plain["param_groups"], strict=True):
-        group.clear()
-        group.update(kept)
-
-
 def _fits(entry: Tensor, key: str, parameter: Tensor) -> bool:
     """Return whether a state entry has the shape, dtype, device and memory order that `like` would give it."""
     if key == REMAINDER and parameter.dtype.itemsize != 2:

@@ -15,8 +15,6 @@ import math
 import statistics
 import time
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple, cast
 
@@ -116,13 +114,6 @@ class AutoPeriod:
     def begin_step(self) -> None:
         """Start timing a step, after the last one's round."""
         self._step_began = time.perf_counter()
-
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Leave a wait for messages out of the step's time."""
-        began = time.perf_counter()
-        yield
-        self._step_began += time.perf_counter() - began
 
     def end_step(self, device: torch.device) -> None:
         """Stop timing a step, before its round. Only the last steps before a measurement wait for the device."""

@@ -117,11 +117,6 @@ class HostGradients:
                 after_backward(self._end_pass)
             self._sum.add(parameter)
 
-    def average_last_pass(self) -> None:
-        """Average the gradients of a backward pass that has ended before `watch`. Collective."""
-        self._begin_pass()
-        self._end_pass()
-
     @untraced
     @torch.no_grad()
     def complete_(self, parameters: list[Tensor], scaling: Scaling) -> None:

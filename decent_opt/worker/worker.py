@@ -264,13 +264,9 @@ class Worker:
             for wrapper in wrappers:
                 self.skip_step(wrapper)
 
-        return self.join_with(skip)
-
-    def join_with(self, empty_step: Callable[[], object]) -> AbstractContextManager[None]:
-        """Like `join`, for a caller that takes the empty steps itself."""
         if self.hosts.is_grouped:  # A script that has built the groups itself knows which ranks must step together.
             self._check_hosts(JOIN, averages=True)
-        return self.data.until_all_are_done(empty_step)
+        return self.data.until_all_are_done(skip)
 
     def clip_grad_norm_(self, parameters: Any, *args: Any, **kwargs: Any) -> Tensor:
         """Clip by the norm of this worker's own gradient, or with SGD, as DDP would clip the mean."""
@@ -374,13 +370,6 @@ class Worker:
         """Wait for the round in flight, if there is one, and complete it."""
         with self.as_trained():
             self.algorithm.finish_round()
-
-    def receive_early(self) -> None:
-        """Wait before a step's update for the compressed messages that its round would wait for afterward."""
-        is_due = round_is_due(self.group[STEP] + 1, self.group[PERIOD], self.group[WARMUP], self.parts)
-        if is_due and self.algorithm.compressor is not None:
-            with self.auto_period.paused():
-                self.finish_round()
 
     @contextmanager
     def as_trained(self) -> Iterator[None]:

@@ -106,7 +106,6 @@ def initialize_by_host(
     groups = (own_groups or _shared_groups(config)) if stage else None
     with _advice_on_memory(groups):
         if groups is not None:
-            groups.is_hidden = False
             given["mpu"] = groups
             reshard(given["model"], groups, given["config"])
         with nullcontext() if stage else broadcasting_differences(config):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
-from typing import Any, cast
+from typing import Any
 from weakref import WeakSet
 
 import torch.distributed as dist
@@ -57,20 +57,17 @@ class ShardGroups:
     Attributes:
         intra_node: the process group of the ranks that together hold this rank's replica.
         inter_node: the process group of the ranks that hold the same shard, one from each shard group.
-        is_hidden: whether the data-parallel getters cover all ranks, for a script that knows of no shard groups. Once
-            an engine is built, ZeRO uses only the sequence-data-parallel ones.
     """
 
     def __init__(self, hosts: Hosts) -> None:
         self.intra_node = hosts.intra_node
         self.inter_node = hosts.inter_node
-        self.is_hidden = False
         _shard_groups.add(self.intra_node)
         # Each rank forms its own model-parallel group.
         self._model_parallel_group: Any = dist.new_group([dist.get_rank()], use_local_synchronization=True)
 
     def get_data_parallel_group(self) -> dist.ProcessGroup:
-        return cast(dist.ProcessGroup, dist.group.WORLD) if self.is_hidden else self.intra_node
+        return self.intra_node
 
     def get_data_parallel_rank(self) -> int:
         return dist.get_rank(self.get_data_parallel_group())

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +15,6 @@ from torch import Tensor, nn
 
 from decent_opt._patching import replaced
 from decent_opt.checkpoint.collect import averaged_state
-from decent_opt.checkpoint.mixture import own_is_wanted
-from decent_opt.checkpoint.rank_local import OF_ONE_WORKER, without
 from decent_opt.config import Source
 from decent_opt.config.method import with_local_steps
 from decent_opt.errors import ConfigError
@@ -34,11 +31,9 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
     RUN_FILE,
     is_without_parts,
     restore_metrics,
-    write_run_file,
 )
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, without_tensors
 from decent_opt.integrations._internal.hugging_face.workers import on_any_rank, start_workers
-from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
 
 
@@ -75,15 +70,6 @@ def attach_local_steps(accelerator: Accelerator, engine: Any, source: Source) ->
     attach_engine(engine, with_local_steps(load_options(source, accelerator.state.deepspeed_plugin)))
 
 
-@timed_save()
-def save_state_alone(accelerator: Accelerator, *args: Any, **kwargs: Any) -> Any:
-    """Call `save_state` without the other ranks, and so without parts. The models must hold the workers' average."""
-    with ExitStack() as stack:
-        for saved in _saved_states(accelerator):
-            stack.enter_context(saved.alone())
-        return type(accelerator).save_state(accelerator, *args, **kwargs)
-
-
 def only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimizer]:
     """Return the model and the optimizer among the objects, or raise `ConfigError` unless there is one of each."""
     models = [item for item in objects if isinstance(item, nn.Module)]
@@ -112,7 +98,6 @@ class _SavedState:
         self.accelerator, self.model, self.optimizer = accelerator, model, optimizer
         self._metrics = metrics
         self._folder = ""
-        self._is_alone = False
         self._has_parts = True
         self._first = next(iter(_saved_states(accelerator)), self)
         self._shown = ExitStack()
@@ -137,23 +122,8 @@ class _SavedState:
         one = "is_local_main_process" if self.accelerator.project_configuration.save_on_each_node else "is_main_process"
         return bool(getattr(self.accelerator, one))
 
-    @contextmanager
-    def alone(self) -> Iterator[None]:
-        """Let Accelerate write this rank's moments for all ranks. The rounds restart when they are loaded."""
-        state = without({"optimizer": self.optimizer.state_dict()}, OF_ONE_WORKER)["optimizer"]
-        self._is_alone = True
-        try:
-            with own_is_wanted(), replaced(self.optimizer, state_dict=lambda: state):
-                yield
-        finally:
-            self._is_alone = False
-
     def _save(self, models: list[nn.Module], weights: list[dict[str, Tensor]], folder: str) -> None:
         """Save this rank's part, and set up the `weights` and optimizer states that Accelerate writes next."""
-        if self._is_alone:
-            self.parts.clear(folder)
-            write_run_file(Path(folder), [], self._metrics, has_parts=False)
-            return
         self._first.saving.folder = Path(folder)
         with self._first.saving.step():  # Unlike a barrier, this also meets a rank that could not create the folder.
             self.parts.clear(folder)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 from weakref import ref
@@ -20,18 +19,11 @@ def clip_for_mean(accelerator: Accelerator, optimizer: Decentralized) -> None:
     accelerator.clip_grad_norm_.optimizers.append(ref(optimizer))
 
 
-def wrap_clipping(accelerator: Accelerator, wrapper: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
-    """Decorate the function that `clip_for_mean` has installed. A later call replaces the decorator."""
-    accelerator.clip_grad_norm_.wrapper = wrapper
-
-
 class _Clip:
     """A replacement for `Accelerator.clip_grad_norm_`.
 
     It holds only weak references to the optimizers, and copies and pickles of it hold none.
     """
-
-    wrapper: Callable[[Callable[..., Any]], Callable[..., Any]] = staticmethod(lambda clip: clip)
 
     def __init__(self, accelerator: Accelerator) -> None:
         self.accelerator = accelerator
@@ -41,9 +33,6 @@ class _Clip:
         return {"accelerator": self.accelerator, "optimizers": []}
 
     def __call__(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
-        return self.wrapper(self._clip)(parameters, max_norm, norm_type)
-
-    def _clip(self, parameters: Any, max_norm: float, norm_type: float) -> Any:
         optimizers = filter(None, (reference() for reference in self.optimizers))
         workers = [one.local_worker.scaled_steps for one in optimizers if one.allreduce_worker is None]
         clip = partial(type(self.accelerator).clip_grad_norm_, self.accelerator)

@@ -29,21 +29,17 @@ def write_run_file(
     configs: Sequence[DecentConfig],
     metrics: RoundMetrics,
     averages_tokens: bool | None = None,
-    has_parts: bool = True,
 ) -> None:
     """Write the run file into a checkpoint folder.
 
     Args:
         configs: The options of each model that averages gradients. With local steps, the parts hold the options.
         averages_tokens: `average_tokens_across_devices` of a Trainer with local steps.
-        has_parts: False if one rank saves a run with local steps, in the framework's files alone.
     """
     folder.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"metrics": metrics.state_dict(), "averages_tokens": averages_tokens}
     if dist.is_initialized() and dist.get_world_size() > 1:  # All hosts get the same ID without a collective.
         content["launch"] = session_in(dist.PrefixStore("decent_opt", dist.distributed_c10d._get_default_store()))
-    if not has_parts:
-        content["has_parts"] = False
     if configs:
         content["options"] = [options_to_save(one) for one in configs]
     (folder / RUN_FILE).write_text(json.dumps(content), "utf-8")
@@ -88,7 +84,7 @@ def saved_without_token_average(folder: str, timeout: float | None) -> bool:
 
 
 def is_without_parts(folder: str) -> bool:
-    """Return whether a checkpoint of local steps is complete without per-rank parts."""
+    """Return whether one rank of 0.7.0 has saved a checkpoint of local steps alone, and so without parts."""
     return not (_read(folder) or {}).get("has_parts", True)
 
 

@@ -1,8 +1,7 @@
 """Give every DistributedDataParallel model of an unmodified script the quantized all-reduce.
 
 The ranks connect when the model is constructed, which is collective anyway. The hook is registered before the first
-backward pass. Only then is it known whether the script calls decent_opt itself, or has loaded the optimizer state of a
-method with local steps, which `loops.py` continues.
+backward pass. Only then is it known whether the script calls decent_opt itself.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import torch
 from torch import nn
 from torch.distributed import utils
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
 from decent_opt._patching import DDP, is_in_integration, patch
@@ -22,9 +20,7 @@ from decent_opt._private_api import DDP_BROADCAST, LAUNCHER_DDP
 from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.attachment import Attachment, attachment_of
 from decent_opt.config.merge import merge
-from decent_opt.config.method import resolve_method
 from decent_opt.config.switches import check_not_elastic
-from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.broadcasts import differing_tensors
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import (
@@ -52,8 +48,6 @@ from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.monitoring.optimizer_steps import trains, watch_ddp
 from decent_opt.monitoring.process import process
-from decent_opt.state.param_groups import STEP
-from decent_opt.state.saved_method import saved_method
 
 
 def patch_ddp(parallel: Any) -> None:
@@ -75,8 +69,6 @@ def patch_ddp(parallel: Any) -> None:
                     check_reducer(self)
                     _connect(self)
         script.ddp_models[self] = None
-        for optimizer in script.resumed_optimizers:  # A script may load its checkpoint before it wraps the model.
-            leave_to_local_steps(optimizer)
 
     @untraced
     def _lazy_init(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
@@ -120,29 +112,6 @@ def _skip_equal_broadcasts() -> None:
 def has_allreduce(model: DistributedDataParallel) -> bool:
     """Return whether the model has the quantized all-reduce, or is about to get it."""
     return model in script.pending_hooks or any(hook is quantized_hook for hook, _ in model._comm_hooks)
-
-
-def leave_to_local_steps(optimizer: Optimizer) -> None:
-    """Keep the all-reduce away from the models of an optimizer that has loaded the state of a method with local steps.
-
-    Raises:
-        ConfigError: If the options ask for the all-reduce, or if a model has already trained with it.
-    """
-    models = [model for model in (*script.pending_hooks, *script.hooked_models) if trains(optimizer, model)]
-    if models:
-        resolve_method(merge(), saved=saved_method(optimizer.param_groups[0]))
-    if any(model in script.hooked_models for model in models):
-        raise ConfigError(
-            "The optimizer state of a method with local steps must be loaded before the first training step. Load it "
-            "earlier, or name the saved run's method, such as --config onebit."
-        )
-    for model in models:
-        script.pending_hooks.pop(model).close()
-
-
-def takes_local_steps(optimizer: Optimizer) -> bool:
-    """Return whether the optimizer's state comes from a method with local steps."""
-    return any(STEP in group for group in optimizer.param_groups)
 
 
 def _connect(model: DistributedDataParallel) -> None:

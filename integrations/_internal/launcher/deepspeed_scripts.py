@@ -1,14 +1,15 @@
 """Run an unmodified script that calls `deepspeed.initialize`.
 
-By default a ZeRO engine is built as the script asks, and only its collectives are replaced. Local steps and an explicit
-`shard_group_size` get one replica per shard group.
+By default a ZeRO engine is built as the script asks, and only its collectives are replaced. An explicit
+`shard_group_size` gets one replica per shard group.
 """
 
 from __future__ import annotations
 
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from decent_opt._patching import patch
@@ -31,7 +32,6 @@ from decent_opt.integrations._internal.deepspeed.by_host import (
 from decent_opt.integrations._internal.deepspeed.config_guard import has_block
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.hugging_face.sharding import options_for_shard_groups
-from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.callers import calling_integration
 from decent_opt.integrations._internal.launcher.decision import (
     plain_if_unsupported,
@@ -42,10 +42,8 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_one_shard_group,
     tell_replaced,
 )
-from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
-from decent_opt.integrations._internal.launcher.reads import follow_engine
+from decent_opt.integrations._internal.launcher.own_loops import needs_identical_replicas
 from decent_opt.monitoring.activity import record_active
-from decent_opt.monitoring.job_times import timed_save
 
 
 def patch_deepspeed(deepspeed: Any) -> None:
@@ -76,12 +74,12 @@ def patch_deepspeed(deepspeed: Any) -> None:
         record_active()  # DeepSpeed steps some optimizers while it builds the engine.
         result = initialize_by_host(config, *args, attach=False, **kwargs)
         engine = result[0]
-        if engine.basic_optimizer is not None:
+        if engine.basic_optimizer is not None and config.has_rounds and dist.get_world_size() > 1:
+            engine.register_forward_pre_hook(partial(_require_attached, config))
+        elif engine.basic_optimizer is not None:
             with plain_if_unsupported(engine, block):
                 attach_engine(engine, config)
-                _follow(engine)
-        if config.has_rounds and config.shard_group_size is None and given.get("mpu") is None:
-            _hide_shard_groups(engine)
+                _announce_replicas(engine)
         return result
 
     patch("deepspeed", initialize=initialize)
@@ -112,18 +110,13 @@ def _attach_as_sharded(engine: Any, config: DecentConfig, announces: bool) -> No
         announce(attachment, type(engine.module).__name__, how)
 
 
-def _hide_shard_groups(engine: Any) -> None:
-    """Make the data-parallel rank, size and group cover all ranks, because the script may divide its data by them."""
-    if engine.mpu is not None:
-        engine.mpu.is_hidden = True
-        engine.data_parallel_group = dist.group.WORLD
-        engine.dp_world_size = dist.get_world_size()
-        del engine.set_train_batch_size, engine.set_train_micro_batch_size  # DeepSpeed's own now count all ranks.
+def _require_attached(config: DecentConfig, engine: Any, _: object) -> None:
+    """Raise in a training pass, unless the script has asked for local steps with `attach` by then."""
+    if torch.is_grad_enabled() and "decent" not in vars(engine):
+        raise needs_identical_replicas(config, "deepspeed")
 
 
-def _follow(engine: Any) -> None:
-    """Announce an engine's method. With local steps, average replicas where the script expects them to be equal."""
-    config = engine.decent.config
+def _announce_replicas(engine: Any) -> None:
     name = type(engine.module).__name__
     stage = int(engine.zero_optimization_stage())
     replicas = dist.get_world_size() // (engine.seq_dp_world_size if stage else 1)
@@ -131,33 +124,4 @@ def _follow(engine: Any) -> None:
         tell_one_shard_group(name, f"ZeRO-{stage}")
     else:
         what = f"ZeRO-{stage} in {replicas} shard groups" if stage else "DeepSpeed"
-        running = engine.decent.rounds.config if config.has_rounds else None
-        tell_replaced(f"{name} with {what}", dist.get_world_size(), [], config, running)
-
-    def follow_saved_method() -> None:
-        if engine.decent.config.has_rounds:
-            _follow(engine)
-
-    if not config.has_rounds:
-        engine.decent.replacements.after(engine, "load_checkpoint", follow_saved_method)
-        return
-    enable_local_steps()
-    follow_engine(engine)
-    save = engine.save_checkpoint
-    load = engine.load_checkpoint
-
-    @wraps(save)  # The Trainer looks for `exclude_frozen_parameters` in the signature.
-    @timed_save()
-    def save_checkpoint(*args: Any, **kwargs: Any) -> Any:
-        average_replicas()  # Otherwise DeepSpeed's barriers would average the replicas halfway through saving.
-        return save(*args, **kwargs)
-
-    @wraps(load)
-    def load_checkpoint(*args: Any, **kwargs: Any) -> Any:
-        average_replicas()
-        result = load(*args, **kwargs)
-        register_for_averaging(engine)
-        return result
-
-    engine.save_checkpoint = save_checkpoint
-    engine.load_checkpoint = load_checkpoint
+        tell_replaced(f"{name} with {what}", dist.get_world_size(), [], engine.decent.config)

@@ -1,8 +1,7 @@
 """Run an unmodified FSDP2 script. Its collectives are replaced at the first forward pass, when it has its weights.
 
 By default the script's mesh is kept. With `shard_group_size` or another method, `fully_shard` gets a mesh of shard
-groups in place of a one-dimensional mesh of all ranks, and the script sees an ordinary HSDP model. Methods with
-local steps continue in `fsdp_loops.py`.
+groups in place of a one-dimensional mesh of all ranks, and the script sees an ordinary HSDP model.
 """
 
 from __future__ import annotations
@@ -45,7 +44,6 @@ from decent_opt.integrations._internal.launcher.messages import (
     tell_replaced,
     tell_state_is_unsaved,
 )
-from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.process import process
 
@@ -75,10 +73,6 @@ def patch_fully_shard(fsdp: Any) -> None:
             return original(module, mesh=mesh, **kwargs)
         if mesh.ndim == 1 and (hosts := _mesh_of_hosts(mesh.device_type)) is not None:
             mesh = hosts
-            if merge().has_rounds and merge().shard_group_size is None:
-                from decent_opt.integrations._internal.launcher.host_mesh import hide_mesh
-
-                hide_mesh(mesh)
             ranks = kwargs.get("reshard_after_forward")
             if type(ranks) is int and ranks > 0 and mesh.size(1) % ranks:  # It must divide the number of shards.
                 kwargs["reshard_after_forward"] = True
@@ -168,9 +162,6 @@ def _before_forward(state: Any, connect: Callable[..., None]) -> None:
         # The first pass may be an evaluation.
         with torch.inference_mode(False), torch.no_grad(), plain_if_unsupported(model):
             connect(model)
-    if torch.is_grad_enabled() and model in script.pending_loops:
-        with torch.no_grad():
-            script.pending_loops[model].before_training_pass(model)
 
 
 def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded") -> None:
@@ -218,14 +209,10 @@ def _connect(model: nn.Module, mesh: DeviceMesh) -> None:
     config = merge()
     if config.keeps_sharding and len(groups_by_replicas(model)) > 1:  # Experts may have replicas of their own.
         _connect_as_sharded(model, announces=True)
-    elif not config.has_rounds:
+    elif not config.has_rounds:  # Otherwise the script must call `decentralize`, which `optimizers.py` checks.
         allreduce = quantize_all_reduce(model, mesh=mesh, config=config)
         allreduce.monitor.report.is_tunable = False  # The optimizer is unknown, and may not be able to step shards.
         what = f"{name} with FSDP2 in {mesh.size(0)} shard groups"
         tell_replaced(what, mesh.size(), [], config, monitor=allreduce.monitor)
         if allreduce.blocks is not None:
             tell_state_is_unsaved()
-    else:
-        from decent_opt.integrations._internal.launcher.fsdp_loops import PendingLoop
-
-        script.pending_loops[model] = PendingLoop(model, mesh)

@@ -22,6 +22,7 @@ from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
+from decent_opt.integrations._internal.launcher.own_loops import needs_identical_replicas
 from decent_opt.integrations._internal.launcher.process_group import leave_children_alone
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.activity import record_active, report_as_first_rank
@@ -119,13 +120,7 @@ def _options() -> DecentConfig:
     """Return the launcher's options, or raise `ConfigError` if Horovod's optimizer cannot run them."""
     config = merge()
     if config.has_rounds:
-        raise ConfigError(
-            'algorithm must be "allreduce", "sparse" or "blocks" for an unmodified Horovod script, which needs '
-            "identical replicas, got options of a method with local steps. Remove them, pass PDSGDMCompression or "
-            "CPDSGDMCompression to hvd.DistributedOptimizer, or replace that with:"
-            "\n    from decent_opt.integrations.horovod import decentralize"
-            "\n    optimizer = decentralize(model, optimizer)"
-        )
+        raise needs_identical_replicas(config, "horovod")
     if config.has_random_blocks and config.host_size not in (None, 1):
         raise ConfigError(f"host_size must be 1 or unset for m/n blocks with Horovod, got {config.host_size!r}.")
     return config

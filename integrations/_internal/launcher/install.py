@@ -9,7 +9,6 @@ from typing import Any
 import torch.multiprocessing
 
 from decent_opt._patching import after_import, has_run, on_revert, once, patch
-from decent_opt.config.merge import merge
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
 from decent_opt.integrations._internal.launcher import (
@@ -24,7 +23,7 @@ from decent_opt.integrations._internal.launcher.decision import (
     install_decisions,
 )
 from decent_opt.integrations._internal.launcher.exports import patch_exports
-from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps, patch_loops
+from decent_opt.integrations._internal.launcher.optimizers import patch_loops
 from decent_opt.integrations._internal.launcher.process_group import patch_process_group
 from decent_opt.integrations._internal.launcher.ray_workers import adapt_ray_worker
 from decent_opt.integrations._internal.launcher.trainers import patch_trainers
@@ -53,8 +52,6 @@ ENGINES: dict[str, Callable[[Any], None]] = {
 def apply_patches() -> None:
     """Make every Trainer, Accelerator and distributed model in this process use decent-opt. Idempotent."""
     _install()
-    if merge().has_rounds:
-        enable_local_steps()
 
 
 def is_installed() -> bool:

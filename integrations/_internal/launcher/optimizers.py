@@ -1,4 +1,4 @@
-"""Inspect each optimizer at its first step: start local steps for it, or explain why no patch serves its model."""
+"""Inspect each optimizer at its first step: explain why its model has no method, if it has none."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 import torch.distributed as dist
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._patching import is_in_integration
@@ -16,17 +17,14 @@ from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.ddp.script_hooks import Hook
 from decent_opt.integrations._internal.fallback import fall_back
-from decent_opt.integrations._internal.launcher.ddp_scripts import (
-    has_allreduce,
-    leave_to_local_steps,
-    takes_local_steps,
-)
+from decent_opt.integrations._internal.launcher.ddp_scripts import has_allreduce
 from decent_opt.integrations._internal.launcher.messages import print_rank0, workers
+from decent_opt.integrations._internal.launcher.own_loops import needs_identical_replicas
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import is_active
 from decent_opt.monitoring.optimizer_events import Order, members_of, subscribe
 from decent_opt.monitoring.optimizer_steps import has_gradient, observe_optimizers, trains
-from decent_opt.monitoring.process import is_decentralized
+from decent_opt.monitoring.process import is_decentralized, process
 
 # By package and class name, so that no framework is imported.
 _WRAPPERS = {
@@ -43,27 +41,9 @@ optimizer = decentralize(model, optimizer, mesh=mesh)"""
 
 
 def patch_loops() -> None:
-    """Observe optimizers, to find those that need local steps and those that are not supported."""
-    subscribe("load", Order.LAUNCHER, _after_load)
+    """Observe optimizers, to find those that are not supported."""
     subscribe("before_step", Order.LAUNCHER, _before_step)
     observe_optimizers()
-
-
-def enable_local_steps() -> None:
-    """Import the methods with local steps, which the default never does, and install their patches."""
-    from decent_opt.integrations._internal.launcher import ddp_passes, joins, loops
-
-    ddp_passes.patch_ddp_passes()
-    loops.patch_local_steps()
-    joins.patch_joins()
-
-
-def _after_load(optimizer: Optimizer) -> None:
-    if takes_local_steps(optimizer):  # A saved run resumes with the method that it was saved with.
-        script.resumed_optimizers.add(optimizer)
-        script.optimizers.setdefault(optimizer, None)
-        leave_to_local_steps(optimizer)
-        enable_local_steps()
 
 
 def _before_step(optimizer: Optimizer, has_closure: bool) -> None:
@@ -80,17 +60,24 @@ def _before_step(optimizer: Optimizer, has_closure: bool) -> None:
         check_not_elastic("an unmodified loop")
     if workers() == 1:
         return
+    if merge().has_rounds and _lacks_local_steps(optimizer, model):
+        raise needs_identical_replicas(merge(), "torch")
     if model is None:
         _report_unserved(optimizer)
-        return
-    if not (merge().has_rounds or optimizer in script.resumed_optimizers or script.ddp_loops):
-        return
-    from decent_opt.integrations._internal.launcher import loops
 
-    is_wanted = merge().has_rounds or optimizer in script.resumed_optimizers or loops.loops_of(model.parameters())
-    if is_wanted and not (has_allreduce(model) or any(Hook(*hook).is_ours for hook in model._comm_hooks)):
-        enable_local_steps()
-        loops.before_first_step(optimizer, model)
+
+def _lacks_local_steps(optimizer: Optimizer, model: DistributedDataParallel | None) -> bool:
+    """Return whether an optimizer trains a distributed model for which the script has chosen no method itself."""
+    if is_in_integration() or script.trainer_accelerators or optimizer in process.served_optimizers:
+        return False
+    if model is not None:
+        return not (has_allreduce(model) or any(Hook(*hook).is_ours for hook in model._comm_hooks))
+    # A DDP script may step copies of its weights.
+    return _is_sharded(optimizer) or (bool(script.ddp_models) and not is_active())
+
+
+def _is_sharded(optimizer: Optimizer) -> bool:
+    return any(type(p).__name__ == "DTensor" for group in optimizer.param_groups for p in group["params"])
 
 
 def _leave_to_script(optimizer: Optimizer) -> None:
@@ -146,8 +133,7 @@ def why_unserved(optimizer: Optimizer) -> str:
 
 def lines_to_add(optimizer: Optimizer) -> str:
     """Return the code to add for an optimizer that cannot be patched, based on the framework in use."""
-    parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    if any(type(p).__name__ == "DTensor" for p in parameters):
+    if _is_sharded(optimizer):
         framework = "fsdp"
         lines = _FSDP
     elif engines():

@@ -60,11 +60,10 @@ def _with_mixin(trainer: type) -> type:
         return trainer
 
     class Announcement(TrainerCallback):
-        """Report and follow the method when training begins, because a resumed checkpoint may change it."""
+        """Report the method when training begins, because a resumed checkpoint may change it."""
 
         def __init__(self, instance: DecentTrainerMixin) -> None:
             self.instance = instance
-            self.reads: Any = None
 
         def on_train_begin(self, *_: Any, **__: Any) -> None:
             if type(self.instance) is trainer:  # It has just become a plain Trainer.
@@ -73,16 +72,6 @@ def _with_mixin(trainer: type) -> type:
             running = hooks.rounds.config if hooks.apart else None
             models = [self.instance.model_wrapped]
             describe_training(self.instance.accelerator, trainer.__name__, [], hooks.source, running, models)
-            if hooks.apart and not self.instance.is_deepspeed_enabled:
-                from decent_opt.integrations._internal.launcher.reads import TrainerReads
-
-                if self.reads is None or self.reads.rounds is not hooks.rounds:
-                    self.reads = TrainerReads(hooks.mixing, hooks.is_sharded or hooks.rounds.elastic is not None)
-                hooks.show_average = self.reads.show_average
-
-        def on_step_begin(self, *_: Any, **__: Any) -> None:
-            if self.reads is not None:
-                self.reads.begin_pass()
 
     def become_plain(instance: Any, error: Unsupported) -> None:
         """Turn an instance into one of the script's own class, if `fall_back` allows that."""

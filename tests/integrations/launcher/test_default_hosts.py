@@ -7,13 +7,13 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from decent_opt.integrations._internal.launcher.averaging import registered
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import AdamW
 from torch.testing import assert_close
 
 from decent_opt.communication.host_transports import GradientTransport
-from decent_opt.integrations._internal.launcher.averaging import registered
 from decent_opt.integrations.ddp import decentralize, host_groups
 from tests.helpers.combinations import quick
 from tests.integrations.launcher.local_scripts import launched, weights
