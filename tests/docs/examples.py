@@ -13,6 +13,12 @@ from tests.docs.blocks import BLOCKS, ROOT
 from tests.helpers.own_layout import launcher
 from tests.integrations.hugging_face.environment import section
 
+# The call that a page tells its reader to replace for local steps, its replacement, and the name to import.
+_ASKING = {
+    "accelerate": ("accelerator.prepare(", "prepare(accelerator, ", "prepare"),
+    "deepspeed": ("deepspeed.initialize(", "initialize(", "initialize"),
+}
+
 
 class Example(NamedTuple):
     files: dict[str, str]
@@ -42,10 +48,16 @@ def examples_of(engine):
     *files, command = (block.text for block in BLOCKS if block.page == f"{engine}.md" and block.text in introduction)
     shown = next(iter(lines.values()))
     assert "".join(files).count(shown) == 1
-    return {
-        method: Example({text.split()[1]: text.replace(shown, line) for text in files}, shlex.split(command))
-        for method, line in lines.items()
-    }
+    examples = {}
+    for method, line in lines.items():
+        texts = [text.replace(shown, line) for text in files]
+        if method in ("cpd", "pd") and engine in _ASKING:
+            plain, ours, name = _ASKING[engine]
+            assert plain in texts[-1] and f"`{name}` from `decent_opt.integrations.{engine}`" in introduction
+            imported = f"from decent_opt.integrations.{engine} import {name}\n"
+            texts[-1] = texts[-1].replace(plain, ours).replace("import torch\n", "import torch\n" + imported)
+        examples[method] = Example({text.split()[1]: text for text in texts}, shlex.split(command))
+    return examples
 
 
 def outcome_of(rank, script, options=None):

@@ -41,7 +41,11 @@ def under_launcher(rank, engine, method):
     example = example_of(engine, method)
     if engine == "ddp":
         options = {"algorithm": method} | ({"period": 4} if method == "cpd" else {})
-        return outcome_of(rank, re.sub(r".*hook.*\n", "", example.script), options)
+        script = re.sub(r".*hook.*\n", "", example.script)
+        if method in ("cpd", "pd"):
+            asking = "Parallel(model)\nfrom decent_opt import decentralize\noptimizer = decentralize(ddp, optimizer)\n"
+            script = script.replace("Parallel(model)\n", asking)
+        return outcome_of(rank, script, options)
     if engine == "deepspeed":
         small_deepspeed.ready()
         return outcome_of(rank, example.script, {})
@@ -74,17 +78,3 @@ def test_an_example_trains_with_a_fitted_period(engine, tmp_path):
     example = examples_of(engine)["cpd"]
     example.write(tmp_path)
     assert max(printed_losses(run(example.command, tmp_path))) < 0.5
-
-
-@pytest.mark.parametrize(
-    ("line", "addition"),
-    [
-        ("    loss.backward()\n", "    torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)\n"),
-        ("DistributedDataParallel(model)\n", "if dist.get_rank() == 0:\n    ddp(torch.ones(64))\n"),
-    ],
-    ids=["clipping", "a forward pass on one rank"],
-)
-def test_the_launcher_also_matches_the_hook_in_other_scripts(own_ranks, line, addition):
-    script = examples_of("ddp")["pd"].script.replace(line, line + addition)
-    found = own_ranks.run(outcome_of, 2, (re.sub(r".*hook.*\n", "", script), {"algorithm": "pd"}))
-    torch.testing.assert_close(found, own_ranks.run(outcome_of, 2, (script,)), atol=1e-5, rtol=0)

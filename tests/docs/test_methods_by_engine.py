@@ -36,6 +36,8 @@ def cell_of(rank, driver, method):
             run = driver.but(momentum=0.9).start()
             play(run, "l " * 5)
         except ConfigError as error:
+            if "To keep local steps" in str(error):
+                return "edit"
             return "no" if "sparse" in str(error) else str(error)
         if (report := process.leader) is None:  # Only rank 0 has one.
             return None
