@@ -31,6 +31,7 @@ from benchmarks.markdown import markdown
 from benchmarks.second_host.protocol import CORES, JOB, MBIT, ROUND_TRIP, USUAL_LR
 from benchmarks.time_to_quality.data import NO_DROPOUT
 from benchmarks.time_to_quality.launch import LIMIT, VARIABLES
+from decent_opt import decentralize
 
 RESULTS = jsonl.RESULTS / "engines.jsonl"
 HOSTS = 2
@@ -54,6 +55,7 @@ def ddp(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Tensor, tic
     if int(os.environ["WORLD_SIZE"]) > 1:
         dist.init_process_group("gloo")
         model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+        optimizer = decentralize(model, optimizer)
     own_loop(model, optimizer, batches, tick)
 
 
@@ -72,13 +74,16 @@ def trainer(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Tensor,
 def zero2(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Tensor, tick: Tick) -> None:
     import deepspeed
 
+    from decent_opt.integrations.deepspeed import initialize
+
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would compile for minutes.
     config = {
         "train_micro_batch_size_per_gpu": JOB.sequences,
         "gradient_clipping": 1.0,
         "zero_optimization": {"stage": 2, "reduce_bucket_size": 10**7},
     }
-    engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
+    build = initialize if int(os.environ["WORLD_SIZE"]) > 1 else deepspeed.initialize
+    engine, *_ = build(model=model, optimizer=optimizer, config=config)
     for batch in batches:
         engine.backward(engine(batch, labels=batch).loss)
         engine.step()
@@ -90,7 +95,7 @@ def horovod(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Tensor,
     from horovod.runner.common.util.hosts import get_host_assignments, parse_hosts
     from horovod.runner.http.http_server import RendezvousServer
 
-    from decent_opt.integrations.horovod import decentralize
+    from decent_opt.integrations import horovod as with_horovod
 
     # horovodrun would need ssh, so the first host serves the rendezvous.
     rank, size, address = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), os.environ["MASTER_ADDR"]
@@ -106,7 +111,9 @@ def horovod(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Tensor,
     variables |= {name: getattr(slots[rank], name) for name in places}
     os.environ.update({f"HOROVOD_{name.upper()}": str(value) for name, value in variables.items()})
     hvd.init()
-    own_loop(model, decentralize(model, optimizer, algorithm="cpd") if size > 1 else optimizer, batches, tick)
+    if size > 1:
+        optimizer = with_horovod.decentralize(model, optimizer, algorithm="cpd")
+    own_loop(model, optimizer, batches, tick)
     hvd.barrier()
 
 

@@ -102,7 +102,7 @@ class _Run(ExitStack):
         batch = BATCHES[job.model]
         prefix = [] if job.method == "plain" else [*torchrun.LAUNCHER, "--config", json.dumps(_options(job)), "--"]
         script = ["-m", "benchmarks.gpu.script", job.model, job.engine, "--batch", *map(str, batch)]
-        script += [f"--warmup={job.warmup}", f"--steps={job.steps}"]
+        script += [f"--warmup={job.warmup}", f"--steps={job.steps}", *(["--local-steps"] * (job.method == "cpd"))]
         variables = {"OMP_NUM_THREADS": str(max(1, torch.get_num_threads() // (2 * HOSTS)))}
         variables |= shared_gpu_variables(host) | {"NCCL_SOCKET_IFNAME": "eth0"}
         variables["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]

@@ -1,4 +1,4 @@
-"""An ordinary script that trains a Llama with AdamW, and knows nothing of decent-opt.
+"""An ordinary script that trains a Llama with AdamW, and knows of decent-opt only under `--local-steps`.
 
 `links.py` starts it on emulated hosts. Rank 0 writes its measurements to `result.json` in the current folder.
 """
@@ -34,6 +34,7 @@ def main() -> None:
     parser.add_argument("--batch", type=int, nargs=3, required=True, metavar=("MICRO_BATCHES", "ROWS", "LENGTH"))
     parser.add_argument("--warmup", type=int, required=True, help="the steps before those that are timed")
     parser.add_argument("--steps", type=int, required=True, help="the steps that are timed")
+    parser.add_argument("--local-steps", action="store_true", help="call `decentralize`, as `cpd` requires")
     args = parser.parse_args()
     if args.engine == "zero3":
         import deepspeed  # noqa: F401 (It takes seconds, so it precedes the wait.)
@@ -47,7 +48,10 @@ def main() -> None:
         model = LlamaForCausalLM(LlamaConfig(**MODELS[args.model]._asdict(), use_cache=False))
     parameters = sum(parameter.numel() for parameter in model.parameters())
     batches = zipf_tokens(model.config.vocab_size, (args.warmup + args.steps, *args.batch), device)
-    step = deepspeed_step(model, args.batch) if args.engine == "zero3" else torch_step(model, args.engine, device)
+    if args.engine == "zero3":
+        step = deepspeed_step(model, args.batch)
+    else:
+        step = torch_step(model, args.engine, device, args.local_steps)
     if args.engine == "alone":
         dist.barrier()
 
@@ -78,7 +82,7 @@ def zipf_tokens(vocabulary: int, shape: tuple[int, ...], device: torch.device) -
     return torch.multinomial(frequencies, torch.Size(shape).numel(), True, generator=generator).view(shape)
 
 
-def torch_step(llama: LlamaForCausalLM, engine: str, device: torch.device) -> Step:
+def torch_step(llama: LlamaForCausalLM, engine: str, device: torch.device, takes_local_steps: bool) -> Step:
     model: nn.Module = llama
     no_sync = contextlib.nullcontext
     if engine == "fsdp2":
@@ -94,6 +98,10 @@ def torch_step(llama: LlamaForCausalLM, engine: str, device: torch.device) -> St
         state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
         model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-5, fused=True)
+    if takes_local_steps:
+        from decent_opt import decentralize
+
+        optimizer = decentralize(model, optimizer)
 
     def step(batch: Tensor) -> Tensor:
         for index, tokens in enumerate(batch, 1):

@@ -1,4 +1,4 @@
-"""An ordinary fine-tuning script, which knows nothing of decent-opt. It also reads its clock and its traffic."""
+"""An ordinary fine-tuning script, which calls decent-opt only for `cpd`. It also reads its clock and its traffic."""
 
 from __future__ import annotations
 
@@ -35,13 +35,19 @@ def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folde
     method = method_of(run.method)
     lr = run.lr * math.sqrt(run.workers) if method.scales_lr else run.lr
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
-    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, run.steps))
     wrapped = model
     if run.workers > 1:
         options = "".join(f",{name}={value}" for name, value in run.settings.items())
         wrapped = find(method.hook + options).make(model, optimizer).model
+    if run.method == "cpd":
+        from decent_opt import decentralize
+
+        optimizer = decentralize(wrapped, optimizer)
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, run.steps))
 
     def wait_for_all_hosts() -> None:
+        if run.method == "cpd":
+            optimizer.consensus_()
         if run.workers > 1:
             dist.barrier()
 

@@ -79,6 +79,8 @@ def _remedy(method: Method, usage: Usage, share: float, is_latency: bool) -> str
     if not has_rounds or method.bits is None:
         return _ACCUMULATE
     options = usage.spell(algorithm="cpd", period="auto") if method.algorithm == "cpd" else usage.spell(algorithm="cpd")
+    if method.algorithm in _QUANTIZED and usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY):
+        options += " with the Trainer or `decentralize`"
     if method.algorithm in _QUANTIZED and not is_latency and (sparse := _sparse_options(method, usage)):
         return (
             f"{_ACCUMULATE}, or if you fine-tune, try {sparse}, which keeps the replicas identical. "

@@ -121,6 +121,8 @@ def notes(row: Row, scenario: Scenario) -> Iterator[str]:
     job, method = scenario.job, row.method
     if method.is_sharded:
         yield _sharding(row)
+    if method.algorithm == "cpd":
+        yield "Unless it uses the Trainer, your script must ask for local steps (docs/local-steps.md)."
     if row.job.hosts < job.hosts:
         what = "tokens per GPU and step" if job.hosts % row.job.hosts else "gradient accumulation"
         yield f"Multiply your {what} by {rounded(job.hosts / row.job.hosts, 3)} to keep the batch."
