@@ -8,7 +8,7 @@ for their results.
 from __future__ import annotations
 
 import ctypes
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from functools import cache
 
 import torch
@@ -56,14 +56,6 @@ def uploads(device: torch.device) -> torch.cuda.Stream:
     return torch.cuda.Stream(device, priority=_HIGH_PRIORITY)
 
 
-def copying(device: torch.device) -> AbstractContextManager[object]:
-    """Return a context manager that makes the upload stream current in this thread.
-
-    A device sync inside the block then does not wait for the training stream.
-    """
-    return torch.cuda.stream(uploads(device)) if device.type == "cuda" else nullcontext()
-
-
 def host_buffer(like: Tensor) -> Tensor:
     """Allocate a host buffer for a copy of a tensor. It is pinned for CUDA, since pageable copies block the host."""
     return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=like.device.type == "cuda")
@@ -74,7 +66,7 @@ def to_device(source: Tensor, target: Tensor) -> None:
     if target.device.type != "cuda":
         target.copy_(source)
         return
-    with copying(target.device):
+    with torch.cuda.stream(uploads(target.device)):
         target.copy_(source, non_blocking=True)
         target.record_stream(uploads(target.device))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 import torch
@@ -12,13 +12,11 @@ from torch import Tensor
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.buckets.bucket import flatten, make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
-from decent_opt.buckets.host_copy import copying, return_freed_memory
+from decent_opt.buckets.host_copy import return_freed_memory
 from decent_opt.communication import Transport
 from decent_opt.communication.transport import world_of
 from decent_opt.state import outer_momentum
 from decent_opt.state.checksums import checksums
-from decent_opt.state.extremes import finite_masks
-from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
 from decent_opt.state.sharding import ShardedState
 from decent_opt.worker.compressed_average import CompressedAverage, Hinted
@@ -40,7 +38,6 @@ class Consensus:
 
     Attributes:
         compresses: whether a method with compressed rounds also compresses its averages. Otherwise they are exact.
-        restarts: whether the method restarts from the result of `reach_`.
     """
 
     def __init__(self, algorithm: Algorithm, surviving: Surviving, sharded: ShardedState | None = None) -> None:
@@ -48,7 +45,6 @@ class Consensus:
         self._surviving = surviving
         self._sharded = sharded
         self.compresses = False
-        self.restarts = True
 
     @torch.no_grad()
     def reach_(self) -> None:
@@ -70,11 +66,8 @@ class Consensus:
                 for k in (outer_momentum.X_PREV, outer_momentum.VELOCITY)
                 if k in state.get(t, {})
             ]
-            if self.restarts:
-                self._average_([*tensors, *outer_state], [*remainders, *[None] * len(outer_state)])
-                algorithm.on_synchronized()
-            else:
-                self._average_(tensors, remainders)
+            self._average_([*tensors, *outer_state], [*remainders, *[None] * len(outer_state)])
+            algorithm.on_synchronized()
             if self._sharded is not None:
                 self._sharded.broadcast_()
             algorithm.non_optimized.make_equal_(algorithm.transport, algorithm.bucket_bytes)
@@ -177,27 +170,6 @@ class Consensus:
         square = torch.tensor([shard_distance**2], device=algorithm.replica.device)
         shards.average_([square])
         return float(square * shards.size) ** 0.5
-
-
-@torch.no_grad()
-def average_copies_(transport: Transport, algorithm: Algorithm, copies: Mapping[Tensor, Tensor]) -> int:
-    """Average contiguous CPU copies of parameters over a transport of their own, and return the bytes sent.
-
-    Any thread may call this, even during a round. It launches no kernel and does not change the algorithm's state.
-    """
-    mixed = set(parameters_of(algorithm.optimizer))  # Rounds of master weights give no hints for the model's own.
-    large = {p: copy for p, copy in copies.items() if copy.numel() >= _SMALL_TENSOR and p in mixed}
-    if COPY not in algorithm.state_keys or sum(copy.numel() for copy in large.values()) < _SMALL_MODEL:
-        large = {}
-    hinted = []
-    for parameter, copy in large.items():
-        with copying(parameter.device):  # Other tensors are read one bucket at a time.
-            terms = [t if t.is_contiguous() else t.to("cpu").contiguous() for t in _hint_terms(algorithm, parameter)]
-        hinted.append(Hinted(copy, None, terms))
-    exact = [copy for parameter, copy in copies.items() if parameter not in large]
-    with finite_masks([copies[parameter] for parameter in algorithm.masked if parameter in copies]):
-        sent = CompressedAverage(transport, hints_move=True).run_(hinted) if hinted else 0
-        return sent + average_(transport, exact, algorithm.bucket_bytes).sent
 
 
 def _average_exactly_(

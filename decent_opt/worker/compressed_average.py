@@ -1,4 +1,4 @@
-"""Average replicas at 4 to 6 bits per parameter, for the evaluations, saves and barriers that integrations insert.
+"""Average replicas at 4 to 6 bits per parameter, for the evaluations and saves that integrations insert.
 
 `grid_average.py` has the steps for one bucket. This file runs each step for all buckets at once, and the workers take
 turns as reducers. The number of round trips therefore does not depend on the model's size. The messages wait in host
@@ -8,7 +8,6 @@ memory, and an accelerator holds the scratch memory of only one bucket.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,7 +16,6 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import Bucket, flatten, make_buckets
 from decent_opt.buckets.collectives import average_
-from decent_opt.buckets.host_copy import copying
 from decent_opt.communication import DistributedTransport, Pending, Transport, objects
 from decent_opt.communication.transport import send_and_receive, senders_of, weights_of
 from decent_opt.compression.integer_codes import from_bytes
@@ -46,13 +44,11 @@ class CompressedAverage:
 
     Args:
         host: The transport to the ranks that hold copies of this replica. They divide the buckets among them.
-        hints_move: Whether another thread may run a round meanwhile.
     """
 
-    def __init__(self, transport: Transport, host: Transport | None = None, hints_move: bool = False) -> None:
+    def __init__(self, transport: Transport, host: Transport | None = None) -> None:
         self._transport = transport
         self._host = host
-        self._least_low_bits = 4 if hints_move else 2
         self._peers = [peer for peer in range(transport.size) if peer != transport.rank]
         self._sent = 0
         self._early: Pending | None = None  # receives the sizes of the next exchange
@@ -67,7 +63,7 @@ class CompressedAverage:
         place, senders = (0, 1) if host is None else (host.rank, senders_of(self._transport, host))
         weights.append(weights.pop(self._transport.rank))  # A reducer counts itself last.
         own = buckets[place::senders] if place < senders else []
-        parts = [GridAverage(one, partial(_add_terms, one, terms), self._least_low_bits, weights) for one in own]
+        parts = [GridAverage(one, partial(_add_terms, one, terms), weights) for one in own]
         is_finite = not parts or self._average_(parts)
         if host is not None:
             is_finite = all(host.gather(is_finite))
@@ -155,5 +151,4 @@ def _encode(message: object) -> Tensor:
 def _add_terms(bucket: Bucket, terms: Sequence[Sequence[Tensor]], hint: Tensor) -> None:
     for piece, (index, start, stop) in zip(bucket.split(hint), bucket.spans, strict=True):
         for term in terms[index]:
-            with nullcontext() if term.device == hint.device else copying(term.device):
-                piece.add_(flatten(term)[0][start:stop].to(hint.device))
+            piece.add_(flatten(term)[0][start:stop])

@@ -89,20 +89,17 @@ class GridAverage:
 
     Args:
         read_hint: Writes R_k into a flat tensor of zeros.
-        least_low_bits: 2, or more if the hints may move apart after step 1.
         weights: Those of the other workers in the mean, in the order of their messages, and then this worker's.
     """
 
-    def __init__(
-        self, bucket: Bucket, read_hint: Callable[[Tensor], None], least_low_bits: int, weights: list[int]
-    ) -> None:
+    def __init__(self, bucket: Bucket, read_hint: Callable[[Tensor], None], weights: list[int]) -> None:
         self._weights = weights
         self.bucket = bucket
         self.is_finite = True
         self._read_hint = read_hint
         self._device = bucket.device
         self._dtype = bucket.compute_dtype
-        self._low_bits = least_low_bits
+        self._low_bits = 0
         self._exponents = b""
         self._added_bits = 0  # by the refinements so far
         self._open = Bits(0, b"", False)  # the elements of the next step 2 or 3
@@ -138,7 +135,7 @@ class GridAverage:
         gaps = ((hints.amax(0) - hints.amin(0)) / _powers_of_two(exponents[blocks]))[~is_equal[blocks]]
         # Three times the 90th percentile is five standard deviations, and a few huge weights do not change it.
         gap = 3 * float(gaps.nan_to_num(posinf=0).quantile(0.9)) if len(gaps) else 0
-        low_bits = min(max(math.ceil(math.log2(_STRIDE + 2 * gap)), self._low_bits), _MOST_LOW_BITS)
+        low_bits = min(math.ceil(math.log2(_STRIDE + 2 * gap)), _MOST_LOW_BITS)
 
         is_finite = all(one.is_finite for one in everyone)
         plan = Plan(is_finite, Bits.of(zeros, True), Bits.of(is_equal, True), to_bytes(exponents), low_bits)

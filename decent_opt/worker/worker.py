@@ -390,19 +390,13 @@ class Worker:
     # -- averages; all are collective ----------------------------------------------------------------------------
 
     @contextmanager
-    def compressed_averages(self, restarts: bool = True) -> Iterator[None]:
-        """Compress the averages that begin in this block, as integrations do with those that they insert.
-
-        Args:
-            restarts: Whether the method restarts from `consensus_`. It must not if weights are only swapped in.
-        """
+    def compressed_averages(self) -> Iterator[None]:
+        """Compress the averages that begin in this block, as integrations do with those that they insert."""
         self.averages.compresses = True
-        self.averages.restarts = restarts
         try:
             yield
         finally:
             self.averages.compresses = False
-            self.averages.restarts = True
 
     def consensus_(self) -> None:
         """Replace every worker's parameters and buffers by their average, after completing the round in flight."""

@@ -24,7 +24,6 @@ class LauncherState:
         # models
         self.ddp_models: WeakKeyDictionary[DistributedDataParallel, None] = WeakKeyDictionary()  # oldest first
         self.pending_hooks: WeakKeyDictionary[DistributedDataParallel, Any] = WeakKeyDictionary()  # their states
-        self.hooked_models: WeakSet[DistributedDataParallel] = WeakSet()
         self.has_trained: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # FSDP1 roots after a forward pass
         self.export_choices: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()
         self.verl_workers: WeakSet[Any] = WeakSet()

@@ -10,7 +10,6 @@ from torch import nn
 
 from decent_opt import Decentralized
 from decent_opt.testing import run_ranks
-from decent_opt.worker.averaging import average_copies_
 
 SHAPE = (160, 128)
 MASK = torch.rand(SHAPE, generator=torch.Generator().manual_seed(0)) < 0.1
@@ -18,7 +17,7 @@ CPD = {"algorithm": "cpd", "period": 2}
 
 
 def train(rank, options, value, dtype):
-    """Return the weights after noisy steps toward 1 with weight decay, and an average of copies before the last."""
+    """Return the weights after noisy steps toward 1 with weight decay, and their compressed average before the last."""
     weight = nn.Parameter(torch.zeros(SHAPE, dtype=dtype).masked_fill_(MASK, value))
     optimizer = Decentralized(torch.optim.AdamW([weight], 0.05), report=False, on_nonfinite="raise", **options)
     generator = torch.Generator().manual_seed(rank)
@@ -29,9 +28,8 @@ def train(rank, options, value, dtype):
         if step in (0, 20):
             with optimizer.rounds.compressed_averages():
                 optimizer.consensus_()
-    optimizer.rounds.finish_round()
-    copy = weight.detach().to(torch.float32, copy=True)
-    average_copies_(optimizer.rounds.transport, optimizer.rounds.algorithm, {weight: copy})
+    with optimizer.rounds.compressed(optimizer.averaged):
+        copy = weight.detach().to(torch.float32, copy=True)
     assert math.isfinite(optimizer.consensus_distance())
     optimizer.consensus_()
     return weight.detach().float(), copy

@@ -15,7 +15,6 @@ from decent_opt import Decentralized
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
 from decent_opt.testing import run_ranks, seeded
 from decent_opt.worker import compressed_average
-from decent_opt.worker.averaging import average_copies_
 from decent_opt.worker.compressed_average import CompressedAverage, Hinted
 
 CPD = {"algorithm": "cpd", "period": 8}
@@ -308,26 +307,21 @@ def test_the_round_trips_do_not_depend_on_the_number_of_buckets(monkeypatch, wor
     assert {count for n in (1, 20) for count in run_ranks(round_trips, workers, "loopback", (n,))} == {20}
 
 
-@pytest.mark.parametrize(("lag", "has_state", "most_bits"), [(0, True, 6), (3, True, 6.5), (0, False, 14)])
-def test_copies_are_averaged_whatever_the_state_of_the_rounds(lag, has_state, most_bits):
+@pytest.mark.parametrize(("lag", "most_bits"), [(0, 6), (3, 6.5)])
+def test_a_worker_with_outdated_hints_costs_little(lag, most_bits):
     def run(rank):
         weight, optimizer = build(ONEBIT)
         train(rank, weight, optimizer, range(20))
-        own = weight.detach().clone()
-        state = optimizer.state[weight]
         optimizer.rounds.finish_round()
-        earlier = {key: state[key].clone() for key in (COPY, CONSENSUS_TERM)}
+        earlier = {key: optimizer.state[weight][key].clone() for key in (COPY, CONSENSUS_TERM)}
         train(rank, weight, optimizer, range(20, 20 + lag))
         optimizer.rounds.finish_round()
         if rank == 1:
-            state.update(earlier)
-        if rank == 1 and not has_state:
-            del state[COPY]
-        before = copy.deepcopy(state)
-        result = own.clone()
-        sent = average_copies_(optimizer.rounds.transport, optimizer.rounds.algorithm, {weight: result})
-        assert all(torch.equal(state[key], before[key]) for key in before)
-        return own, result, 8 * sent / own.numel()
+            optimizer.state[weight].update(earlier)
+        own = weight.detach().clone()
+        with optimizer.rounds.compressed_averages():
+            optimizer.consensus_()
+        return own, weight.data, 8 * optimizer.monitor.report._measurement.average_bytes / own.numel()
 
     own, results, bits = zip(*run_ranks(run, 2, "loopback"), strict=True)
     assert_within_range(results, own)
@@ -335,18 +329,14 @@ def test_copies_are_averaged_whatever_the_state_of_the_rounds(lag, has_state, mo
     assert sum(bits) / 2 < most_bits
 
 
-def test_swapped_in_weights_are_averaged_without_a_restart():
-    def run(rank):
-        weight, optimizer = build(CPD)
-        train(rank, weight, optimizer, range(20))
-        optimizer.rounds.finish_round()
-        public_copy = optimizer.state[weight][COPY].clone()
-        own = weight.data.mul_(0.5).clone()
-        with optimizer.rounds.compressed_averages(restarts=False):
-            optimizer.consensus_()
-        assert torch.equal(optimizer.state[weight][COPY], public_copy)
-        return own, weight.data
+def test_a_worker_without_hints_makes_the_average_exact():
+    def edit(rank, weight, state):
+        if rank == 1:
+            del state[COPY]
 
-    own, results = zip(*run_ranks(run, 2, "loopback"), strict=True)
-    assert_within_range(results, own)
-    assert relative_error(results[0], own) < 0.1
+    _, exact, compressed, _ = check(2, ONEBIT, edit=edit)
+    assert torch.equal(compressed, exact)
+
+
+def test_weights_that_the_script_has_replaced_are_averaged():
+    check(2, CPD, edit=lambda rank, weight, state: weight.mul_(0.5), most_error=0.1)

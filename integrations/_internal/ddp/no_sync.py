@@ -27,20 +27,15 @@ def disable_grad_sync(ddp: DistributedDataParallel) -> None:
         ddp._static_graph_delay_allreduce_enqueued = True
     ddp.join_hook = _no_join  # type: ignore[method-assign]
     if ddp.mixed_precision is None:  # A script or a framework may set the flags again.
-        drop_reducer(ddp)
+        _drop_reducer(ddp)
 
 
-def drop_reducer(ddp: DistributedDataParallel) -> None:
+def _drop_reducer(ddp: DistributedDataParallel) -> None:
     """Free DDP's buckets and autograd hooks, so that it reduces no gradients even if its synchronization is on."""
-    if has_reducer(ddp):
+    if not isinstance(ddp.reducer, NoReducer):
         reducer = NoReducer(ddp)
         vars(ddp).update(reducer=reducer, logger=reducer)
         next_pass_of.update(dict.fromkeys(ddp.parameters(), reducer.next_pass))
-
-
-def has_reducer(ddp: DistributedDataParallel) -> bool:
-    """Return whether a model can reduce gradients."""
-    return not isinstance(ddp.reducer, NoReducer)
 
 
 def is_grad_sync_disabled(ddp: DistributedDataParallel) -> bool:

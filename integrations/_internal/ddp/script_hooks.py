@@ -9,7 +9,7 @@ import inspect
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, ref
 
 import torch
@@ -35,7 +35,7 @@ from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError, Unsupported
-from decent_opt.integrations._internal.ddp.no_sync import NoReducer, has_reducer, is_grad_sync_disabled
+from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, quantized_hook
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
@@ -228,13 +228,6 @@ def remove_hook(ddp: DistributedDataParallel) -> None:
         ddp._static_graph_delay_allreduce_enqueued = False  # The new one has yet to record the graph.
     ddp._comm_hooks.clear()
     _slots.pop(ddp, None)
-
-
-def restore_reducer(ddp: DistributedDataParallel) -> None:
-    """Undo `drop_reducer`."""
-    if not has_reducer(ddp):
-        cast(NoReducer, ddp.reducer).next_pass.averages = False  # A host must not sum gradients while DDP does.
-        remove_hook(ddp)
 
 
 def report_replaced(ddp: DistributedDataParallel, hook: Hook, allreduce: QuantizedAllReduce) -> None:

@@ -160,7 +160,6 @@ def _register_hook(model: DistributedDataParallel) -> None:
         state.close()
         return
     state.allreduce.index(model.module.parameters())
-    script.hooked_models.add(model)
     announce(attachment, type(model.module).__name__)
     if state.allreduce.blocks is not None:
         tell_state_is_unsaved()
