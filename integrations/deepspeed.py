@@ -4,8 +4,8 @@
 
     engine, optimizer, _, scheduler = initialize(model=model, optimizer=optimizer, config="ds.json")
 
-The block holds the fields of `DecentConfig`. Without it, `initialize` and `attach` leave DeepSpeed unchanged, with
-bit-identical results.
+The block holds the fields of `DecentConfig`. Without it, and without options from the launcher or DECENT_OPT_CONFIG,
+`initialize` and `attach` leave DeepSpeed unchanged, with bit-identical results.
 
 By default, ZeRO keeps its sharding, and only its collectives are replaced. With local steps or `shard_group_size`, the
 ranks of a host, or that many consecutive ranks, hold one replica together. Each rank then exchanges its shard with the
@@ -20,6 +20,7 @@ from typing import Any, Literal
 
 from decent_opt._private_api import DEEPSPEED
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.layers import process_layers
 from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import island
@@ -91,7 +92,7 @@ def initialize(
 
     DEEPSPEED.check()
     settings = settings_of(config if config is not None else config_params, args)
-    if settings is None or not (address or has_block(settings)):
+    if settings is None or not (address or _has_options(settings)):
         return deepspeed.initialize(**given)
     with raise_on_all_ranks():
         if address and BLOCKS in settings:
@@ -124,8 +125,8 @@ def attach(engine: Any, config: Source = None) -> Any:
     Args:
         engine: A DeepSpeed engine before its first step. It keeps its sharding and model parallelism, so local steps
             need stage 0 or an `mpu` from `shard_groups`.
-        config: Options that override those of the block in the engine's DeepSpeed config. With neither, the engine is
-            left unchanged.
+        config: Options that override those of the block in the engine's DeepSpeed config. Without any options, the
+            engine is left unchanged.
 
     Returns:
         The same engine.
@@ -134,7 +135,7 @@ def attach(engine: Any, config: Source = None) -> Any:
         ConfigError, Disagreement: As in `initialize`.
     """
     settings = settings_of_engine(engine)
-    if config is None and not has_block(settings):
+    if config is None and not _has_options(settings):
         return engine
     with nullcontext() if hasattr(engine, "decent") else raise_on_all_ranks():
         options = _options(config, settings)
@@ -158,6 +159,10 @@ def shard_groups(size: int | Literal["host"] | None = None) -> ShardGroups:
         ConfigError: If the world size is not a multiple of `size`.
     """
     return form_shard_groups(size)
+
+
+def _has_options(settings: dict[str, Any]) -> bool:
+    return has_block(settings) or bool(process_layers())
 
 
 def _options(config: Source, settings: dict[str, Any], default: str = "allreduce") -> DecentConfig:

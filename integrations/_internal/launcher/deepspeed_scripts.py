@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from functools import partial, wraps
 from typing import Any
+from weakref import ref
 
-import torch
 import torch.distributed as dist
 
 from decent_opt._patching import patch
@@ -75,7 +75,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
         result = initialize_by_host(config, *args, attach=False, **kwargs)
         engine = result[0]
         if engine.basic_optimizer is not None and config.has_rounds and dist.get_world_size() > 1:
-            engine.register_forward_pre_hook(partial(_require_attached, config))
+            engine.basic_optimizer.register_step_pre_hook(partial(_require_attached, config, ref(engine)))
         elif engine.basic_optimizer is not None:
             with plain_if_unsupported(engine, block):
                 attach_engine(engine, config)
@@ -110,9 +110,9 @@ def _attach_as_sharded(engine: Any, config: DecentConfig, announces: bool) -> No
         announce(attachment, type(engine.module).__name__, how)
 
 
-def _require_attached(config: DecentConfig, engine: Any, _: object) -> None:
-    """Raise in a training pass, unless the script has asked for local steps with `attach` by then."""
-    if torch.is_grad_enabled() and "decent" not in vars(engine):
+def _require_attached(config: DecentConfig, engine: ref[Any], *_: object) -> None:
+    """Raise before an update, unless the script has asked for local steps with `attach` by then."""
+    if "decent" not in getattr(engine(), "__dict__", ()):
         raise needs_identical_replicas(config, "deepspeed")
 
 

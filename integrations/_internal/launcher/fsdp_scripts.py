@@ -49,8 +49,8 @@ from decent_opt.monitoring.process import process
 
 REPLICATE_MODULE = "torch.distributed._composable.replicate_with_fsdp"
 
-# For each world, the meshes of hosts by device type and requested shard group size. None stands for a single host.
-_meshes: WeakKeyDictionary[Any, dict[tuple[str, int | None], DeviceMesh | None]] = WeakKeyDictionary()
+# For each world, the meshes of hosts by device type and requested shard group size.
+_meshes: WeakKeyDictionary[Any, dict[tuple[str, int | None], DeviceMesh]] = WeakKeyDictionary()
 
 
 def patch_fully_shard(fsdp: Any) -> None:
@@ -71,11 +71,14 @@ def patch_fully_shard(fsdp: Any) -> None:
         mesh = _default_mesh() if mesh is None else mesh
         if mesh.size() < dist.get_world_size():  # The script has arranged its replicas itself.
             return original(module, mesh=mesh, **kwargs)
-        if mesh.ndim == 1 and (hosts := _mesh_of_hosts(mesh.device_type)) is not None:
+        hosts = _mesh_of_hosts(mesh.device_type) if mesh.ndim == 1 else None
+        if hosts is not None and (hosts.size(0) > 1 or merge().has_rounds):  # `decentralize` needs both dimensions.
             mesh = hosts
             ranks = kwargs.get("reshard_after_forward")
             if type(ranks) is int and ranks > 0 and mesh.size(1) % ranks:  # It must divide the number of shards.
                 kwargs["reshard_after_forward"] = True
+        if merge().has_rounds:  # The script must call `decentralize`, which `optimizers.py` checks.
+            return original(module, mesh=mesh, **kwargs)
         return shard(partial(_connect, mesh=mesh), module, mesh=mesh, **kwargs)
 
     # The module under `_composable` is the function's former home.
@@ -127,14 +130,13 @@ def _default_mesh() -> DeviceMesh:
     return init_device_mesh(device.type, (dist.get_world_size(),))
 
 
-def _mesh_of_hosts(device_type: str) -> DeviceMesh | None:
-    """Return the mesh with one row per shard group, or None if there is only one. The first call is collective."""
+def _mesh_of_hosts(device_type: str) -> DeviceMesh:
+    """Return the mesh with one row per shard group. The first call is collective."""
     meshes = _meshes.setdefault(dist.group.WORLD, {})
     size = group_size(merge())
     if (device_type, size) not in meshes:
         groups = shard_ranks(size)
-        mesh = mesh_of_shard_groups(device_type, groups, ("replicate", "shard")) if len(groups) > 1 else None
-        meshes[device_type, size] = mesh
+        meshes[device_type, size] = mesh_of_shard_groups(device_type, groups, ("replicate", "shard"))
         patch("sys", excepthook=partial(_report_with_advice, sys.excepthook, len(groups[0]), dist.get_world_size()))
     return meshes[device_type, size]
 
@@ -209,7 +211,7 @@ def _connect(model: nn.Module, mesh: DeviceMesh) -> None:
     config = merge()
     if config.keeps_sharding and len(groups_by_replicas(model)) > 1:  # Experts may have replicas of their own.
         _connect_as_sharded(model, announces=True)
-    elif not config.has_rounds:  # Otherwise the script must call `decentralize`, which `optimizers.py` checks.
+    else:
         allreduce = quantize_all_reduce(model, mesh=mesh, config=config)
         allreduce.monitor.report.is_tunable = False  # The optimizer is unknown, and may not be able to step shards.
         what = f"{name} with FSDP2 in {mesh.size(0)} shard groups"
