@@ -231,7 +231,7 @@ def test_the_check_lets_pass(module: str, source: str) -> None:
 
 def test_no_further_module_inspects_the_stack_the_heap_or_the_source() -> None:
     """Released behavior needs these. Answer a new ambiguity with an error and an explicit option instead."""
-    launcher = ("averaging", "callers", "optimizers", "rendezvous", "running_process", "slurm")
+    launcher = ("callers", "optimizers", "running_process", "slurm")
     allowed = {"worker.local_step", "integrations._internal.fsdp1.grad_access"}
     allowed |= {f"integrations._internal.launcher.{name}" for name in launcher}
     words = (

@@ -134,8 +134,6 @@ def accepts_all_arguments(replacement: object, original: object) -> bool:
 
 
 def apply_all() -> None:
-    from decent_opt.integrations._internal.launcher.host_mesh import _patch_dtensors
-
     from decent_opt.integrations._internal.deepspeed.gathered_edits import _patch_gathered_parameters
     from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import _patch_all_gathers
     from decent_opt.integrations._internal.fsdp.adapter import _patch_all_gather, _patch_reduce
@@ -144,7 +142,6 @@ def apply_all() -> None:
     from decent_opt.integrations._internal.fsdp1.adapter import _patch_collectives as patch_fsdp1
     from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
     from decent_opt.integrations._internal.launcher.install import apply_patches
-    from decent_opt.integrations._internal.launcher.optimizers import enable_local_steps
 
     if HAS_HOROVOD:
         importlib.import_module("decent_opt.integrations._internal.horovod.unnamed").patch_operations()
@@ -152,8 +149,6 @@ def apply_all() -> None:
     from decent_opt.collectives.sparse.method import _follow_optimizers
 
     apply_patches()
-    enable_local_steps()
-    _patch_dtensors()
     load_on_every_host()
     _patch_gathered_parameters()
     _patch_reduce()
@@ -186,7 +181,7 @@ def apply_and_revert() -> None:
 
     # tests/programs and the tests of the exports cover the patches of these packages. Only Ray's workers patch os,
     # and the tests of forked ranks cover multiprocessing.
-    left_out = {"ray", "verl", "trl", "lightning", "pytorch_lightning", "os", "multiprocessing"}
+    left_out = {"ray", "verl", "trl", "os", "multiprocessing"}
     left_out |= set() if HAS_HOROVOD else {"horovod"}
     *permanent, temporary = (
         {
@@ -206,7 +201,6 @@ def apply_and_revert() -> None:
     }
     expected.remove((resolve_name("torch.optim.Optimizer"), "step"))  # Only its subclasses are patched.
     for home, name in (
-        ("torch.nn.utils", "clip_grad_norm_"),
         ("torch.distributed", "destroy_process_group"),
         ("horovod.torch", "broadcast_optimizer_state"),
         *(("horovod.torch", name) for name in ("join", "init", "shutdown")),

@@ -34,7 +34,6 @@ APIS = {name: api for name, api in vars(_private_api).items() if isinstance(api,
 EXEMPT = {
     # Python's own, all documented but the last, which is only an annotation.
     *("_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace", "_SimpleCData"),
-    "_bootstrap",  # of `multiprocessing.Process`, which every supported Python has
     # The code also works where these are absent.
     *("_fill_missing_grad_partitions", "_grad_scale_for_cpu_adam", "_zero_padding"),
     *("_get_compact_grad_partition_slice", "_gradient_averaging_world_size", "_offload_partition_only_param_ids"),

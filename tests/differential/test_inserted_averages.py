@@ -6,7 +6,7 @@ from importlib.metadata import version
 import pytest
 import torch
 
-from tests.helpers.inserted_averages import check_barriers
+from tests.helpers.inserted_averages import check_averages
 from tests.helpers.lost_host import Jobs, lose
 
 pytestmark = [
@@ -21,8 +21,8 @@ ENGINES = ["ddp", "fsdp2", "zero2", "zero3"]
     ("method", "hosts"),
     [("cpd", (1, 1)), pytest.param("cpd", (2, 2), marks=long), pytest.param("onebit", (1, 1), marks=long)],
 )
-def test_barriers_in_plain_loops(tmp_path, method, hosts):
-    check_barriers(tmp_path, method, ENGINES, hosts)
+def test_compressed_averages_in_own_loops(tmp_path, method, hosts):
+    check_averages(tmp_path, method, ENGINES, hosts)
 
 
 @long

@@ -7,8 +7,8 @@ from importlib.metadata import version
 from statistics import mean
 
 import pytest
-import torch.distributed as dist
 
+from decent_opt import Decentralized, decentralize
 from decent_opt.collectives.attachment import attachment_of
 from decent_opt.testing import RankPool
 from tests.helpers.differential import launch
@@ -48,7 +48,8 @@ def update_of(run, script):
     if (attachment := attachment_of(run.model)) is not None:
         attachment.drain()
     play(run, "l ", batch=100)
-    dist.barrier()
+    if isinstance(run.optimizer, Decentralized):
+        run.optimizer.consensus_()
     weights = run.weights()
     run.destroy()
     return weights - start
@@ -61,6 +62,8 @@ def errors_of(rank, driver, method):
     for name, script in SCRIPTS.items():
         expected = update_of(driver.start(), script)
         with launched(driver, algorithm=method, **options) as (run, _):
+            if method == "cpd":
+                run.optimizer = decentralize(run.model, run.optimizer)
             errors[name] = float((update_of(run, script) - expected).norm() / expected.norm())
     return errors
 
@@ -104,7 +107,7 @@ def test_fine_tuning_scripts_reach_the_plain_loss(method, hosts, tmp_path, monke
 
 
 RESUMING = {
-    "cpd": ["fsdp2", "fsdp2-from-rank-0", "fsdp2-used-before-training", "trainer-fsdp2"],
+    "cpd": ["trainer-fsdp2"],
     "sparse": ["zero3", "trainer-zero3"],
 }
 

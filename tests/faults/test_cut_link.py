@@ -31,10 +31,11 @@ def cut(folder: Path, host: int) -> list[dict[str, Any]]:
 
 SAVES_AS_IT_FAILS = """
 import subprocess, sys, time, torch, torch.distributed as dist
+from decent_opt import decentralize
 
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
-optimizer = torch.optim.AdamW(model.parameters())
+optimizer = decentralize(model, torch.optim.AdamW(model.parameters()))
 try:
     for step in range(100):
         if (dist.get_rank(), step) == (0, 29):
@@ -49,7 +50,7 @@ finally:
 
 
 @pytest.mark.long
-def test_an_unchanged_script_can_save_and_exit_without_the_host_of_the_store(tmp_path: Path) -> None:
+def test_a_script_can_save_and_exit_without_the_host_of_the_store(tmp_path: Path) -> None:
     if (reason := why_not()) is not None:
         pytest.skip(reason)
     script = [sys.executable, "-c", SAVES_AS_IT_FAILS, str(tmp_path)]

@@ -16,7 +16,7 @@ FIRST = (
     "test_scripts.py::test_sparse_follows_the_plain_run",
     "test_jobs.py::test_a_job_trains_saves_resumes_and_loads[sft_1.7b_cpd]",
     "test_jobs.py::test_a_job_trains_saves_resumes_and_loads[sft_8b_cpd]",
-    "test_inserted_averages.py::test_barriers_in_plain_loops[cpd]",
+    "test_inserted_averages.py::test_compressed_averages_in_own_loops[cpd]",
     "test_scripts.py::test_the_other_methods_learn_as_much_as_plain_ddp",
     "test_megatron.py::test_training_past_the_strict_steps_matches_the_plain_run",
     "test_large_tensors.py::test_a_checksum_above_2_gib_matches_the_reference",

@@ -9,13 +9,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from decent_opt import ConfigError
 from decent_opt.communication import time_limit
 from decent_opt.communication.collective_count import count_collectives, start_counting
 from decent_opt.communication.groups import set_time_limit
 from decent_opt.integrations._internal.deepspeed.sharded.adapter import _inherit_timeout
-from tests.gpu.frameworks import network, on_hosts, train
-from tests.integrations.launcher.local_scripts import launched
+from tests.gpu.frameworks import on_hosts
 
 pytestmark = pytest.mark.gpu
 is_new = pytest.mark.skipif(not hasattr(dist, "ProcessGroupNCCLLazy"), reason="this torch has only one NCCL backend")
@@ -56,30 +54,6 @@ def counts_of_calls():
 @with_each_backend
 def test_collectives_are_counted_but_not_sends(ranks, backend):
     assert on_hosts(ranks, counts_of_calls, backend=backend) == [[1, 0, 1]] * 2
-
-
-class SharedSGD(torch.optim.Optimizer):
-    """Each rank updates every second parameter, as some implementations of Muon do."""
-
-    @torch.no_grad()
-    def step(self):
-        for index, parameter in enumerate(self.param_groups[0]["params"]):
-            parameter -= 0.1 * parameter.grad
-            dist.broadcast(parameter.data, index % 2)
-
-
-def share_updates():
-    with launched("bare cpd"):
-        model = torch.nn.parallel.DistributedDataParallel(network().cuda())
-        optimizer = SharedSGD(model.parameters(), {"lr": 0.1})
-        train(model, optimizer=optimizer)  # The ranks compare their fourth step.
-        with pytest.raises(ConfigError, match="divide the update"):
-            train(model, optimizer=optimizer)
-
-
-@with_each_backend
-def test_ranks_that_divide_an_update_are_refused(ranks, backend):
-    on_hosts(ranks, share_updates, backend=backend)
 
 
 def inherited_timeout():

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.helpers.inserted_averages import check_barriers
+from tests.helpers.inserted_averages import check_averages
 
 
 @pytest.mark.gpu
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("method", ["cpd", "onebit"])
-def test_barriers_in_plain_loops(tmp_path, method):
-    check_barriers(tmp_path, method, ["ddp", "fsdp2"], (1, 1), gpu=True)
+def test_compressed_averages_in_own_loops(tmp_path, method):
+    check_averages(tmp_path, method, ["ddp", "fsdp2"], (1, 1), gpu=True)

@@ -1,4 +1,4 @@
-"""Unchanged CUDA scripts train behind `decent-opt run` on two emulated hosts as without it, and have no race."""
+"""CUDA scripts train behind `decent-opt run` on two emulated hosts as without it, and have no race."""
 
 from __future__ import annotations
 

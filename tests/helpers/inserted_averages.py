@@ -1,4 +1,4 @@
-"""Run `scripts/averaged_loops.py` on two hosts, and check its barriers."""
+"""Run `scripts/averaged_loops.py` on two hosts, and check its compressed averages."""
 
 import json
 
@@ -7,13 +7,13 @@ import torch
 from tests.helpers.differential import launch
 
 
-def check_barriers(folder, method, engines, hosts, gpu=False):
+def check_averages(folder, method, engines, hosts, gpu=False):
     config = json.dumps({"algorithm": method, "period": 8}) if method == "cpd" else method
     run = launch("averaged_loops.py", folder, ["train", *engines], ["--config", config], hosts, fork=True, gpu=gpu)
     assert "averages of the replicas took" in run.output
     for engine, ranks in run.results.items():
         for step in (10, 20):
-            start, own, averaged, sent = zip(*(rank["barriers"][step] for rank in ranks), strict=True)
+            start, own, averaged, sent = zip(*(rank["averages"][step] for rank in ranks), strict=True)
             assert all(torch.equal(averaged[0], other) for other in averaged), engine
             exact = torch.stack(own).mean(0)
             error = (averaged[0] - exact).square().sum()

@@ -6,7 +6,6 @@ from unittest import mock
 
 import pytest
 import torch
-import torch.distributed as dist
 
 from decent_opt._patching import revert_patches
 from decent_opt.collectives.attachment import attachment_of
@@ -88,17 +87,14 @@ def test_the_api_trains_bit_exactly_as_the_launcher(deepspeed_ranks, script, kin
     deepspeed_ranks.run(compare, 4, (script, kind))
 
 
-def resume_from_state_dicts(rank, uses_api):
+def resume_from_state_dicts(rank):
     from accelerate import Accelerator
 
     from decent_opt.integrations.accelerate import prepare
 
     def prepared(config):
         model = small.net()
-        objects = (model, torch.optim.AdamW(model.parameters(), 0.01))
-        return (
-            prepare(Accelerator(), *objects, config=config) if config or uses_api else Accelerator().prepare(*objects)
-        )
+        return prepare(Accelerator(), model, torch.optim.AdamW(model.parameters(), 0.01), config=config)
 
     def train(model, optimizer, steps):
         for step in steps:
@@ -112,18 +108,16 @@ def resume_from_state_dicts(rank, uses_api):
         train(model, optimizer, range(6))
         weights, state = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
         expected = train(model, optimizer, range(6, 10))
-    with launched(), nullcontext() if uses_api else launcher():
+    with launched():
         model, optimizer = prepared(None)
         model.load_state_dict(weights)
         optimizer.load_state_dict(state)
         torch.testing.assert_close(train(model, optimizer, range(6, 10)), expected, rtol=0, atol=0)
-        dist.barrier()  # Only the launcher averages the replicas here.
         return whole_weights(model)["module.0.weight"]
 
 
-@pytest.mark.parametrize("uses_api", [True, False])
-def test_prepare_resumes_local_steps_from_each_ranks_state_dicts(ranks, uses_api):
-    assert torch.equal(*ranks.run(resume_from_state_dicts, 2, (uses_api,))) != uses_api
+def test_prepare_resumes_local_steps_from_each_ranks_state_dicts(ranks):
+    assert not torch.equal(*ranks.run(resume_from_state_dicts, 2))
 
 
 def resume_without_groups(rank, algorithm, folder):

@@ -1,4 +1,4 @@
-"""An unchanged script in which one rank sleeps in each step: `slow_rank.py ddp|fsdp2|two-models RANK SECONDS`."""
+"""A script in which one rank sleeps in each step: `slow_rank.py ddp|fsdp2|two-models RANK SECONDS`."""
 
 import sys
 import time
@@ -7,6 +7,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
+
+from decent_opt import DecentConfig, decentralize
 
 
 def wrapped(engine: str) -> nn.Module:
@@ -20,6 +22,8 @@ if __name__ == "__main__":
     torch.manual_seed(dist.get_rank())
     models = [wrapped(engine) for _ in range(2 if engine == "two-models" else 1)]
     optimizers = [torch.optim.AdamW(model.parameters(), lr=1e-4) for model in models]
+    if DecentConfig.load().has_rounds:
+        optimizers = [decentralize(*pair) for pair in zip(models, optimizers, strict=True)]
     for _ in range(52):
         for model, optimizer in zip(models, optimizers, strict=True):
             loss = model(torch.randn(4, 64)).square().mean()

@@ -1,4 +1,4 @@
-"""Plain loops with local steps. They report the weights around each barrier, and the bytes that it has sent."""
+"""Loops that average as the Trainer does. They report the weights around each average, and its bytes."""
 
 import sys
 
@@ -8,6 +8,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
+
+from decent_opt import decentralize
+from decent_opt.integrations.deepspeed import initialize
 
 DEVICE = "cuda" if pretrained.HAS_GPU else "cpu"
 
@@ -22,7 +25,11 @@ def train(scenario, resumes):
     if is_zero:
         zero = {"stage": int(scenario.name[-1]), "reduce_bucket_size": 10**6}
         config = {"train_micro_batch_size_per_gpu": 16, "zero_optimization": zero}
-        model, *_ = harness.import_deepspeed().initialize(model=module, optimizer=optimizer, config=config)
+        harness.import_deepspeed()
+        model, *_ = initialize(model=module, optimizer=optimizer, config=config)
+        optimizer = model.decent
+    else:
+        optimizer = decentralize(model, optimizer)
     torch.manual_seed(dist.get_rank())
     phases = pretrained.Phases()
     results = {}
@@ -40,15 +47,16 @@ def train(scenario, resumes):
         if step % 10 == 0:
             own = harness.weights_of(module)
             phases.end(f"steps until {step}")
-            dist.barrier()
-            phases.end("barrier")
+            with optimizer.rounds.compressed_averages():
+                optimizer.consensus_()
+            phases.end("average")
             averaged = harness.weights_of(module)
-            results[step] = start, own, averaged, phases.results["barrier"]
+            results[step] = start, own, averaged, phases.results["average"]
             start = averaged
         if step == 10 and scenario.name == "fsdp2":
             optimizer.load_state_dict(optimizer.state_dict())
             phases.end("moments")
-    return {"barriers": results, "later steps": phases.results["steps until 20"]}
+    return {"averages": results, "later steps": phases.results["steps until 20"]}
 
 
 if __name__ == "__main__":

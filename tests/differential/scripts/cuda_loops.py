@@ -89,8 +89,14 @@ def ddp(make_optimizer, folder, resumes):
     module = Network().cuda()
     initial = weights_of(module)
     model = nn.parallel.DistributedDataParallel(module, device_ids=[torch.cuda.current_device()], bucket_cap_mb=0.015)
-    losses = train(model, [make_optimizer(model.parameters())])
-    dist.barrier()  # The local-step methods average their replicas here.
+    optimizer = make_optimizer(model.parameters())
+    if harness.has_local_steps():
+        from decent_opt import decentralize
+
+        optimizer = decentralize(model, optimizer)
+    losses = train(model, [optimizer])
+    if harness.has_local_steps():
+        optimizer.consensus_()
     return results(initial, weights_of(module), losses)
 
 

@@ -1,4 +1,4 @@
-"""What the scripts in this folder share. Only `compared.py` imports decent_opt."""
+"""What the scripts in this folder share. Most of them import decent_opt only to ask for local steps."""
 
 import gc
 import os
@@ -40,6 +40,12 @@ def report(scenario, **values):
     folder = Path(os.environ["RESULTS"], scenario)
     folder.mkdir(exist_ok=True)
     torch.save(values, folder / f"{dist.get_rank()}.pt")
+
+
+def has_local_steps():
+    """Return whether the launcher has a method for which a script with its own loop must ask."""
+    package = sys.modules.get("decent_opt")
+    return package is not None and package.DecentConfig.load().has_rounds
 
 
 def weights_of(model):

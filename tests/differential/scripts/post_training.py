@@ -169,7 +169,12 @@ def accelerate_loop(engine, folder, resumes):
     initial = weights_of(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
     loader = torch.utils.data.DataLoader(torch.tensor(ROWS), batch_size=2)
-    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    if harness.has_local_steps():
+        from decent_opt.integrations.accelerate import decentralized, prepare
+
+        model, optimizer, loader = prepare(accelerator, model, optimizer, loader)
+    else:
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
     batches = list(loader)
     losses = []
     norms = []
@@ -185,6 +190,8 @@ def accelerate_loop(engine, folder, resumes):
                 optimizer.step()
                 optimizer.zero_grad()
             losses.append(loss.item())
+        if harness.has_local_steps():
+            decentralized(optimizer).consensus_()
         return written() - count
 
     run(0, SAVED_STEP)

@@ -1,25 +1,41 @@
-"""An unmodified DDP script with `cpd` makes each host one worker."""
+"""A DDP script that calls `decentralize` under the launcher's `cpd` makes each host one worker."""
 
 import copy
+import json
 import os
+from contextlib import contextmanager
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
-from decent_opt.integrations._internal.launcher.averaging import registered
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import AdamW
 from torch.testing import assert_close
 
-from decent_opt.communication.host_transports import GradientTransport
+from decent_opt._patching import revert_patches
+from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations.ddp import decentralize, host_groups
 from tests.helpers.combinations import quick
-from tests.integrations.launcher.local_scripts import launched, weights
 from tests.integrations.launcher.wide_network import loss_of, network
 
 pytestmark = pytest.mark.timeout(300)
+CPD = {"algorithm": "cpd", "period": 8}
+
+
+@contextmanager
+def launched(**options):
+    with mock.patch.dict(os.environ, GROUP_RANK=str(dist.get_rank() // 2), DECENT_OPT_CONFIG=json.dumps(options)):
+        apply_patches()
+        try:
+            yield
+        finally:
+            revert_patches()
+
+
+def weights(model):
+    return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
 
 
 def train(model, optimizer, steps):
@@ -31,72 +47,48 @@ def train(model, optimizer, steps):
         optimizer.zero_grad()
 
 
-def pair(**options):
-    model = DistributedDataParallel(network(), **options)
-    return model, AdamW(model.parameters(), 1e-3)
+def pair(hosts=None, fused=False, **options):
+    model = DistributedDataParallel(network(), process_group=hosts and hosts.intra_node, **options)
+    return model, decentralize(model, AdamW(model.parameters(), 1e-3, fused=fused), hosts=hosts)
 
 
 def against_explicit_hosts(rank):
-    with launched("bare cpd"):
-        hosts = host_groups()
-        reference, optimizer = pair(process_group=hosts.intra_node)
-        optimizer = decentralize(reference, optimizer, hosts=hosts)
+    with launched(**CPD):
+        reference, optimizer = pair(host_groups())
         train(reference, optimizer, range(12))
         optimizer.close()
         model, optimizer = pair()
         train(model, optimizer, range(12))
         assert torch.equal(weights(model), weights(reference))
-        dist.barrier()
+        optimizer.consensus_()
         saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
         train(model, optimizer, range(12, 20))
         expected = weights(model)
-    for is_wrapped in (False, True):
-        with launched("saved"):
-            model, optimizer = pair()
-            optimizer = decentralize(model, optimizer) if is_wrapped else optimizer
-            model.load_state_dict(saved[0])
-            optimizer.load_state_dict(copy.deepcopy(saved[1]))
-            train(model, optimizer, range(12, 20))
-            assert torch.equal(weights(model), expected)
-    optimizer.close()
+        optimizer.close()
+    with launched():
+        model, optimizer = pair()
+        model.load_state_dict(saved[0])
+        optimizer.load_state_dict(saved[1])
+        train(model, optimizer, range(12, 20))
+        assert torch.equal(weights(model), expected)
+        optimizer.close()
 
 
 def test_cpd_trains_and_resumes_like_ddp_within_hosts(ranks):
     ranks.run(against_explicit_hosts, 4)
 
 
-def sums_in_passes_of_warm_up(rank):
-    with (
-        launched("bare cpd", warmup_steps=3),
-        mock.patch.object(
-            GradientTransport, "start_sum_", autospec=True, side_effect=GradientTransport.start_sum_
-        ) as sums,
-    ):
-        model, optimizer = pair(gradient_as_bucket_view=True)
-        counts = []
-        for step in range(4):
-            sums.reset_mock()
-            loss_of(model, step).backward()
-            counts.append(sums.call_count)
-            optimizer.step()
-            optimizer.zero_grad()
-    return counts
-
-
-def test_hosts_leave_the_gradients_alone_while_ddp_averages_them(ranks):
-    assert ranks.run(sums_in_passes_of_warm_up, 4) == [[0, 0, 0, 1]] * 4
-
-
 def complex_weights(rank):
-    with launched("bare cpd"):
+    with launched(**CPD):
         torch.manual_seed(0)  # The oldest torch cannot broadcast complex weights over gloo.
         model = DistributedDataParallel(nn.Linear(4, 4, dtype=torch.complex64), init_sync=False)
-        optimizer = AdamW(model.parameters())
+        optimizer = decentralize(model, AdamW(model.parameters()))
         for _ in range(6):
             model(torch.full((4,), rank + 1j)).abs().sum().backward()
             optimizer.step()
             optimizer.zero_grad()
-        dist.barrier()
+        optimizer.consensus_()
+        optimizer.close()
         return weights(model)
 
 
@@ -109,22 +101,23 @@ def regrouped(rank, before, after, workers):
     """Resume from each rank's own files, with another assignment of ranks to hosts."""
     saved = None
     for hosts in (before, after):
-        with launched("bare cpd"):
+        with launched(**CPD):
             os.environ["GROUP_RANK"] = hosts[rank]
             model, optimizer = pair()
             if saved is not None:
-                if before == "0101":  # Local steps have begun before the load.
+                if before == "0101":  # A backward pass has run before the load.
                     loss_of(model, 0).backward()
                     model.zero_grad()
                 model.load_state_dict(saved[0])
                 optimizer.load_state_dict(saved[1])
             start = loss_of(model.module, 99).item()
             train(model, optimizer, range(6))
-            size = registered()[0].transport.size
+            size = optimizer.rounds.transport.size
             replica = weights(model)
-            dist.barrier()
+            optimizer.consensus_()
             saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
             assert loss_of(model.module, 99) < start
+            optimizer.close()
     assert size == workers
     assert {int(state["step"]) for state in optimizer.state.values()} == {12}
     return replica
@@ -145,10 +138,10 @@ def merged_second_moment(rank):
     noise = torch.Generator().manual_seed(rank)
     saved = None
     for hosts, steps in (("0123", 30), ("0011", 1)):
-        with launched("bare cpd"):
+        with launched(**CPD):
             os.environ["GROUP_RANK"] = hosts[rank]
             model = DistributedDataParallel(nn.Linear(1, 4096, bias=False))
-            optimizer = AdamW(model.parameters(), 1e-3)
+            optimizer = decentralize(model, AdamW(model.parameters(), 1e-3))
             if saved is not None:
                 optimizer.load_state_dict(saved)
             for _ in range(steps):
@@ -156,6 +149,7 @@ def merged_second_moment(rank):
                 optimizer.step()
                 optimizer.zero_grad()
             saved = copy.deepcopy(optimizer.state_dict())
+            optimizer.close()
     return float(saved["state"][0]["exp_avg_sq"].mean()) / (1 - 0.999**31)
 
 
@@ -164,9 +158,8 @@ def test_regrouped_ranks_get_the_second_moment_of_their_mean_gradient(ranks):
 
 
 def irregular(rank, kind):
-    with launched("bare cpd"):
-        model = DistributedDataParallel(network())
-        optimizer = AdamW(model.parameters(), 1e-3, fused=kind == "fused")
+    with launched(**CPD):
+        model, optimizer = pair(fused=kind == "fused")
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0, enabled=kind in ("overflow", "fused"))
         for step in range(8):
             is_odd = rank == 1 and step in (4, 7)
@@ -178,13 +171,16 @@ def irregular(rank, kind):
             scaler.scale(loss * (torch.inf if is_odd and scaler.is_enabled() else 1)).backward()
             if is_odd and kind == "drift":
                 model.module[0].weight.data.mul_(0.9)
-            if not (is_odd and kind == "skip"):
+            if is_odd and kind == "skip":
+                optimizer.skip_step()
+            else:
                 scaler.step(optimizer)
                 scaler.update()
-        dist.barrier()
+        optimizer.consensus_()
         train(model, optimizer, range(3))
-        dist.barrier()
-        assert registered()[0].transport.size == (4 if kind == "drift" else 2)
+        optimizer.consensus_()
+        assert optimizer.rounds.transport.size == (4 if kind == "drift" else 2)
+        optimizer.close()
         return weights(model)
 
 
@@ -208,7 +204,7 @@ def with_several_optimizers(rank):
             model.zero_grad()
         return weights(model)
 
-    with launched("bare cpd"):
+    with launched(**CPD):
         model, optimizers = start()
         run(range(4))
         saved = copy.deepcopy([one.state_dict() for one in (model, *optimizers)])

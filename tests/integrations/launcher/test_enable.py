@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from decent_opt import ConfigError, DecentConfig, Disagreement, enable
+from decent_opt import ConfigError, DecentConfig, Disagreement, decentralize, enable
 from decent_opt.config.merge import merge
 from decent_opt.integrations._internal.launcher import process_group
 from decent_opt.integrations._internal.launcher.install import is_installed
@@ -127,8 +127,6 @@ def test_after_the_imports_and_the_process_group(new_ranks: RankPool, framework:
 
 
 def repeated(rank: int, file: Path) -> None:
-    from torch.distributed import barrier
-
     for config, bits in ((file, 2), (None, 2), ({}, 4), ('{"bits": 3}', 3), (str(file), 2), (DecentConfig(bits=3), 3)):
         enable(config)
         assert merge().bits == bits
@@ -144,11 +142,10 @@ def repeated(rank: int, file: Path) -> None:
     assert ("may keep the earlier one" in messages.getvalue()) == (rank == 0)
     del model
     enable("onebit")
-    assert barrier is dist.barrier is not dist.distributed_c10d.barrier
     model = DDP(net())
     with redirect_stderr(StringIO()) as messages:
-        train(model, sgd(model), rank, range(3))
-    assert ("at every step (CPD-SGDM)" in messages.getvalue()) == (rank == 0)
+        train(model, decentralize(model, sgd(model)), rank, range(3))
+    assert ("CPD-SGDM" in messages.getvalue()) == (rank == 0)
 
 
 def test_later_calls_keep_or_replace_the_options(new_ranks: RankPool, tmp_path: Path) -> None:
@@ -195,21 +192,15 @@ def trials_with_local_steps(rank: int) -> None:
         module = net()
         for ending in ("step", "load", "average"):
             model = DDP(module)
-            optimizer = sgd(model)
+            optimizer = decentralize(model, sgd(model))
             train(model, optimizer, rank, range(2))
             saved = deepcopy(optimizer.state_dict())
             train(model, optimizer, rank, range(2, 5))
             if ending != "step":
-                dist.barrier()
+                optimizer.consensus_()
             if ending == "load":
                 optimizer.load_state_dict(saved)
             del model, optimizer
-            if rank == 0:  # This must not decide whether the barrier averages.
-                gc.collect()
-            dist.barrier()
-            first = flat(module)
-            dist.broadcast(first, 0)
-            assert torch.equal(flat(module), first)
         weight = weakref.ref(module.first.weight)
         del module
         for _ in range(2):
@@ -223,61 +214,8 @@ def trials_with_local_steps(rank: int) -> None:
 
 
 @pytest.mark.long
-def test_a_model_with_local_steps_is_freed_after_its_last_average(new_ranks: RankPool) -> None:
+def test_a_model_with_local_steps_is_freed_after_its_trial(new_ranks: RankPool) -> None:
     new_ranks.run(trials_with_local_steps, 2)
-
-
-def accelerate_trial(rank: int, module: torch.nn.Module, cleans_up: bool) -> None:
-    from accelerate import Accelerator
-
-    accelerator = Accelerator(cpu=True)
-    train(*accelerator.prepare(module, sgd(module)), rank, range(3))
-    if cleans_up:
-        accelerator.free_memory()
-
-
-def deepspeed_trial(rank: int, module: torch.nn.Module, cleans_up: bool, stage: int) -> None:
-    from deepspeed import initialize, ops
-
-    ops.__compatible_ops__["deepspeed_shm_comm"] = False  # Compiling it takes minutes.
-    config = {"train_micro_batch_size_per_gpu": 5, "zero_optimization": {"stage": stage, "reduce_bucket_size": 10_000}}
-    engine = initialize(model=module, optimizer=torch.optim.AdamW(module.parameters()), config=config)[0]
-    for step in range(3):
-        engine.backward(engine(batch(rank, step)).square().mean())
-        engine.step()
-    if cleans_up:
-        engine.destroy()
-
-
-def dropped_before_the_average(rank: int, stage: int | None) -> list[list[float]]:
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
-    os.environ.update(MASTER_ADDR="127.0.0.1", OMP_NUM_THREADS="1")
-    enable({"algorithm": "pd", "period": 2, "timeout": 20} | ({"shard_group_size": 1} if stage else {}))
-    gc.disable()
-    weights = []
-    for cleans_up in (False, True):
-        module = net()
-        if stage is None:
-            accelerate_trial(rank, module, cleans_up)
-        else:
-            deepspeed_trial(rank, module, cleans_up, stage)
-        weight = module.first.weight
-        del module
-        if rank == 0:  # This must not decide whether the barrier averages.
-            gc.collect()
-        dist.barrier()
-        weights.append(getattr(weight, "ds_tensor", weight).flatten().tolist())
-    return weights
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("stage", [None, 0, 2, 3], ids=["accelerate", "zero0", "zero2", "zero3"])
-def test_a_barrier_averages_a_dropped_optimizer_or_engine(new_ranks: RankPool, stage: int | None) -> None:
-    framework = "accelerate" if stage is None else "deepspeed"
-    if find_spec(framework) is None:
-        pytest.skip(f"{framework} is not installed")
-    first, second = new_ranks.run(dropped_before_the_average, 2, (stage,))
-    assert first == second
 
 
 def mistakes(rank: int) -> None:

@@ -6,7 +6,6 @@ import contextlib
 import io
 import json
 import os
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import redirect_stderr, redirect_stdout
@@ -38,6 +37,7 @@ TRAINER = [
 ]  # fmt: skip
 ALLREDUCE = "ranks average their gradients with the 4-bit all-reduce"
 ONEBIT = "ranks exchange compressed parameter updates at every step (CPD-SGDM)"
+OWN_ONEBIT = "decent-opt: CPD-SGDM"  # if the script asks for it
 pytestmark = pytest.mark.timeout(300)
 
 
@@ -140,20 +140,19 @@ def test_other_trainers(ranks: RankPool, tmp_path: Path, kind: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("config", quick([""], ["", "onebit"]))
-def test_nlp_example(ranks: RankPool, tmp_path: Path, config: str) -> None:
+def test_nlp_example(ranks: RankPool, tmp_path: Path) -> None:
     from safetensors.torch import load_file
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
     rows, out = texts(96, 0), tmp_path / "out"
     table, model = write_csv(tmp_path / "a.csv", ("text", "label"), rows), write_encoder(tmp_path / "model")
     flags = ["--cpu", "--model", model, "--train_file", table, "--output_dir", str(out)]
-    (printed, notices), _ = ranks.run(run, 2, ("nlp_example.py", flags, str(tmp_path), config))
-    assert f"BertForSequenceClassification with AdamW: 2 {ONEBIT if config else ALLREDUCE}" in notices
+    (printed, notices), _ = ranks.run(run, 2, ("nlp_example.py", flags, str(tmp_path)))
+    assert f"BertForSequenceClassification with AdamW: 2 {ALLREDUCE}" in notices
     entries = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
     assert entries[1]["loss"] < entries[0]["loss"]
 
-    # What was evaluated is what was saved: the average.
+    # What was evaluated is what was saved.
     net = AutoModelForSequenceClassification.from_pretrained(model, num_labels=3, ignore_mismatched_sizes=True)
     net.load_state_dict(load_file(out / "epoch_1" / "model.safetensors"))
     names = sorted({label for _, label in rows})
@@ -169,14 +168,14 @@ def test_nlp_example(ranks: RankPool, tmp_path: Path, config: str) -> None:
 
 
 @pytest.mark.parametrize("flag", quick(["accumulate"], ["", "accumulate", "closure", "clip", "unused", "views"]))
-def test_a_plain_loop_with_onebit_resumes_with_it(ranks: RankPool, tmp_path: Path, flag: str) -> None:
+def test_a_loop_with_onebit_resumes_with_it(ranks: RankPool, tmp_path: Path, flag: str) -> None:
     for flags, config in (([flag], "onebit"), ([flag, "resume"], "")):
         (_, notices), _ = ranks.run(run, 2, ("loop.py", [str(tmp_path), *flags], str(tmp_path), config))
         check_announced_once(notices)
-        assert f"decent-opt: Sequential with AdamW: 2 {ONEBIT}" in notices
+        assert OWN_ONEBIT in notices
         assert "not finite" not in notices
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
-    for name, tensor in first.items():  # at the end of a pass all workers hold the average
+    for name, tensor in first.items():
         torch.testing.assert_close(tensor, second[name], rtol=0, atol=0)
 
 
@@ -267,12 +266,6 @@ def test_script_that_calls_decent_opt_is_unchanged(ranks: RankPool, tmp_path: Pa
     assert json.loads(printed)["hooks"] == hooks
 
 
-def test_allreduce_rejects_optimizer_state_with_local_steps(ranks: RankPool, tmp_path: Path) -> None:
-    ranks.run(run, 2, ("loop.py", [str(tmp_path)], str(tmp_path), "onebit"))
-    for _, notices in ranks.run(run, 2, ("loop.py", [str(tmp_path), "resume"], str(tmp_path), "allreduce")):
-        assert 'algorithm must not be "allreduce" to resume' in notices
-
-
 @pytest.mark.parametrize("kind", ["together", "apart", "two_optimizers"])
 def test_an_accelerate_script_keeps_its_metrics(ranks: RankPool, tmp_path: Path, kind: str) -> None:
     (printed, notices), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), kind], str(tmp_path)))
@@ -286,13 +279,19 @@ def test_an_accelerate_script_keeps_its_metrics(ranks: RankPool, tmp_path: Path,
 
 
 @pytest.mark.parametrize(
-    "config", [pytest.param("", marks=pytest.mark.long), pytest.param("onebit", marks=pytest.mark.long), '{"bits": 2}']
+    ("config", "flags"),
+    [
+        pytest.param("", [], marks=pytest.mark.long),
+        pytest.param("onebit", ["asks"], marks=pytest.mark.long),
+        ('{"bits": 2}', []),
+    ],
 )
-def test_an_accelerate_script_resumes_with_its_method(ranks: RankPool, tmp_path: Path, config: str) -> None:
-    (printed, _), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), "together"], str(tmp_path), config))
+def test_an_accelerate_script_resumes_with_its_method(ranks: RankPool, tmp_path: Path, config: str, flags: Any) -> None:
+    script = "accelerate_variants.py"
+    (printed, _), _ = ranks.run(run, 2, (script, [str(tmp_path), "together", *flags], str(tmp_path), config))
     uninterrupted = final_weights(tmp_path)
-    (again, notices), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), "resume"], str(tmp_path)))
-    assert ("(as in the checkpoint)" in notices) == bool(config)
+    (again, notices), _ = ranks.run(run, 2, (script, [str(tmp_path), "resume", *flags], str(tmp_path)))
+    assert ("as in the checkpoint" in notices) == bool(config)
     torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
     assert json.loads(again)["logged"]["decent/bytes_sent"] == json.loads(printed)["logged"]["decent/bytes_sent"]
 
@@ -316,18 +315,17 @@ def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
     ],
     ids=str,
 )
-def test_plain_loop_on_hosts_equals_manual_loop(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
+def test_host_size_equals_explicit_hosts(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
     notices, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
-    assert "Sequential with AdamW: 4 ranks exchange" in notices
-    assert "host_size=" in notices
+    assert "2 workers of 2 ranks" in notices
 
 
 def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_path: Path) -> None:
-    ranks.run(run_on_nodes, 4, (AUTO, "accelerate_variants.py", [str(tmp_path), "together"], str(tmp_path)))
+    ranks.run(run_on_nodes, 4, (AUTO, "accelerate_variants.py", [str(tmp_path), "together", "asks"], str(tmp_path)))
     uninterrupted = final_weights(tmp_path)
-    script = "accelerate_variants.py", [str(tmp_path), "resume"], str(tmp_path)
+    script = "accelerate_variants.py", [str(tmp_path), "resume", "asks"], str(tmp_path)
     notices, *_ = ranks.run(run_on_nodes, 4, ({"host_size": "auto"}, *script))
-    assert f"(as in the checkpoint): 4 {ONEBIT}" in notices
+    assert OWN_ONEBIT in notices and "as in the checkpoint" in notices
     torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
 
 
@@ -348,11 +346,11 @@ def test_late_unfreezing_keeps_the_ranks_of_a_host_equal(ranks: RankPool, tmp_pa
     ],
     ids=str,
 )
-def test_a_plain_loop_resumes_with_any_workers(ranks: RankPool, tmp_path: Path, before: Any, after: Any) -> None:
+def test_a_loop_resumes_with_any_workers(ranks: RankPool, tmp_path: Path, before: Any, after: Any) -> None:
     for given, more in ((before, []), (after, ["resume"])):
         flags = [str(tmp_path), "accumulate", "unused", "views", *more]
         notices = ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
-        assert f"4 {ONEBIT}" in notices and " must be " not in notices
+        assert OWN_ONEBIT in notices and " must be " not in notices
         first, *others = (torch.load(tmp_path / f"{rank}.pt") for rank in range(4))
         torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
 
@@ -369,8 +367,6 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
     ("kind", "config", "sentence", "line"),
     [
         ("alone", "allreduce", "that none of them wraps", "optimizer = decentralize(model, optimizer)"),
-        ("several", "onebit", "must take turns of at least 16 steps", 'algorithm="allreduce"'),
-        ("hook", "onebit", "must not have a communication hook", "got fp16_compress_hook. Remove"),
         ("meets", "", "DECENT_OPT_MEET must be unset with an unmodified loop", "Use decentralize() from"),
     ],
 )
@@ -405,13 +401,9 @@ def test_local_steps_need_no_call_of_the_wrapper(ranks: RankPool, tmp_path: Path
     assert "not compressed" not in notices
 
 
-@pytest.mark.parametrize(
-    ("kind", "sentence"),
-    [("master_weights", "If these are copies of the"), ("unseen", "got SGD with FSDP2 and no method")],
-)
-def test_the_refusal_of_a_wrapped_model_is_true(ranks: RankPool, tmp_path: Path, kind: str, sentence: str) -> None:
-    for _, notices in ranks.run(run, 2, ("bypassing.py", [kind], str(tmp_path), "onebit")):
-        assert sentence in notices
+def test_the_refusal_of_a_wrapped_model_is_true(ranks: RankPool, tmp_path: Path) -> None:
+    for _, notices in ranks.run(run, 2, ("bypassing.py", ["unseen"], str(tmp_path), "allreduce")):
+        assert "got SGD with FSDP2 and no method" in notices
         assert "a model that none of them wraps" not in notices
 
 
@@ -472,134 +464,3 @@ def test_the_method_is_described(config: dict[str, Any], said: str, monkeypatch:
     monkeypatch.setenv(VARIABLE, json.dumps(config))
     options = merge()
     assert describe_method(options.algorithm, options) == said
-
-
-# -- scripts that rely on identical replicas, with onebit --------------------------------------------------------
-
-FRAMEWORKS = pytest.mark.parametrize("framework", ["DDP", "Accelerate"])
-
-
-def decisions(ranks: RankPool, folder: Path, kind: str, framework: str = "DDP", config: str = "onebit") -> Any:
-    """Return what each rank of `decisions.py` has printed on stdout and stderr."""
-    flags = [kind, str(folder)] if framework == "Accelerate" else [kind]
-    return ranks.run(run, 2, ("decisions.py", flags, str(folder), config))
-
-
-def observed(ranks: RankPool, folder: Path, kind: str, framework: str = "DDP") -> list[Any]:
-    results = decisions(ranks, folder, kind, framework)
-    assert ONEBIT in results[0][1]
-    return [json.loads(printed) for printed, _ in results]
-
-
-@pytest.mark.parametrize(
-    ("kind", "framework"),
-    quick(
-        [("skip_nonfinite", "DDP")],
-        [("skip_by_norm", "DDP"), ("skip_by_norm", "Accelerate"), ("skip_by_query", "DDP"), ("skip_nonfinite", "DDP")],
-    ),
-)
-def test_all_ranks_skip_the_bad_batch_of_one(ranks: RankPool, tmp_path: Path, kind: str, framework: str) -> None:
-    first, second = observed(ranks, tmp_path, kind, framework)
-    assert first["norms"] == second["norms"]
-    assert first["skipped"] == second["skipped"] == [40]
-    # A bad gradient of norm b gives a root mean square of b / sqrt(2), and a mean gradient of norm b / 2.
-    assert float(first["norms"][40]) == pytest.approx(2**0.5 * first["ddp"], rel=0.01, nan_ok=True)
-
-
-def test_rank_0_alone_may_measure_and_read_the_norm(ranks: RankPool, tmp_path: Path) -> None:
-    logged, _ = observed(ranks, tmp_path, "log_on_rank_0")
-    assert logged[0::2] == pytest.approx(logged[1::2], rel=0.25)  # Its own norm, and that of both ranks.
-
-
-@FRAMEWORKS
-def test_clipping_does_not_wait_for_the_other_ranks(ranks: RankPool, tmp_path: Path, framework: str) -> None:
-    first, second = observed(ranks, tmp_path, "unread_norm", framework)
-    assert first == second > 0
-
-
-def test_an_overflow_on_one_rank_lowers_every_loss_scale(ranks: RankPool, tmp_path: Path) -> None:
-    assert observed(ranks, tmp_path, "overflow") == [512, 512]
-
-
-def test_a_plateau_is_judged_by_the_mean_metric(ranks: RankPool, tmp_path: Path) -> None:
-    assert observed(ranks, tmp_path, "plateau") == [[2.5, pytest.approx(0.001)]] * 2
-
-
-@FRAMEWORKS
-def test_eval_averages_the_replicas_unless_it_is_frequent(ranks: RankPool, tmp_path: Path, framework: str) -> None:
-    late = json.dumps(ONEBIT_CONFIG)
-    first, second = (json.loads(printed) for printed, _ in decisions(ranks, tmp_path, "evaluate", framework, late))
-    assert [one == other for one, other in zip(first, second, strict=True)] == [False, True, True, True, False]
-
-
-def test_eval_leaves_swapped_weights_alone(ranks: RankPool, tmp_path: Path) -> None:
-    assert observed(ranks, tmp_path, "swapped_weights") == [True, True]
-
-
-def test_a_script_may_save_between_forward_and_backward(ranks: RankPool, tmp_path: Path) -> None:
-    first, second = observed(ranks, tmp_path, "save_before_backward")
-    assert first == second
-
-
-def test_rank_0_may_save_while_the_others_wait_in_a_new_group(ranks: RankPool, tmp_path: Path) -> None:
-    assert observed(ranks, tmp_path, "save_while_others_use_a_new_group") == [2, 2]
-
-
-def test_rank_0_saves_the_average_while_the_others_wait(ranks: RankPool, tmp_path: Path) -> None:
-    saved, after_barrier = observed(ranks, tmp_path, "save_on_rank_0")
-    assert saved == after_barrier
-
-
-@FRAMEWORKS
-def test_rank_0_alone_may_pass_over_a_distributed_loader(ranks: RankPool, tmp_path: Path, framework: str) -> None:
-    late = json.dumps(ONEBIT_CONFIG)
-    results = decisions(ranks, tmp_path, "evaluate_on_rank_0", framework, late)
-    first, second = (json.loads(printed) for printed, _ in results)
-    assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]
-
-
-def test_a_callback_on_rank_0_saves_the_average(ranks: RankPool, tmp_path: Path) -> None:
-    results = ranks.run(
-        run, 2, ("callback_save.py", [str(tmp_path)], str(tmp_path), '{"algorithm": "cpd", "period": 8}')
-    )
-    first, second = (json.loads(printed.splitlines()[-1]) for printed, _ in results)
-    means = (torch.tensor(first["replicas"][5]) + torch.tensor(second["replicas"][5:8])) / 2  # It may be ahead.
-    assert (means - torch.tensor(first["saved"])).norm(dim=1).min() < 1e-6
-    assert first["replicas"][5] != second["replicas"][5]
-
-
-def test_all_ranks_resume_from_save_state_on_rank_0_alone(ranks: RankPool, tmp_path: Path) -> None:
-    first, second = observed(ranks, tmp_path, "save_state_on_rank_0", "Accelerate")
-    assert first["loaded"] == second["loaded"] == pytest.approx(first["mean"], abs=1e-6)
-    assert first["steps"] == second["steps"] == 5
-
-
-@pytest.mark.long
-@FRAMEWORKS
-def test_one_rank_may_skip_a_step(ranks: RankPool, tmp_path: Path, framework: str) -> None:
-    first, second = observed(ranks, tmp_path, "skip_by_own_gradient", framework)
-    assert first == second
-
-
-def test_a_rank_that_stops_early_is_reported_at_the_next_barrier(ranks: RankPool, tmp_path: Path) -> None:
-    # With this period no round is due, which would keep rank 0 waiting, because the pool's processes do not exit.
-    for _, notices in decisions(ranks, tmp_path, "skip_alone", config='{"algorithm": "pd", "period": 8}'):
-        assert "rank 1 has reached a barrier or the end of an epoch after fewer steps than rank 0" in notices
-        assert "--config allreduce" in notices
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("kind", "where"),
-    [
-        ("skip_alone", "a barrier"),
-        ("skip_alone_and_reduce", "a collective"),
-        ("skip_alone_and_reduce_functionally", "a collective"),
-    ],
-)
-def test_a_rank_that_stops_early_ends_the_job(kind: str, where: str) -> None:
-    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
-    script = ["-m", "decent_opt.run", "--config", "onebit", str(SCRIPTS / "decisions.py"), kind]
-    ended = subprocess.run([*launcher, "--nproc-per-node", "2", *script], capture_output=True, text=True, timeout=200)
-    assert ended.returncode != 0
-    assert f"rank 1 has reached {where}" in ended.stderr

@@ -1,4 +1,4 @@
-"""Unmodified FSDP2 and DeepSpeed scripts under the launcher's patches, on two hosts of two ranks.
+"""FSDP2 and DeepSpeed scripts under the launcher's patches, on two hosts of two ranks.
 
 The patches cannot be undone, so all tests run in this module's own pool.
 """
@@ -23,6 +23,7 @@ from decent_opt._patching import after_import
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
 from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fully_shard
+from decent_opt.integrations.deepspeed import initialize
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.integrations.fsdp_blocks import ShardedBlocks
 from decent_opt.testing import RankPool
@@ -135,7 +136,9 @@ def test_local_steps_and_blocks_verify_the_slices(deepspeed_ranks: RankPool) -> 
     deepspeed_ranks.run(mix_unlike_shards, 4)
 
 
-def deepspeed_script(rank: int, stage: int, steps: range, load: Path | None = None, save: Path | None = None) -> Any:
+def deepspeed_script(
+    rank: int, stage: int, steps: range, load: Path | None = None, save: Path | None = None, asks: bool = False
+) -> Any:
     import deepspeed
 
     small.ready()
@@ -143,28 +146,33 @@ def deepspeed_script(rank: int, stage: int, steps: range, load: Path | None = No
     with deepspeed.zero.Init(config_dict_or_path=settings, enabled=stage == 3):
         model = Model(seed=rank)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.01)
-    engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=settings)
+    if asks:
+        engine, *_ = initialize(model=model, optimizer=optimizer, config=settings | {"decent_opt": {}})
+    else:
+        engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=settings)
     if load is not None:
         engine.load_checkpoint(load)
     for step in steps:
         train(engine, rank, range(step, step + 1))
         if save is not None and step == 0:
             engine.save_checkpoint(save)
-    torch.distributed.barrier()
+    if asks:
+        engine.consensus_()
     return engine
 
 
 def save_and_resume(rank: int, stage: int, options: str, folder: Path) -> dict[str, Any]:
+    asks = options != "{}"
     with two_hosts(rank):
         after_import("deepspeed", patch_deepspeed)
         with configured(options):
-            engine = deepspeed_script(rank, stage, range(3), save=folder)
-        needs_replicas = stage > 0 and options != "{}"
+            engine = deepspeed_script(rank, stage, range(3), save=folder, asks=asks)
+        needs_replicas = stage > 0 and asks
         if needs_replicas:
             with pytest.raises(ConfigError, match="shard_group_size=2"):
-                deepspeed_script(rank, stage, range(0), load=folder)
+                deepspeed_script(rank, stage, range(0), load=folder, asks=asks)
         with configured(BY_HOST if needs_replicas else "{}"):
-            resumed = deepspeed_script(rank, stage, range(1, 3), load=folder)
+            resumed = deepspeed_script(rank, stage, range(1, 3), load=folder, asks=asks)
     return {
         "weights": small.weights(engine),
         "resumed": small.weights(resumed),

@@ -1,4 +1,4 @@
-"""Variants of an Accelerate script that saves after 4 of its 8 steps: `accelerate_variants.py OUTPUT KIND`."""
+"""An Accelerate script that saves after 4 of its 8 steps: `accelerate_variants.py OUTPUT KIND [asks]`."""
 
 import json
 import sys
@@ -21,7 +21,7 @@ class Tracker(GeneralTracker):
         self.values |= values
 
 
-def main(output, kind):
+def main(output, kind, asks=False):
     tracker = Tracker()
     accelerator = Accelerator(log_with=tracker)
     accelerator.init_trackers("test")
@@ -33,6 +33,10 @@ def main(output, kind):
     if kind == "apart":
         wrapped = accelerator.prepare(model)
         optimizers = [accelerator.prepare(optimizers[0])]
+    elif asks:
+        from decent_opt.integrations.accelerate import prepare
+
+        wrapped, *optimizers = prepare(accelerator, model, *optimizers)
     else:
         wrapped, *optimizers = accelerator.prepare(model, *optimizers)
     accelerator.register_for_checkpointing(scheduler)
@@ -47,11 +51,12 @@ def main(output, kind):
         scheduler.step()
         if step == 3:
             accelerator.save_state(f"{output}/state")
-    accelerator.wait_for_everyone()
-    torch.save(model.state_dict(), f"{output}/{accelerator.process_index}.pt")
 
     from decent_opt.integrations.accelerate import decentralized
 
+    if asks:
+        decentralized(optimizers[0]).consensus_()
+    torch.save(model.state_dict(), f"{output}/{accelerator.process_index}.pt")
     exchanges = decentralized(optimizers[0]).monitor.totals["gradient"].exchanges
     accelerator.print(json.dumps({"exchanges": exchanges, "logged": tracker.values}))
 

@@ -1,4 +1,4 @@
-"""A script that knows nothing of decent_opt: DistributedDataParallel, whose first process evaluates and saves."""
+"""A DDP script that takes its method from the launcher or its checkpoint, whose first process saves the optimizer."""
 
 import sys
 
@@ -6,6 +6,8 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from decent_opt import decentralize
 
 
 def main(output, *flags):
@@ -17,7 +19,7 @@ def main(output, *flags):
     model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
     model[0].requires_grad_("unfreeze" not in flags)
     ddp = DDP(model, find_unused_parameters="unused" in flags, gradient_as_bucket_view="views" in flags)
-    optimizer = torch.optim.AdamW(ddp.parameters(), lr=0.02)
+    optimizer = decentralize(ddp, torch.optim.AdamW(ddp.parameters(), lr=0.02))
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
     if "resume" in flags:
         optimizer.load_state_dict(torch.load(f"{output}/optimizer.pt"))
@@ -43,7 +45,7 @@ def main(output, *flags):
                 continue
             closure()
             if "clip" in flags:
-                torch.nn.utils.clip_grad_norm_(ddp.parameters(), 0.01)
+                optimizer.clip_grad_norm_(ddp.parameters(), 0.01)
                 lengths.append(torch.nn.utils.get_total_norm([p.grad for p in ddp.parameters()]))
             if ddp.require_backward_grad_sync or "accumulate" not in flags:
                 optimizer.step()
@@ -51,9 +53,11 @@ def main(output, *flags):
                 optimizer.zero_grad()
     if "clip" in flags:  # With Adam, the threshold is the same in every step.
         assert 0.0099 < min(lengths) <= max(lengths) < 0.0101, lengths
+    optimizer.consensus_()
     torch.save(model.state_dict(), f"{output}/{dist.get_rank()}.pt")
     if dist.get_rank() == 0:
         torch.save(optimizer.state_dict(), f"{output}/optimizer.pt")
+    optimizer.close()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A plain DDP loop must match the same loop with `hosts=`, which runs beside it."""
+"""A DDP loop with the launcher's `host_size` must match the same loop with `hosts=`, which runs beside it."""
 
 import copy
 from contextlib import nullcontext
@@ -17,7 +17,7 @@ def step(number, model, optimizer, scaler, clip):
         with nullcontext() if micro else model.no_sync():
             scaler.scale(model(batch).square().mean() * overflow).backward()
     scaler.unscale_(optimizer)
-    if number > 2:  # in a warm-up a hook has the mean of all by now, `decentralize` not before the step
+    if number > 2:  # A warm-up averages only in the step.
         clip(model.parameters(), 0.05)
     scaler.step(optimizer)
     scaler.update()
@@ -26,8 +26,8 @@ def step(number, model, optimizer, scaler, clip):
 
 torch.manual_seed(0)
 model = DDP(torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1)))
-optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-plain = model, optimizer, torch.amp.GradScaler("cpu"), torch.nn.utils.clip_grad_norm_
+optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=0.01))
+plain = model, optimizer, torch.amp.GradScaler("cpu"), optimizer.clip_grad_norm_
 
 hosts = host_groups(2)
 reference_model = DDP(copy.deepcopy(model.module), process_group=hosts.intra_node)
@@ -40,3 +40,4 @@ for number in range(10):
 rounding = 1e-6 if mixing.rounds.config.warmup_steps else 0  # there four gradients are added in another order
 torch.testing.assert_close(list(model.parameters()), list(reference_model.parameters()), rtol=0, atol=rounding)
 mixing.close()
+optimizer.close()

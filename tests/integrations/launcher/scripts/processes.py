@@ -17,11 +17,15 @@ def train(rank, store):
     init_process_group("gloo", init_method=f"file://{os.path.abspath(store)}", rank=rank, world_size=2)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
     optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
+    if store == "cpd":
+        optimizer = decent_opt.decentralize(model, optimizer)
     torch.manual_seed(rank)
     for _ in range(20):
         optimizer.zero_grad()
         (model(torch.randn(8, 64)) - rank).square().mean().backward()
         optimizer.step()
+    if store == "cpd":
+        optimizer.consensus_()
     torch.save(model.state_dict(), f"{store}-{rank}.pt")
     destroy_process_group()
 
