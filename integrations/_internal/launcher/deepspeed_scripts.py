@@ -6,9 +6,8 @@ By default a ZeRO engine is built as the script asks, and only its collectives a
 
 from __future__ import annotations
 
-from functools import partial, wraps
+from functools import wraps
 from typing import Any
-from weakref import ref
 
 import torch.distributed as dist
 
@@ -75,7 +74,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
         result = initialize_by_host(config, *args, attach=False, **kwargs)
         engine = result[0]
         if engine.basic_optimizer is not None and config.has_rounds and dist.get_world_size() > 1:
-            engine.basic_optimizer.register_step_pre_hook(partial(_require_attached, config, ref(engine)))
+            _require_attached(engine, config)
         elif engine.basic_optimizer is not None:
             with plain_if_unsupported(engine, block):
                 attach_engine(engine, config)
@@ -110,10 +109,21 @@ def _attach_as_sharded(engine: Any, config: DecentConfig, announces: bool) -> No
         announce(attachment, type(engine.module).__name__, how)
 
 
-def _require_attached(config: DecentConfig, engine: ref[Any], *_: object) -> None:
-    """Raise before an update, unless the script has asked for local steps with `attach` by then."""
-    if "decent" not in getattr(engine(), "__dict__", ()):
-        raise needs_identical_replicas(config, "deepspeed")
+def _require_attached(engine: Any, config: DecentConfig) -> None:
+    """Raise in a step of the engine or its optimizer, unless the script has called `attach` by then."""
+    step = engine.step
+
+    def check(*_: object) -> None:
+        if "decent" not in vars(engine):
+            raise needs_identical_replicas(config, "deepspeed")
+
+    @wraps(step)
+    def checked_step(*args: Any, **kwargs: Any) -> Any:
+        check()
+        return step(*args, **kwargs)
+
+    engine.step = checked_step
+    engine.basic_optimizer.register_step_pre_hook(check)
 
 
 def _announce_replicas(engine: Any) -> None:

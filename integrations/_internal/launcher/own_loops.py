@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.monitoring.activity import record_active
 
 # By framework: the import and the call that ask for local steps, and the call that averages the replicas.
 _LINES = {
@@ -36,6 +37,7 @@ _LINES = {
 
 def needs_identical_replicas(config: DecentConfig, framework: str) -> ConfigError:
     """Return the error for options with local steps, which shows the lines that keep them in this framework."""
+    record_active()  # Otherwise the launcher would add that it has never reached this process.
     imports, call, average = _LINES[framework]
     return ConfigError(
         f'algorithm must be "sparse" or "allreduce" for a script with its own training loop, got "{config.algorithm}", '

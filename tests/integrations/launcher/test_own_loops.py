@@ -174,7 +174,7 @@ def test_other_ways_to_ask_are_not_refused(
 @pytest.mark.parametrize("kind", quick(["ddp"], ["ddp", "fsdp2", "zero2", "accelerate"]))
 def test_a_single_process_is_not_refused(own_ranks: RankPool, tmp_path: Path, kind: str) -> None:
     ((messages, seen),) = own_ranks.run(run_script, 1, (tmp_path, kind, "cpd", "command", 1))
-    assert " must " not in messages
+    assert not ERROR.search(messages)
     assert not torch.equal(*seen["weights"])
 
 
