@@ -38,6 +38,7 @@ TRAINER = [
 ALLREDUCE = "ranks average their gradients with the 4-bit all-reduce"
 ONEBIT = "ranks exchange compressed parameter updates at every step (CPD-SGDM)"
 OWN_ONEBIT = "decent-opt: CPD-SGDM"  # if the script asks for it
+OWN_RESUME = "chosen because the resumed run was saved with it"
 pytestmark = pytest.mark.timeout(300)
 
 
@@ -291,7 +292,7 @@ def test_an_accelerate_script_resumes_with_its_method(ranks: RankPool, tmp_path:
     (printed, _), _ = ranks.run(run, 2, (script, [str(tmp_path), "together", *flags], str(tmp_path), config))
     uninterrupted = final_weights(tmp_path)
     (again, notices), _ = ranks.run(run, 2, (script, [str(tmp_path), "resume", *flags], str(tmp_path)))
-    assert ("as in the checkpoint" in notices) == bool(config)
+    assert ((OWN_RESUME if flags else "(as in the checkpoint)") in notices) == bool(config)
     torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
     assert json.loads(again)["logged"]["decent/bytes_sent"] == json.loads(printed)["logged"]["decent/bytes_sent"]
 
@@ -325,7 +326,7 @@ def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_
     uninterrupted = final_weights(tmp_path)
     script = "accelerate_variants.py", [str(tmp_path), "resume", "asks"], str(tmp_path)
     notices, *_ = ranks.run(run_on_nodes, 4, ({"host_size": "auto"}, *script))
-    assert OWN_ONEBIT in notices and "as in the checkpoint" in notices
+    assert OWN_ONEBIT in notices and OWN_RESUME in notices
     torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
 
 
