@@ -366,9 +366,7 @@ LAUNCHER_DDP = PrivateApi(
     "an unmodified DDP script",
     {
         "torch.nn.parallel": (
-            "DistributedDataParallel()._join_config",
             "DistributedDataParallel._lazy_init",
-            "DistributedDataParallel()._delay_all_reduce_params",
             "DistributedDataParallel._register_builtin_comm_hook",
             "DistributedDataParallel()._comm_hooks",
         ),
