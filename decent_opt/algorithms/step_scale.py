@@ -11,10 +11,13 @@ The limit in step 3 leaves a rate alone that is already large for the weights, b
 harm. A worker that hears from only some of the others gets M from the mean inner product C of their samples, as
 M = P / n + (1 - 1 / n) C. On a complete graph, that is exact.
 
+Muon and Lion normalize their momentum, which has less noise than g_k, so it takes the place of g_k. The rate in step 3
+is the one at which Adam's steps would be as long. `known_updates.py` has both, and no other optimizer gets a factor.
+
 SGD needs no factor, except for what clipping by the worker's own norm takes from it. So its `max_norm` gets the factor
 instead, with the size of a clipped step as the rate.
 
-The samples have their own v, so this works whatever state the optimizer keeps. A result is adopted two rounds after
+The samples have their own v, so this works however Adam stores its moments. A result is adopted two rounds after
 its samples were sent: the host then never waits for a GPU, and saving between two steps cannot change the run.
 `worker/scaled_steps.py` applies the factor.
 """
@@ -23,20 +26,20 @@ from __future__ import annotations
 
 import base64
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.adam.detect import LearnsFromAverages, stepping_optimizer
+from decent_opt.algorithms.adam.detect import LearnsFromAverages
+from decent_opt.algorithms.known_updates import known_updates
 from decent_opt.buckets.bucket import flatten
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.config import DecentConfig
 from decent_opt.state.param_groups import observed, set_observed
 from decent_opt.state.replica import Replica
-from decent_opt.state.weight_like import normalizes_update
 
 LIMIT = 0.003  # the largest scaled rate, relative to the weights
 SMOOTHING = 0.9
@@ -45,6 +48,8 @@ SQUARES_WEIGHT = 0.001  # of a new sample in v, as with Adam's default
 PARAMETERS_PER_COORDINATE, FEWEST_COORDINATES, MOST_COORDINATES = 1024, 256, 2048
 _WIRE_DTYPE = torch.float8_e4m3fn  # |s| is at most 32, but far below 1 after the gradients have shrunk
 _TOPIC = "scale_steps"
+_SHORTEST_RMS_GAP = 8
+_LONGEST_RMS_GAP = 256
 
 
 class Measured(NamedTuple):
@@ -70,12 +75,13 @@ class StepScale:
     """Samples one worker's gradients, and compares them with those of its neighbors.
 
     Attributes:
-        normalizes: for each optimizer that steps the replica, whether it normalizes its update.
+        updates: the optimizers that step the replica with a known update.
+        unknown: the others.
         measured: the values in force. Only `sample` and `load` change them.
     """
 
     def __init__(self, replica: Replica) -> None:
-        self.normalizes = {one: normalizes_update(one) for one in map(stepping_optimizer, replica.stepping)}
+        self.updates, self.unknown = known_updates(replica.stepping)
         self._replica = replica
         self._trainable: dict[str, Tensor] = {}
         self._slices: dict[Tensor, range] = {}  # the sampled elements of each parameter
@@ -103,15 +109,25 @@ class StepScale:
     def observe(self, gradients: Iterable[tuple[Tensor, Tensor | None]], loss_scale: Tensor | None = None) -> None:
         """Copy the sampled elements from pairs of a parameter and its gradient. A step may call this several times."""
         self._choose_coordinates(self._replica.mixed)
-        views = {}
-        for parameter, gradient in gradients:
-            elements = self._slices.get(parameter)
-            if elements is not None and gradient is not None and not gradient.is_sparse:
-                views[parameter] = flatten(gradient)[0][elements.start : elements.stop : elements.step]
+        views = {
+            p: self._sampled(p, g) for p, g in gradients if p in self._slices and g is not None and not g.is_sparse
+        }
         if views:
             values = torch.cat(list(views.values())).float()
             values = (values if loss_scale is None else values / loss_scale).to(self._replica.device)
             self._gradients.update(zip(views, values.split(list(map(len, views.values()))), strict=True))
+
+    @torch.no_grad()
+    def include_momenta(self, momenta: Mapping[Tensor, Tensor], weight: float) -> None:
+        """Mix the parameters' momenta into the gradients that `observe` has just copied, as their optimizer does."""
+        found = [p for p in momenta if p in self._gradients]
+        if found:
+            ends = [self._sampled(p, momenta[p]).to(self._gradients[p]) for p in found]
+            torch._foreach_lerp_([self._gradients[p] for p in found], ends, weight)
+
+    def _sampled(self, parameter: Tensor, values: Tensor) -> Tensor:
+        elements = self._slices[parameter]
+        return flatten(values)[0][elements.start : elements.stop : elements.step]
 
     def sample(self) -> Tensor:
         """Adopt the last result, and return s_k as bytes. Call this once per round."""
@@ -153,7 +169,7 @@ class StepScale:
         self.measured = Measured(*self._next.read().tolist())
         device = self._replica.device
         self._terms = self._terms.to(device)
-        if self._rms_tensors != trainable_tensors or math.isnan(self.measured.rms):
+        if self._rms_tensors != trainable_tensors or math.isnan(self.measured.rms) or is_rms_due(self._samples):
             self._rms_tensors = trainable_tensors
             squares, trained = weight_sums(self._replica.weights(), device)  # Even shards give nearly the same ratio.
             self._terms[2] = (squares / trained).sqrt() if trained else 0.0
@@ -204,6 +220,14 @@ class StepScale:
             self._samples, self._rms_tensors = map(int, counts)
             self._next = HostCopy(following)
             self._is_stored = True
+
+
+def is_rms_due(count: int) -> bool:
+    """Return whether to measure the weights after so many rounds or steps: 0, 8, 16, 32 and so on, then every 256.
+
+    Weights that start at or near zero soon have another size.
+    """
+    return count % _LONGEST_RMS_GAP == 0 or (count >= _SHORTEST_RMS_GAP and count.bit_count() == 1)
 
 
 def _is_on_device(rate: float | Tensor) -> bool:

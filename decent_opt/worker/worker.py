@@ -239,7 +239,7 @@ class Worker:
         if sharded is not None and closure is not None:
             closure = called(closure)  # evaluate it now, because it computes the gradients of all parameters
         own_gradients = nullcontext() if sharded is None else sharded.own_gradients()
-        with self.hide_own_state(), own_gradients, self.scaled_steps.around(base, scaling):
+        with self.hide_own_state(), own_gradients, self.scaled_steps.restoring():
             result = base.step(closure) if probe else self.local_step(base, scaling, closure)
         if wrapper.counts_steps and not probe:
             self.after_step()
@@ -346,7 +346,7 @@ class Worker:
                     self.algorithm.run_round()
             self.auto_period.begin_step()
             self.algorithm.last_round.after_step()
-            self._monitor.report.add_step_factor(self.scaled_steps.take_factor())
+            self._monitor.report.add_step_factor(self.scaled_steps.end_step())
             self._monitor.report.end_step(self._method, is_steady=not self._in_warmup)
 
         if self.sharded_state is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from functools import partial
 from typing import Any
@@ -120,14 +121,27 @@ class Wrapper(torch.optim.Optimizer):
         return self.inner.step(closure)
 
 
+class Container(torch.optim.Optimizer):
+    """Steps a list of optimizers, whose groups are not its own."""
+
+    def __init__(self, parameters: Any, lr: float) -> None:
+        self.members = [torch.optim.AdamW(parameters, lr)]
+        super().__init__(parameters, {"lr": lr})
+
+    def step(self) -> None:
+        for member in self.members:
+            member.step()
+
+
 OPTIMIZERS: dict[str, tuple[Any, bool]] = {
     "fused": (partial(torch.optim.AdamW, fused=True), True),
     "tensor rate": (lambda parameters, lr: torch.optim.AdamW(parameters, torch.tensor(lr)), True),
     "RMSprop": (torch.optim.RMSprop, True),
     "Muon": (getattr(torch.optim, "Muon", torch.optim.AdamW), True),
-    "sign descent": (partial(Plain, takes_sign=True), True),
+    "sign descent": (partial(Plain, takes_sign=True), False),
     "subclass": (Subclass, True),
     "wrapper": (Wrapper, True),
+    "container": (Container, True),
     "SGD": (partial(torch.optim.SGD, momentum=0.9), False),
     "own SGD": (Plain, False),
 }
@@ -142,10 +156,183 @@ def distance(rank: int, name: str, scale_steps: bool) -> float:
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_only_optimizers_that_normalize_get_the_factor_once(name: str) -> None:
+def test_only_known_optimizers_that_normalize_get_the_factor_once(name: str) -> None:
     scaled, plain = (run_ranks(distance, 4, "loopback", (name, on))[0] for on in (True, False))
     # Pure noise on four workers gives a factor of 2, except in the first three steps, which are the longest.
     assert 1.4 < scaled / plain < 2.05 if OPTIMIZERS[name][1] else scaled == plain
+
+
+class SetsItsRate(RecordingAdamW):
+    """Writes its rate or its decay at some point of `step`."""
+
+    def __init__(self, parameters: Any, when: str) -> None:
+        super().__init__(parameters, 1e-4)
+        self.when = when
+
+    def step(self, closure: Any = None) -> Any:
+        group = self.param_groups[0]
+        if self.when == "before":
+            group["lr"] = 1e-4
+        elif self.when == "clamped":
+            group["lr"] = min(group["lr"], 1e-4)
+        elif self.when == "decay":
+            group["weight_decay"] = 100 * group["lr"]
+        loss = torch.optim.AdamW.step(self, closure)
+        if self.when == "after":
+            group["lr"] = 1e-4
+        return loss
+
+
+def factors_of_subclass(rank: int, when: str, has_hook: bool) -> list[float]:
+    x = nn.Parameter(torch.ones(SIZE))
+    base = SetsItsRate([x], when)
+    state = GossipState(base, **CPD) if has_hook else None
+    optimizer = base if has_hook else Decentralized(base, **CPD)
+    for step in range(STEPS):
+        optimizer.step(partial(setattr, x, "grad", gradient(rank, step, signal=0.0)))
+    (state.rounds if state else optimizer).close()
+    return base.factors()
+
+
+@pytest.mark.parametrize("has_hook", [False, True])
+@pytest.mark.parametrize("when", ["before", "after", "clamped", "decay"])
+def test_a_subclass_that_sets_its_rate_keeps_it_and_gets_the_factor(ranks: RankPool, when: str, has_hook: bool) -> None:
+    for factors in ranks.run(factors_of_subclass, 2, (when, has_hook)):
+        assert factors[-1] == pytest.approx(2**0.5, rel=0.05)
+
+
+class OwnSignDescent(torch.optim.Optimizer):
+    """Has Adam's keys, and a decay whose name and rule are its own."""
+
+    def __init__(self, parameters: Any, name: str, is_times_rate: bool = True) -> None:
+        super().__init__(parameters, {"lr": 1e-4, "betas": (0.9, 0.999), name: 1e-3})
+        self.name, self.is_times_rate = name, is_times_rate
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for group in self.param_groups:
+            for p in group["params"]:
+                p.mul_(1 - group[self.name] * (group["lr"] if self.is_times_rate else 1))
+                p.sub_(p.grad.sign(), alpha=group["lr"])
+
+
+class ReplacesStep(torch.optim.AdamW):
+    name, is_times_rate = "weight_decay", False
+    step = OwnSignDescent.step
+
+
+UNKNOWN: dict[str, Any] = {
+    "decay under another name": partial(OwnSignDescent, name="wd"),
+    "decay without the rate": partial(OwnSignDescent, name="weight_decay", is_times_rate=False),
+    "subclass with another update": partial(ReplacesStep, lr=1e-4),
+    "Rprop": partial(torch.optim.Rprop, lr=1e-4),
+}
+
+
+def with_unknown(rank: int, name: str, scale_steps: bool) -> list[float]:
+    x = nn.Parameter(torch.full((SIZE,), 0.5))
+    return train(rank, Decentralized(UNKNOWN[name]([x]), scale_steps=scale_steps, **CPD), x, 40).tolist()
+
+
+@pytest.mark.parametrize("name", UNKNOWN)
+def test_an_unknown_update_is_left_alone_with_one_warning(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.WARNING):
+        scaled, plain = (run_ranks(with_unknown, 2, "loopback", (name, on)) for on in (True, False))
+    assert scaled == plain
+    assert caplog.text.count("are not scaled, because its update rule is unknown") == 1
+
+
+def transformers_adafactor(parameters: Any, lr: float, **options: Any) -> Any:
+    return pytest.importorskip("transformers.optimization").Adafactor(parameters, lr, relative_step=False, **options)
+
+
+# Each has a rate at which its steps are as long as Adam's at 1e-3, for weights of 0.5 in a matrix of 10 x 40.
+SPELLINGS: dict[str, Any] = {
+    "Muon, matched": partial(torch.optim.Muon, lr=1e-3, adjust_lr_fn="match_rms_adamw"),
+    "Muon": partial(torch.optim.Muon, lr=0.2e-3 * 40**0.5),
+    "Muon, spectral": partial(torch.optim.Muon, lr=0.4e-3 * 40**0.5, adjust_lr_fn="spectral_unclamped"),
+    "RMSprop with momentum": partial(torch.optim.RMSprop, lr=1e-4, momentum=0.9),
+    "torch's Adafactor": partial(torch.optim.Adafactor, lr=2e-3),
+    "Adafactor, relative to the weights": partial(transformers_adafactor, lr=2e-3),
+    "Adafactor": partial(transformers_adafactor, lr=1e-3, scale_parameter=False),
+}
+
+
+def last_factor(rank: int, make: Any, steps: int, signal: float = 0.0, start: float = 0.5, **options: Any) -> float:
+    x = nn.Parameter(torch.full((10, 40), start))
+    optimizer = Decentralized(make([x]), **CPD | options)
+    factors: list[float] = []
+    optimizer.monitor.report.add_step_factor = factors.append
+    for step in range(steps):
+        x.grad = signal + torch.randn(10, 40, generator=torch.Generator().manual_seed(1000 * rank + step))
+        optimizer.step()
+    optimizer.close()
+    return factors[-1]
+
+
+@pytest.mark.parametrize("name", SPELLINGS)
+def test_the_limit_does_not_depend_on_how_the_rate_is_written(name: str) -> None:
+    SPELLINGS[name]([nn.Parameter(torch.ones(2, 2))])  # Threads cannot skip a test.
+    # The limit is 0.003 * 0.5 / 1e-3, below the ratio of 2. The first step has changed the weights a little.
+    assert run_ranks(last_factor, 4, "loopback", (SPELLINGS[name], 8)) == pytest.approx([1.5] * 4, rel=0.01)
+
+
+@pytest.mark.parametrize(("momentum", "nesterov"), [(0.0, False), (0.8, False), (0.8, True), (0.9, True)])
+def test_muon_gets_the_ratio_of_its_momentum(momentum: float, nesterov: bool) -> None:
+    weight = momentum**2 if nesterov else momentum
+    noise = (1 - weight) ** 2 + weight**2 * (1 - momentum) / (1 + momentum)
+    expected = math.sqrt((0.3**2 + noise) / (0.3**2 + noise / 4))
+    make = partial(torch.optim.Muon, lr=1e-5, momentum=momentum, nesterov=nesterov)
+    assert run_ranks(last_factor, 4, "loopback", (make, 50, 0.3)) == pytest.approx([expected] * 4, rel=0.05)
+
+
+class SetsWeights(torch.optim.AdamW):
+    """Stands for training that takes the weights to another size in the third step."""
+
+    def __init__(self, parameters: Any, size: float) -> None:
+        super().__init__(parameters, 1e-4)
+        self.size, self.calls = size, 0
+
+    def step(self) -> None:
+        super().step()
+        self.calls += 1
+        if self.calls == 3:
+            nn.init.constant_(self.param_groups[0]["params"][0], self.size)
+
+
+@pytest.mark.parametrize(("start", "size", "expected"), [(0, 0.5, 2), (1e-3, 0.5, 2), (0, 0.05, 1.5), (0.5, 0.01, 1)])
+def test_the_limit_follows_weights_that_change_their_size(start: float, size: float, expected: float) -> None:
+    function = partial(last_factor, make=partial(SetsWeights, size=size), steps=36, start=start, gamma=1e-3)
+    assert run_ranks(function, 4, "loopback") == pytest.approx([expected] * 4, rel=0.05)
+
+
+def torchao_run(rank: int, name: str, scale_steps: bool) -> tuple[int, float]:
+    """Return the graphs after the first step, and how far the weights without a gradient have moved."""
+    from torchao import optim
+
+    graphs = []
+    x = nn.Parameter(torch.full((SIZE,), 0.5))
+    base = getattr(optim, name)([x], 1e-4, weight_decay=1.0)
+    optimizer = Decentralized(base, scale_steps=scale_steps, compressor="identity", **CPD)
+    with torch.compiler.set_stance(force_backend=lambda graph, _: graphs.append(1) or graph.forward):
+        for step in range(STEPS):
+            x.grad = NOISE[rank, step, 0] * (torch.arange(SIZE) > 0)
+            optimizer.step()
+            if step == 0:
+                graphs.clear()
+    optimizer.close()
+    torch.compiler.reset()
+    assert base.param_groups[0]["weight_decay"] == 1.0
+    return len(graphs), 0.5 - x[0].item()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["AdamW8bit", "AdamW4bit", "AdamWFp8", "Adam8bit"])
+def test_torchao_compiles_once_and_keeps_its_kind_of_decay(ranks: RankPool, name: str) -> None:
+    pytest.importorskip("torchao")
+    (graphs, scaled), (_, plain) = (ranks.run(torchao_run, 2, (name, on))[0] for on in (True, False))
+    assert graphs == 0
+    assert scaled == pytest.approx(plain, rel=0.01) if name.startswith("AdamW") else scaled > 1.2 * plain
 
 
 def with_relative_steps(rank: int, lr: float | None, scale_steps: bool) -> list[float]:

@@ -3,7 +3,8 @@
     s_k = g_k / sqrt(v_k), sent with 8 bits;   r_k^2 = P_k / M_k;   a_k = clamp(0.003 rms_k / lr, 1, r_k)
 
 P_k and M_k are worker k's smoothed estimates of mean_j |s_j|^2 and |mean_j s_j|^2, from itself and its neighbors. The
-samples of step t first act on step t + 3. All coordinates are sampled, and every step has a round.
+samples of step t first act on step t + 3. All coordinates are sampled, and every step has a round. The weights are
+measured after steps 1, 9 and 17.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class ScaledAdamW(AdamW):
         self.factors.append(a)
         decayed = (1 - self.lr * self.weight_decay) * X
         X = decayed + a[:, None] * (super().step(X, G) - decayed)
-        if self.steps == 1:
+        if self.steps in (1, 9, 17):
             self.rms = X.square().mean(1).sqrt()
 
         self.gradients.append(G)

@@ -61,7 +61,8 @@ def always_updates(optimizer: torch.optim.Optimizer) -> bool:
     step = stepping_optimizer(optimizer).step
     while step is not None:
         # `functools.wraps` copies `__module__`, so only the globals tell where a function was defined.
-        if not getattr(step, "__globals__", {}).get("__name__", "").startswith(("torch.", "deepspeed.")):
+        module = getattr(step, "__globals__", {}).get("__name__", "")
+        if not module.startswith(("torch.", "deepspeed.", "decent_opt.worker.scaled_steps")):
             return False
         step = getattr(step, "__wrapped__", None)
     return True
