@@ -44,8 +44,9 @@ Keys that are present only in some runs:
 Every group holds a copy of the hyperparameters and counters, because some tools save and load groups one at a time. The
 first group's values are the ones in effect. They may be edited, at the same step on every rank.
 
-The keys start with "decent_" because a base optimizer may have its own `warmup_steps`. If it does not use an option's
-name, the hyperparameter also has an alias under that name, and either key can be read or edited: `group["period"] = 4`.
+The keys start with "decent_" because a base optimizer or a script may have its own `warmup_steps`. If the groups do not
+come with an option's name, the hyperparameter also has an alias under that name, and either key can be read or edited:
+`group["period"] = 4`.
 """
 
 from __future__ import annotations
@@ -261,6 +262,7 @@ def _register_aliases(optimizer: torch.optim.Optimizer) -> None:
     """Determine which option names can serve as aliases in the groups that have no `SHOWN` entry.
 
     Such a group is either new or comes from an older checkpoint, which stored hyperparameters only under option names.
+    In a new group, such a name belongs to the script or to the base optimizer.
     """
     for member in getattr(optimizer, "joined", [optimizer]):  # a model may have several joined optimizers
         new = [group for group in member.param_groups if SHOWN not in group]
@@ -270,12 +272,10 @@ def _register_aliases(optimizer: torch.optim.Optimizer) -> None:
             free = set(_parse_aliases(next(group[SHOWN] for group in member.param_groups if SHOWN in group)))
         else:
             free = HYPERPARAMETERS.keys() - getattr(member, "defaults", {}).keys()
-            # PyTorch's optimizers use none of these names, so in their groups such a key always means the option.
-            if not type(member).__module__.startswith(("torch.", "decent_opt.")):
-                free -= {name for group in new if STEP not in group for name in group}
+        free -= {name for group in new if STEP not in group for name in group}
         for group in new:
             for option, entry in HYPERPARAMETERS.items():
-                if option in group and (option in free or STEP in group):
+                if option in group and STEP in group:
                     group.setdefault(entry, group[option])
             group[SHOWN] = json.dumps(dict.fromkeys(sorted(free)))
 

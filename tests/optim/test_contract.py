@@ -242,7 +242,7 @@ def test_add_param_group_trains_and_counts(make: Make) -> None:
     optimizer.step()
     assert optimizer.decent_step == 3 and not torch.equal(extra, torch.ones(4))
     with pytest.raises(ConfigError, match=r"period must be the same in all .*, got 3 in the first and 5 in another"):
-        optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))], "period": 5})
+        optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))], "decent_period": 5})
 
 
 @every_optimizer
