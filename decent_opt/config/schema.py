@@ -85,6 +85,7 @@ class OptionSchema(BaseModel):
 
     A list of (from_step, p) pairs sets the period p for the steps after from_step. "auto", as in the preset of "cpd",
     fits it to the network, so that exchanges cost at most 5 % of the training time; "auto:share=0.1" allows 10 %.
+    If it is not given, "cpd" averages 2-bit gradients while the learning rate is too high for the weights.
     """
 
     topology: Annotated[Any, WithJsonSchema(TOPOLOGY_SCHEMA)] = "ring"
@@ -115,7 +116,8 @@ class OptionSchema(BaseModel):
     scale_steps: bool = False
     """Whether local steps are lengthened, by at most sqrt(n), so that their mean is as long as DDP's step.
 
-    "cpd" and "onebit" set it. It has no effect with unclipped SGD, with `averaged_moment`, or on a large rate.
+    "cpd" and "onebit" set it. It has no effect with unclipped SGD, with `averaged_moment`, on a large rate, or with an
+    optimizer whose update rule is unknown.
     """
 
     algorithm: Literal["allreduce", "cpd", "sparse", "onebit", "pd", "cpd-paper", "blocks"] = "allreduce"

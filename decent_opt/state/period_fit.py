@@ -1,4 +1,7 @@
-"""Keep the choice of `period="auto"` in the parameter groups. `worker/auto_period.py` makes it."""
+"""Keep the choices of `period="auto"` in the parameter groups.
+
+`worker/auto_period.py` chooses the period, and `worker/high_rate.py` whether the preset takes local steps at all.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from decent_opt.config.values import LONGEST_AUTO_PERIOD
 from decent_opt.state.param_groups import PERIOD, in_force, observed, period_now, set_observed, write
 
 _TOPIC = "period"
+_RATE = "rate"
 
 
 class Fit(NamedTuple):
@@ -36,12 +40,34 @@ def write_fit(optimizer: Optimizer, fit: Fit) -> None:
     set_observed(optimizer, _TOPIC, json.dumps(fit))
 
 
+def follows_rate(optimizer: Optimizer, config: DecentConfig) -> bool:
+    """Return whether a high rate pauses the local steps. A run that began with 0.7.0 or earlier has no such entry."""
+    is_set = fit_in_force(optimizer) is None or not _has_preset_period(config)
+    return not is_set and observed(optimizer, _RATE) is not None
+
+
+def is_rate_high(optimizer: Optimizer) -> bool:
+    """Return whether the steps average their gradients, because the rate is too high for the weights."""
+    return observed(optimizer, _RATE) == "high"
+
+
+def write_rate(optimizer: Optimizer, is_high: bool) -> None:
+    """Put that decision into force."""
+    set_observed(optimizer, _RATE, "high" if is_high else "low")
+
+
 def enter_fit(optimizer: Optimizer, config: DecentConfig, is_continued: bool) -> None:
     """Store the choice that a run starts with. `is_continued` says whether the groups had the same `period` option."""
     if not isinstance(config.period, str):
         set_observed(optimizer, _TOPIC, None)
     elif not is_continued:
         set_observed(optimizer, _TOPIC, json.dumps(Fit()))
+        if _has_preset_period(config):
+            write_rate(optimizer, is_rate_high(optimizer))
     elif observed(optimizer, _TOPIC) is None:  # Up to 0.6.0, only the period was stored, and every step had a round.
         period = period_now(in_force(optimizer))
         set_observed(optimizer, _TOPIC, json.dumps(Fit(period, period, is_measured=True)))
+
+
+def _has_preset_period(config: DecentConfig) -> bool:
+    return config.period == "auto" and "period" not in config.model_fields_set

@@ -151,7 +151,7 @@ class AutoPeriod:
 
     def _measure(self, algorithm: Algorithm) -> Times:
         """Return the times of the slowest ranks, which are the same on all ranks."""
-        max_over_ranks = partial(self._max_over_ranks, algorithm)
+        max_over_ranks = partial(self.max_over_ranks, algorithm)
         if self._codec_seconds is None:
             self._codec_seconds = algorithm.codec_seconds_per_element()
         codec = self._codec_seconds * sum(p.numel() for p in algorithm.replica.trainable().values())
@@ -172,7 +172,8 @@ class AutoPeriod:
         algorithm.monitor.report.add_probe(self._probe.sent_bytes)
         return Times(step, link.latency, link.transfer, codec)
 
-    def _max_over_ranks(self, algorithm: Algorithm, values: list[float]) -> list[float]:
+    def max_over_ranks(self, algorithm: Algorithm, values: list[float]) -> list[float]:
+        """Return the maximum of each value over all ranks of all workers. Collective."""
         answers = cast("list[list[float]]", ask_everyone(values, algorithm.transport, algorithm.transports.intra_node))
         return self.max_over_shards([max(column) for column in zip(*answers, strict=True)])
 

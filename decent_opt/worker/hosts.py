@@ -214,7 +214,7 @@ class HostWorkers:
             return False
         average_(inside, list(self._replica.stepped().values()), bucket_bytes)
         if all(other.keys() == first.keys() for other in others):  # Otherwise the next comparison ends the grouping.
-            _merge_adam_moments_(inside, [optimizer.state.get(p, {}) for p in parameters.values()], bucket_bytes)
+            merge_adam_moments_(inside, [optimizer.state.get(p, {}) for p in parameters.values()], bucket_bytes)
             broadcast_(inside, list(tensors.values()), bucket_bytes)
         observed = inside.gather([group.get(AUTO) for group in optimizer.param_groups])[0]
         for group, entry in zip(optimizer.param_groups, observed, strict=True):
@@ -274,25 +274,25 @@ class HostWorkers:
             )
 
 
+def merge_adam_moments_(transport: Transport, states: list[dict[str, Any]], bucket_bytes: int) -> None:
+    """Average the first moments, and shrink the second ones by as much as that has removed noise. Collective.
+
+    Otherwise the steps on the mean gradient would be too short until Adam has forgotten the ranks' own.
+    """
+    states = [one for one in states if all(type(one.get(key)) is torch.Tensor for key in ("exp_avg", "exp_avg_sq"))]
+    moments = [one["exp_avg"] for one in states]
+    own = fmean(transport.gather(float(get_total_norm(moments)) ** 2))
+    average_(transport, moments, bucket_bytes)
+    if 0 < (mean := float(get_total_norm(moments)) ** 2) < own:
+        torch._foreach_div_([one["exp_avg_sq"] for one in states], min(own / mean, transport.size))
+
+
 @cache  # Log only once, even if a script creates many optimizers.
 def _suggest(ranks: int) -> None:
     logger.warning(
         'host_size="auto" would send %d times fewer bytes over each host\'s link. Set host_size=1 to silence this.',
         ranks,
     )
-
-
-def _merge_adam_moments_(inside: Transport, states: list[dict[str, Any]], bucket_bytes: int) -> None:
-    """Average the first moments, and shrink the second ones by as much as that has removed noise.
-
-    Otherwise the steps on the host's mean gradient would be too short until Adam has forgotten the ranks' own.
-    """
-    states = [one for one in states if all(type(one.get(key)) is torch.Tensor for key in ("exp_avg", "exp_avg_sq"))]
-    moments = [one["exp_avg"] for one in states]
-    own = fmean(inside.gather(float(get_total_norm(moments)) ** 2))
-    average_(inside, moments, bucket_bytes)
-    if 0 < (mean := float(get_total_norm(moments)) ** 2) < own:
-        torch._foreach_div_([one["exp_avg_sq"] for one in states], min(own / mean, inside.size))
 
 
 def _has_size(topology: Any, workers: int) -> bool:

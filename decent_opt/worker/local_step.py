@@ -1,7 +1,7 @@
 """Take the base optimizer's step, on this worker's own gradients or on the mean of all workers' gradients.
 
 The mean is used during the warm-up, and whenever a base optimizer that learns from averaged gradients asks for it
-(`LearnsFromAverages` in `algorithms/adam/detect.py`).
+(`LearnsFromAverages` in `algorithms/adam/detect.py`). While the rate is high, it is quantized (`high_rate.py`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from decent_opt.algorithms.adam.local_correction import correct_second_moment_, 
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.buckets.stats import exact_average_stats
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
-from decent_opt.worker.exact_gradients import average_gradients_
+from decent_opt.state.period_fit import is_rate_high
+from decent_opt.worker.mean_gradients import QuantizedMean, average_gradients_
 from decent_opt.worker.peer_loss import Surviving, UnevenData
 
 logger = logging.getLogger(__name__)
@@ -142,10 +143,11 @@ class LocalStep:
         self._surviving = surviving
         self.workers: Callable[[], float] = lambda: self.algorithm.transports.effective_workers
         self._warned_uncorrected = False
+        self._quantized: QuantizedMean | None = None
 
     @property
     def averages_gradients(self) -> bool:
-        """Whether the next step uses the mean of the workers' gradients."""
+        """Whether the next step uses the exact mean of the workers' gradients."""
         group = self.algorithm.group
         if self.algorithm.transport.size == 1 or group[STEP] < self.algorithm.no_exchange_before:
             return False
@@ -155,6 +157,18 @@ class LocalStep:
             and self._learner.wants_average(group[ROUND] // self.algorithm.parts)
         )
 
+    @property
+    def quantizes_gradients(self) -> bool:
+        """Whether this step uses the quantized mean of the workers' gradients."""
+        return is_rate_high(self.algorithm.optimizer) and not self.averages_gradients
+
+    @property
+    def quantized_mean(self) -> QuantizedMean:
+        """The all-reduce of those steps. The first use with the present workers is collective."""
+        if self._quantized is None or self._quantized.transports != self.algorithm.transports:
+            self._quantized = QuantizedMean(self.algorithm.transports, self.algorithm.bucket_bytes)
+        return self._quantized
+
     def end_learning(self) -> None:
         """Notify the learner if the warm-up is over. This also applies to a worker that joined the run later."""
         group = self.algorithm.group
@@ -163,7 +177,8 @@ class LocalStep:
 
     def corrects(self, base: torch.optim.Optimizer) -> bool:
         """Return whether this optimizer's second moment is corrected in steps on local gradients."""
-        return self.algorithm.config.averaged_moment and self.workers() > 1 and is_adam(base)
+        is_wanted = self.algorithm.config.averaged_moment and not self.quantizes_gradients
+        return is_wanted and self.workers() > 1 and is_adam(base)
 
     def prepare(self, base: torch.optim.Optimizer, scaling: Scaling) -> bool:
         """Prepare the correction of the second moment. Call this right before a step on local gradients.
@@ -200,16 +215,23 @@ class LocalStep:
         self.complete(base, scaling.found_inf)
         return result
 
+    def use_mean_gradients(
+        self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None
+    ) -> Closure | None:
+        """Average the gradients now or in the returned closure. If a worker has overflowed, `scaling` then says so."""
+        if closure is not None:
+            return self._averaging_closure(base, closure)
+        scaling.unscale_(self._parameters(base).values())
+        anyone_overflowed = self._average_gradients(base, scaling.found_inf)
+        # A worker that has run out of batches has no GradScaler, but must skip the same steps as the others.
+        if scaling.found_inf is not None or self._data.has_batches is False:
+            scaling.found_inf = anyone_overflowed
+        return None
+
     def _run_step(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None, averages: bool) -> Any:
         """Average the gradients if `averages` is set, then step."""
-        if averages:
-            if closure is not None:
-                return self._step_unless_recovering(base, self._averaging_closure(base, closure))
-            scaling.unscale_(self._parameters(base).values())
-            anyone_overflowed = self._average_gradients(base, scaling.found_inf)
-            # A worker that has run out of batches has no GradScaler, but must skip the same steps as the others.
-            if scaling.found_inf is not None or self._data.has_batches is False:
-                scaling.found_inf = anyone_overflowed
+        if averages and (closure := self.use_mean_gradients(base, scaling, closure)) is not None:
+            return self._step_unless_recovering(base, closure)
         if scaling.found_inf is None or self.algorithm.recovery.is_recovering():
             return self._step_unless_recovering(base, closure)
         return scaled_step(base, scaling, self._parameters(base).values())
@@ -269,8 +291,9 @@ class LocalStep:
         algorithm.replica.agree(algorithm.transport)
         replica = algorithm.replica
         parameters = {n: p for n, p in self._parameters(base).items() if replica.is_stepped(p) and replica.keeps(p)}
+        quantized = self.quantized_mean if self.quantizes_gradients else None
         overflow, sent = average_gradients_(
-            algorithm.transport, parameters, algorithm.bucket_bytes, found_inf, self._learner
+            algorithm.transport, parameters, algorithm.bucket_bytes, found_inf, self._learner, quantized
         )
         gradients = [p.grad for p in parameters.values() if p.grad is not None]
         algorithm.record("gradient", -1, exact_average_stats(sent, began), gradients)

@@ -99,7 +99,7 @@ class ScaledSteps:
         """Whether the next step is a local one, and the algorithm has a factor for it."""
         step = self._local_step
         has_factor = step.algorithm.step_scale is not None and not self._is_released
-        return has_factor and step.workers() > 1 and not step.averages_gradients
+        return has_factor and step.workers() > 1 and not (step.averages_gradients or step.quantizes_gradients)
 
     @untraced
     def scale(self, optimizer: Optimizer, scaling: Scaling) -> None:

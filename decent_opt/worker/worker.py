@@ -55,6 +55,7 @@ from decent_opt.worker.averaging import Consensus
 from decent_opt.worker.base import Wrapper
 from decent_opt.worker.description import adapted, method_of
 from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_options
+from decent_opt.worker.high_rate import HighRate
 from decent_opt.worker.hosts import JOIN, HostWorkers
 from decent_opt.worker.local_step import Closure, LocalStep, Scaling, called, is_state_probe
 from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
@@ -91,6 +92,7 @@ class Worker:
         data: tracks whether any worker still has batches.
         averages: computes the workers' averages.
         auto_period: fits the period to the link with `period="auto"`.
+        high_rate: replaces the preset's local steps with averaged gradients while the learning rate is high.
         elastic: changes the set of workers when some are lost or join; None if the loss of a peer is an error.
 
     Raises:
@@ -172,6 +174,7 @@ class Worker:
         self.scaled_steps = ScaledSteps(self.local_step)
         self.scaled_steps.attach()
         self.auto_period = AutoPeriod()
+        self.high_rate = HighRate(self.algorithm, self.auto_period)
         self.averages = Consensus(self.algorithm, self._surviving, self.sharded_state)
 
     def _resolve(self, is_first: bool) -> ResolvedMethod:
@@ -297,11 +300,21 @@ class Worker:
     def average_within_host(
         self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None
     ) -> Closure | None:
-        """With hosts, average the gradients now or in the returned closure. Call it after `before_step`."""
+        """Average the gradients now or in the returned closure: inside a host, and at a high rate across hosts too.
+
+        Call it after `before_step`.
+        """
         closure = self.hosts.average_gradients(base, scaling, closure)  # first, since other ranks may wait in a pass
         if self.hosts.is_active and self.hosts.is_check_due():
             self._check_hosts(averages=True)
+        if self.follow_rate() and self.data.anyone_goes_on():
+            closure = self.local_step.use_mean_gradients(base, scaling, closure)
         return closure
+
+    def follow_rate(self) -> bool:
+        """Return whether the coming update must use the quantized mean of the gradients. Collective in some steps."""
+        self.high_rate.decide(self.consensus_, has_fixed_workers=self.elastic is None and not self.alone)
+        return self.local_step.quantizes_gradients
 
     def _check_hosts(self, obstacle: str | None = None, averages: bool = False) -> None:
         """Continue with one worker per rank, or raise, if hosts have met an obstacle. Collective."""
@@ -332,6 +345,7 @@ class Worker:
         self.algorithm.set_entry(STEP, step)
 
         if not self.alone:
+            is_local = not self.local_step.quantizes_gradients
             self.auto_period.end_step(self.replica.device)
             if isinstance(self.transport, DistributedTransport):
                 self.transport.progress = step, group[ROUND]
@@ -340,14 +354,14 @@ class Worker:
                     self.algorithm.finish_round()
                 if self._in_warmup and step >= group[WARMUP]:
                     self._end_warmup()
-                due = round_is_due(step, group[PERIOD], group[WARMUP], self.parts)
+                due = is_local and round_is_due(step, group[PERIOD], group[WARMUP], self.parts)
                 if due and step > self.algorithm.no_exchange_before and self.data.anyone_goes_on():
                     self.auto_period.before_round(self.algorithm)
                     self.algorithm.run_round()
             self.auto_period.begin_step()
             self.algorithm.last_round.after_step()
             self._monitor.report.add_step_factor(self.scaled_steps.end_step())
-            self._monitor.report.end_step(self._method, is_steady=not self._in_warmup)
+            self._monitor.report.end_step(self._method, is_steady=is_local and not self._in_warmup)
 
         if self.sharded_state is not None:
             self.sharded_state.broadcast_()
@@ -474,6 +488,7 @@ class Worker:
         self.enter_hyperparameters()
         self.algorithm.on_load()
         self.auto_period.restart()
+        self.high_rate.restart()
 
     def enter_hyperparameters(self) -> None:
         """Write the method, hyperparameters and counters into every parameter group. The first group's values win."""
@@ -492,6 +507,7 @@ class Worker:
         self.data.algorithm = self.algorithm
         self.local_step.algorithm = self.algorithm
         self.averages.algorithm = self.algorithm
+        self.high_rate.algorithm = self.algorithm
 
     # -- changes of the parameters or of the set of workers ------------------------------------------------------
 

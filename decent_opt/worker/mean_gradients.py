@@ -1,30 +1,67 @@
-"""Exact gradient all-reduce: replace each worker's gradients with their mean over all workers, as DDP does.
+"""Gradient all-reduce: replace each worker's gradients with their mean over all workers, as DDP does.
 
-1. Check that all gradients are dense.
+1. Check that all gradients are dense, unless the quantized all-reduce averages them.
 2. Let the base optimizer observe the local gradients, if it learns from them.
 3. Give the gradients the same memory layout on all workers.
 4. Flag which parameters have a gradient and whether the gradients overflowed. Fill missing gradients with zeros.
 5. All-reduce the gradients, g <- mean_k g_k, and then the flags. In each bucket, the mean is taken over the workers
-   whose gradients are finite.
+   whose gradients are finite. In a quantized mean, entries that are not finite count as zero.
 6. Reset the gradient to None for parameters that had no gradient on any worker.
 7. Let the base optimizer observe the mean gradients, and return whether any worker overflowed.
 
-This runs in every step of the warm-up, and whenever a base optimizer requests it (`LearnsFromAverages`).
+The mean is exact in every step of the warm-up, and whenever a base optimizer requests it (`LearnsFromAverages`). It is
+quantized while the rate is high (`high_rate.py`).
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
+from decent_opt.buckets.bucket import not_finite
 from decent_opt.buckets.collectives import average_
+from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import Transport, global_rank
+from decent_opt.communication.transport import world_of
 from decent_opt.errors import ConfigError
+from decent_opt.state.sharding import Transports
 
 logger = logging.getLogger(__name__)
+
+BITS = 2
+
+
+class QuantizedMean:
+    """Runs the quantized all-reduce over a worker's transports, on the calling thread. Construction is collective."""
+
+    def __init__(self, transports: Transports, bucket_bytes: int) -> None:
+        self.transports = transports
+        # The ranks of a host divide the messages. The mean of all ranks weights unequal hosts by their ranks.
+        world = world_of(transports.inter_node)
+        host = transports.intra_node if transports.each_holds_all and world is None else None
+        self._allreduce = QuantizedAllReduce(
+            world or transports.inter_node, BITS, intra_node=host, bucket_bytes=bucket_bytes, state=ExchangeState(BITS)
+        )
+
+    def average_(self, gradients: Sequence[Tensor], report: Callable[[list[int]], object] | None = None) -> int:
+        """Replace the gradients with their mean, and return the bytes sent. Collective.
+
+        Args:
+            report: Receives the indices of the gradients that are not finite. This requires a host sync.
+        """
+        if report is not None and gradients:
+            values = [one.coalesce().values() if one.is_sparse else one for one in gradients]
+            report(not_finite(values).nonzero().flatten().tolist())
+        for gradient in gradients:
+            if not gradient.is_sparse:
+                gradient.nan_to_num_(0.0, 0.0, 0.0)
+        self._allreduce.average_([gradient for gradient in gradients if gradient.numel()])
+        return sum(self._allreduce.meter.end_step().traffic.sent.values())
 
 
 def average_gradients_(
@@ -33,6 +70,7 @@ def average_gradients_(
     bucket_bytes: int,
     found_inf: Tensor | None = None,
     learner: LearnsFromAverages | None = None,
+    quantized: QuantizedMean | None = None,
 ) -> tuple[Tensor, int]:
     """Replace the gradients of `parameters` with their mean over all workers. This is a collective operation.
 
@@ -43,6 +81,7 @@ def average_gradients_(
         parameters: The parameters by name, which must be the same on all ranks.
         found_inf: Nonzero if this worker's gradients overflowed. None without a `GradScaler`.
         learner: A base optimizer that observes the gradients before and after averaging, unless they overflowed.
+        quantized: Takes the place of the exact mean.
 
     Returns:
         A float32 scalar that is 1 if any worker's gradients overflowed and 0 otherwise, and the number of bytes sent.
@@ -55,7 +94,7 @@ def average_gradients_(
 
     # 1. Check that all gradients are dense.
     for name, p in parameters.items():
-        if p.grad is not None and p.grad.layout != torch.strided:
+        if p.grad is not None and p.grad.layout != torch.strided and quantized is None:
             raise ConfigError(f"Gradients must be dense with warmup_steps, got a {p.grad.layout} gradient for {name}")
 
     # 2. Let the base optimizer observe the local gradients.
@@ -64,7 +103,7 @@ def average_gradients_(
 
     # 3. Give the gradients the same memory layout on all workers.
     for p in parameters.values():
-        if p.grad is not None and p.grad.stride() != p.stride():
+        if p.grad is not None and not p.grad.is_sparse and p.grad.stride() != p.stride():
             p.grad = torch.empty_like(p).copy_(p.grad)
 
     # 4. Flag the gradients that exist and, in the last entry, an overflow. Fill missing gradients with zeros.
@@ -90,7 +129,10 @@ def average_gradients_(
 
     # On an accelerator, the report would force a host-device synchronization in every step.
     report = warn_non_finite if device.type == "cpu" else None
-    sent = average_(transport, gradients, bucket_bytes, report=report).sent
+    if quantized is None:
+        sent = average_(transport, gradients, bucket_bytes, report=report).sent
+    else:
+        sent = quantized.average_(gradients, report)
     sent += transport.average_([flags])
 
     # 6. Reset the gradients that no worker had to None.
