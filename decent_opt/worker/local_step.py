@@ -295,8 +295,8 @@ class LocalStep:
         overflow, sent = average_gradients_(
             algorithm.transport, parameters, algorithm.bucket_bytes, found_inf, self._learner, quantized
         )
-        gradients = [p.grad for p in parameters.values() if p.grad is not None]
-        algorithm.record("gradient", -1, exact_average_stats(sent, began), gradients)
+        averaged = [p for p in parameters.values() if p.grad is not None]
+        algorithm.record("gradient", -1, exact_average_stats(sent, began), averaged)
         return overflow
 
     def _parameters(self, base: torch.optim.Optimizer) -> dict[str, Tensor]:

@@ -259,7 +259,7 @@ SPELLINGS: dict[str, Any] = {
 
 
 def last_factor(rank: int, make: Any, steps: int, signal: float = 0.0, start: float = 0.5, **options: Any) -> float:
-    x = nn.Parameter(torch.full((10, 40), start))
+    x = nn.Parameter(torch.full((10, 40), float(start)))
     optimizer = Decentralized(make([x]), **CPD | options)
     factors: list[float] = []
     optimizer.monitor.report.add_step_factor = factors.append

@@ -4,7 +4,7 @@
 
 P_k and M_k are worker k's smoothed estimates of mean_j |s_j|^2 and |mean_j s_j|^2, from itself and its neighbors. The
 samples of step t first act on step t + 3. All coordinates are sampled, and every step has a round. The weights are
-measured after steps 1, 9 and 17.
+measured after steps 1, 9 and 17, and their size first acts two steps later.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class ScaledAdamW(AdamW):
         self.gradients: list[Tensor] = []
         self.ratios = [torch.ones(len(W), dtype=torch.float64)] * DELAY
         self.factors: list[Tensor] = []
-        self.P = self.M = self.rms = torch.zeros(len(W), dtype=torch.float64)
+        self.P = self.M = self.rms = self.next_rms = torch.zeros(len(W), dtype=torch.float64)
 
     def step(self, X: Tensor, G: Tensor) -> Tensor:
         n = len(X)
@@ -36,8 +36,9 @@ class ScaledAdamW(AdamW):
         self.factors.append(a)
         decayed = (1 - self.lr * self.weight_decay) * X
         X = decayed + a[:, None] * (super().step(X, G) - decayed)
+        self.rms = self.next_rms
         if self.steps in (1, 9, 17):
-            self.rms = X.square().mean(1).sqrt()
+            self.next_rms = X.square().mean(1).sqrt()
 
         self.gradients.append(G)
         S = (G / torch.stack(self.gradients).square().mean(0).sqrt()).to(torch.float8_e4m3fn).double()
