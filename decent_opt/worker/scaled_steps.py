@@ -78,7 +78,7 @@ class ScaledSteps:
                 if optimizer not in _owners:
                     optimizer.register_step_pre_hook(_before_update)
                     handle = optimizer.register_step_post_hook(_after_update)
-                    optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)
+                    optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)  # type: ignore[attr-defined]
                 _move_hook_last(optimizer)
             _owners[optimizer] = ref(self)
 
