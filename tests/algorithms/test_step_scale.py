@@ -313,8 +313,8 @@ def torchao_run(rank: int, name: str, scale_steps: bool) -> tuple[int, float]:
     graphs = []
     x = nn.Parameter(torch.full((SIZE,), 0.5))
     base = getattr(optim, name)([x], 1e-4, weight_decay=1.0)
-    optimizer = Decentralized(base, scale_steps=scale_steps, compressor="identity", **CPD)
     with torch.compiler.set_stance(force_backend=lambda graph, _: graphs.append(1) or graph.forward):
+        optimizer = Decentralized(base, scale_steps=scale_steps, compressor="identity", **CPD)
         for step in range(STEPS):
             x.grad = NOISE[rank, step, 0] * (torch.arange(SIZE) > 0)
             optimizer.step()
