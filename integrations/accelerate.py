@@ -21,16 +21,18 @@ from torch import nn
 
 from decent_opt._patching import in_integration
 from decent_opt.config import Source
+from decent_opt.config.method import SavedMethod, resumes_from_average
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
+from decent_opt.integrations._internal.deepspeed.saved_files import keep_averaging
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import prepare_allreduce
 from decent_opt.integrations._internal.hugging_face.accelerate_local_steps import (
     attach_local_steps,
     only_pair,
     prepare_local_steps,
 )
-from decent_opt.integrations._internal.hugging_face.accelerate_resume import prepare_resumably
+from decent_opt.integrations._internal.hugging_face.accelerate_resume import keeps_averaging, prepare_resumably
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer, wrapper_of
 from decent_opt.integrations._internal.hugging_face.checks import check_accelerator
 from decent_opt.integrations._internal.hugging_face.layout import choose_sharding
@@ -57,7 +59,8 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
         objects: One model, its optimizer (which may be one of decent_opt's own), and any other objects to prepare, in
             any order. Without DeepSpeed and local steps, there may be several models and optimizers.
         config: The options, as for `Decentralized`. They are merged with DeepSpeed's block and the other sources.
-            After `load_state`, these options override the saved ones.
+            After `load_state`, these options override the saved ones. If they name `sparse` or `allreduce`, a
+            checkpoint of local steps is resumed from the workers' average.
 
     Raises:
         ConfigError: If a setting is not supported. The message names an alternative, and docs/python-api.md lists them.
@@ -82,8 +85,8 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
         if options is None:
             return prepare_local_steps(accelerator, objects, config)
         attach = partial(prepare_allreduce, accelerator, objects, options)
-        is_fixed = own is not None or "algorithm" in options.model_fields_set
-        return attach() if is_fixed else prepare_resumably(accelerator, config, attach)
+        is_fixed = own is not None or resumes_from_average(options, SavedMethod({}))
+        return prepare_resumably(accelerator, config, attach, may_switch=not is_fixed)
 
 
 def shard_within_hosts(config: Source = None) -> None:
@@ -108,6 +111,8 @@ def _prepare_engine(accelerator: Accelerator, objects: tuple[Any, ...], config: 
         attach_local_steps(accelerator, engine, config)
     else:
         attach_engine(engine, options)
+    if keeps_averaging(accelerator):
+        keep_averaging(engine)
     fetch_before_loading(accelerator)
     return prepared
 

@@ -5,6 +5,7 @@ What a rank reads depends on the checkpoint:
     same number of ranks             its own state, bit-exact
     only the average was saved       the average
     different number of replicas     the mean of all replicas, of which each rank reads some (`resized`)
+    local steps, which the run ends  likewise, without the entries of that method
 """
 
 from __future__ import annotations
@@ -28,19 +29,20 @@ from decent_opt.checkpoint.collect import base_of, check_optimizer, to_all
 from decent_opt.checkpoint.files import Part, part_of, parts_in
 from decent_opt.checkpoint.layout import RankLayout, bare
 from decent_opt.checkpoint.mixture import own_is_wanted
-from decent_opt.checkpoint.origin import check_same_save
+from decent_opt.checkpoint.origin import check_same_save, step_of
 from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.resized import resized
 from decent_opt.checkpoint.staging import Staging
 from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.communication.connect import disconnecting_on_error
-from decent_opt.config.method import SavedMethod
+from decent_opt.config.merge import merge
+from decent_opt.config.method import SavedMethod, resumes_from_average, warn_of_average
 from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
-from decent_opt.state.optimizer_state import HasState
+from decent_opt.state.optimizer_state import HasState, without_own_entries
 from decent_opt.state.param_groups import SHARD, STEP
 from decent_opt.state.saved_method import saved_method
 from decent_opt.worker.worker import Worker
@@ -60,7 +62,8 @@ def load(
 
     With the same number of ranks, each rank resumes bit-exactly from its own state. With a different number, or if only
     the average was saved, all start from the workers' average. Machines without a shared file system may have the
-    checkpoint at different paths.
+    checkpoint at different paths. A run whose options name `sparse` or `allreduce` resumes a checkpoint of local steps
+    from the average too.
 
     Returns:
         The saved `extra`. With a different number of ranks, rank r gets that of rank r modulo the saved number.
@@ -71,6 +74,28 @@ def load(
             or belongs to another model or optimizer.
     """
     check_optimizer(optimizer)
+    return _load(folder, model, optimizer, hook, process_group)["extra"]
+
+
+def load_average(folder: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
+    """Load the workers' average into a run that averages gradients, whatever its options. Collective.
+
+    Returns:
+        The number of steps that the workers had taken.
+    """
+    steps: int = _load(folder, model, optimizer, None, None, wants_average=True)["step"]
+    return steps
+
+
+def _load(
+    folder: str | os.PathLike[str],
+    model: nn.Module | None,
+    optimizer: torch.optim.Optimizer | None,
+    hook: HasState | None,
+    process_group: dist.ProcessGroup | None,
+    wants_average: bool = False,
+) -> dict[str, Any]:
+    """Do the work of `load`, and return the saved `extra` and step."""
     path, bare_model = Path(folder), None if model is None else bare(model)
     asked = {"model": bare_model, "optimizer": optimizer, "hook": hook}
     keys = [name for name, given in asked.items() if given is not None]
@@ -79,13 +104,17 @@ def load(
         transport.gather("has written what it writes")
         found = find(path, transport)
         saved_options = json.loads(found.about.options)
-        if isinstance(optimizer, Decentralized) and saved_options and not found.about.identical:
+        to_average = found.has_rounds and (wants_average or _rules_out_local_steps(optimizer))
+        if isinstance(optimizer, Decentralized) and saved_options and not (found.about.identical or to_average):
             # Local steps start first, because their workers decide which parts each rank reads.
             # Some optimizers support only `pd`, which earlier releases did not always name.
             is_pd = saved_options.get("algorithm", "pd") == "pd"
             optimizer.resume_method(SavedMethod({"algorithm": "pd"} if is_pd else {}, os.fspath(folder)))
+        reader = optimizer.base if to_average and isinstance(optimizer, Decentralized) else optimizer
         with own_is_wanted():
-            state = _read(path, keys, found, bare_model, optimizer, transport)
+            state = _read(path, keys, found, bare_model, reader, transport, to_average)
+        if to_average:
+            state.update(step=step_of(state), optimizer=without_own_entries(state["optimizer"]))
         with agreement(transport):
             for name in keys:
                 if state[name] is None:
@@ -106,14 +135,26 @@ def load(
                 worker.resume_at(state.get("step", worker.steps))
             if hook is not None:
                 hook.load_state_dict(state["hook"])
+    if to_average and not wants_average:
+        warn_of_average(os.fspath(folder))
     if isinstance(optimizer, Decentralized):
         config = optimizer.rounds.config  # On every rank, because the first access connects.
         if transport.rank == 0 and found.about.identical:  # With local steps, the worker has compared them.
             SavedMethod(saved_options).warn_of_changes(config)
-    extra = state["extra"]
+    kept = {"extra": state["extra"], "step": state.get("step")}
     del state
     return_freed_memory()
-    return extra
+    return kept
+
+
+def _rules_out_local_steps(optimizer: torch.optim.Optimizer | None) -> bool:
+    """Return whether an optimizer's options, or for a plain one those of the process, ask for identical replicas."""
+    if isinstance(optimizer, Decentralized):
+        worker = optimizer.allreduce_worker
+        return worker is not None and resumes_from_average(worker.config, SavedMethod({}))
+    if optimizer is None or STEP in optimizer.param_groups[0]:
+        return False
+    return resumes_from_average(merge(), SavedMethod({}))
 
 
 def _read(
@@ -123,10 +164,16 @@ def _read(
     model: nn.Module | None,
     optimizer: torch.optim.Optimizer | None,
     transport: Transport,
+    to_average: bool,
 ) -> dict[str, Any]:
     """Return the state that this rank resumes from, with the tensors under `keys` loaded. Collective."""
     here = RankLayout.of(model, optimizer, transport.rank, transport.size)
-    own = goes_on(found, here) and all(transport.gather(_has_its_host(found, here, optimizer)))
+    own = not to_average and goes_on(found, here) and all(transport.gather(_has_its_host(found, here, optimizer)))
+    if to_average and ddp_ignored_tensors(model):
+        raise ConfigError(
+            f"algorithm must be the saved one to resume from {os.fspath(folder)!r}, got one that needs the workers' "
+            "average. The model has rank-local tensors that DDP is told to ignore."
+        )
     if not own and model is not None and ddp_ignored_tensors(model):
         raise ConfigError(
             f"The number of ranks must be {found.ranks}, as in the checkpoint, got {here.ranks}. The model has "
@@ -158,7 +205,8 @@ def _read(
             replicas = [source.open(folder, found, here) for source in shares]
             state = resized(replicas, len(saved_replicas(found)), across, place, model, optimizer)
             state["extra"] = replica.state(["extra"], place)["extra"]
-            _log_reinitialized_state(found, here)
+    if averages and not to_average:
+        _log_reinitialized_state(found, here)
     if not own and state["hook"] is not None and "workers" in state["hook"]:
         state["hook"] = {**state["hook"], "workers": here.ranks, "rank": here.rank}
     return state

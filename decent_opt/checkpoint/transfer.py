@@ -18,6 +18,7 @@ from decent_opt.checkpoint.layout import PartMetadata
 from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.communication import Transport, agreement
 from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.state.param_groups import STEP
 
 
 class Found(NamedTuple):
@@ -27,11 +28,13 @@ class Found(NamedTuple):
         ranks: The number of ranks that saved the checkpoint.
         parts: The ranks whose parts are complete on at least one machine.
         about: The metadata of one part, with the machine names merged from all parts that were read.
+        has_rounds: Whether it holds the optimizer of a method with local steps.
     """
 
     ranks: int
     parts: frozenset[int]
     about: PartMetadata
+    has_rounds: bool
 
 
 def find(folder: Path, transport: Transport) -> Found:
@@ -49,7 +52,7 @@ def find(folder: Path, transport: Transport) -> Found:
         raise ConfigError(incomplete(folder, ranks, set(range(ranks)), {}))
     _compare_identities(seen)
     machines = {rank: machine for about in abouts for rank, machine in about.machines.items()}
-    return Found(ranks, complete, replace(abouts[0], machines=machines))
+    return Found(ranks, complete, replace(abouts[0], machines=machines), any(one.has_rounds for one in seen))
 
 
 def incomplete(folder: Path, ranks: int, missing: Iterable[int], machines: dict[int, str]) -> str:
@@ -91,6 +94,7 @@ class _Seen(NamedTuple):
     parts: dict[int, list[int]]
     identities: dict[int, str]
     about: PartMetadata | None
+    has_rounds: bool = False
 
 
 def _scan_folder(folder: Path) -> _Seen:
@@ -98,11 +102,14 @@ def _scan_folder(folder: Path) -> _Seen:
     ranks = next((size for size, complete in parts.items() if complete), 0)
     known = [rank for rank in sorted({0, *parts.get(ranks, [])[:1]}) if rank in parts.get(ranks, ())]
     try:
-        about = Part(folder, known[0], ranks).about if known else None
+        part = Part(folder, known[0], ranks) if known else None
         identities = {rank: identity(part_of(folder, rank, ranks)) for rank in known}
     except (ConfigError, OSError):  # reported later, by the rank that needs this part
         return _Seen(parts, {}, PartMetadata([known[0]]))
-    return _Seen(parts, identities, about)
+    if part is None:
+        return _Seen(parts, identities, None)
+    optimizer = part.rest.get("optimizer")
+    return _Seen(parts, identities, part.about, optimizer is not None and STEP in optimizer["param_groups"][0])
 
 
 def _compare_identities(seen: list[_Seen]) -> None:

@@ -1,7 +1,8 @@
 """Decide between the method that a run's options describe and that of the checkpoint which it resumes.
 
 A resumed run continues with its saved method, preset and options, unless the new options name another method or do not
-fit the saved one. Each option that is given again changes only itself.
+fit the saved one. Each option that is given again changes only itself. If the saved workers took local steps and the
+new method averages gradients, the run resumes from the workers' average, which its loader must compute.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from decent_opt._upgrades import names_in_programs, upgrade_method, upgrade_options
+from decent_opt._warnings import warn_for_job
 from decent_opt.config.fields import DecentConfig
 from decent_opt.config.method_rules import GRADIENT_METHODS, JOB_OPTIONS, undone_by
 from decent_opt.errors import ConfigError
@@ -109,7 +111,7 @@ def resolve_method(config: DecentConfig, saved: SavedMethod | None = None) -> Re
     """Return the method of a run, by the rules in the module docstring. This is a pure function.
 
     Raises:
-        ConfigError: If the options ask for identical replicas, but those of the checkpoint differ.
+        ConfigError: If `resumes_from_average` holds. A loader that can compute the average asks that first.
     """
     is_named = "algorithm" in config.model_fields_set
     if saved is not None and (resumed := _continued(config, saved)) is not None:
@@ -121,6 +123,21 @@ def resolve_method(config: DecentConfig, saved: SavedMethod | None = None) -> Re
             "the checkpoint's weights."
         )
     return ResolvedMethod(config, REQUESTED if is_named else DEFAULT)
+
+
+def resumes_from_average(config: DecentConfig, saved: SavedMethod) -> bool:
+    """Return whether these options rule out the local steps of a checkpoint."""
+    return saved.has_rounds and not config.has_rounds and _continued(config, saved) is None
+
+
+def warn_of_average(source: str) -> None:
+    """Say on rank 0 that a run leaves the local steps of its checkpoint."""
+    warn_for_job(
+        logger,
+        "%s was saved with local steps. This run averages gradients instead, and resumes from the workers' average "
+        "weights and optimizer state.",
+        source,
+    )
 
 
 def with_local_steps(config: DecentConfig) -> DecentConfig:

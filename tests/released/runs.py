@@ -457,23 +457,17 @@ def accelerate(stored: Stored) -> list[float]:
 
 
 def accelerate_on_one_rank(stored: Stored) -> list[float]:
-    """An unchanged script with local steps, whose first rank alone calls `save_state`."""
+    """What the first rank of an unchanged script has saved alone in 0.7.0. The script now asks for its local steps."""
     from accelerate import Accelerator
 
+    from decent_opt.integrations.accelerate import prepare
     from tests.helpers.own_layout import launcher
     from tests.integrations.hugging_face.environment import launched
 
     with launched(), launcher(algorithm="cpd", period=4):
         accelerator, model = Accelerator(), net()
-        model, optimizer = accelerator.prepare(model, adamw(model))
-        if stored.writes:
-            train(model, optimizer, stored.rank, STEPS)
-            accelerator.wait_for_everyone()
-            if accelerator.is_main_process:
-                accelerator.save_state(str(stored.folder))
-            accelerator.wait_for_everyone()
-        else:
-            accelerator.load_state(str(stored.folder))
+        model, optimizer = prepare(accelerator, model, adamw(model))
+        accelerator.load_state(str(stored.folder))
         train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
         return values(model)
 
@@ -707,14 +701,14 @@ def launcher_zero(stage: int, **options: Any) -> Callable[[Stored], Any]:
     return run
 
 
-def launcher_fsdp(stored: Stored, **options: Any) -> list[float]:
+def launcher_fsdp(stored: Stored) -> list[float]:
     import torch.distributed.checkpoint as dcp
     import torch.distributed.fsdp
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
     from tests.helpers.own_layout import launcher
 
-    with launcher(host_size=2, **options):
+    with launcher(host_size=2):
         model = torch.distributed.fsdp.fully_shard(net())
         optimizer = adamw(model)
         train(model, optimizer, stored.rank, STEPS if stored.writes else 0)
@@ -726,6 +720,28 @@ def launcher_fsdp(stored: Stored, **options: Any) -> list[float]:
             set_state_dict(model, optimizer, **saved)
         train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
         return torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()]).tolist()
+
+
+def launcher_fsdp_cpd(stored: Stored) -> list[float]:
+    """What `launcher_fsdp` has saved with local steps in 0.4.0. The script now asks for them, after it has loaded."""
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    from decent_opt.integrations.fsdp import decentralize
+
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    model = fully_shard(net(), mesh=mesh["shard"])
+    optimizer = adamw(model)
+    saved = dict(zip(("model_state_dict", "optim_state_dict"), get_state_dict(model, optimizer), strict=True))
+    dcp.load(saved, checkpoint_id=stored.folder)
+    set_state_dict(model, optimizer, **saved)
+    optimizer = decentralize(model, optimizer, mesh=mesh, algorithm="cpd-paper", period=4)
+    train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
+    found = torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()]).tolist()
+    optimizer.close()
+    return found
 
 
 # -- all of them ------------------------------------------------------------------------------------------------------
@@ -776,7 +792,7 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "sparse": saved_options(sgd, algorithm="sparse"),
     "pickled_sparse_hook": lambda stored: pickled_quantized_hook(stored, algorithm="sparse"),
     "launcher_zero3_sparse": launcher_zero(stage=3, algorithm="sparse"),
-    "launcher_fsdp_cpd": lambda stored: launcher_fsdp(stored, algorithm="cpd-paper", period=4),
+    "launcher_fsdp_cpd": launcher_fsdp_cpd,
     "lost_host": lost_host(algorithm="allreduce"),
     "lost_host_cpd": lost_host(algorithm="cpd", period=4),
     "lost_host_onebit": lost_host(algorithm="onebit"),
@@ -811,6 +827,7 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
 INEXACT = {"sparse", "pickled_sparse_hook", "launcher_zero3_sparse", "launcher_fsdp_cpd"}
 INEXACT |= {"lost_host_cpd", "lost_host_onebit", "lost_host_zero2"}  # The optimizer's state is lost with the host.
 INEXACT |= {"accelerate_on_one_rank"}  # It saves only the first rank's optimizer state.
+ONLY_LOADED = {"accelerate_on_one_rank", "launcher_fsdp_cpd"}  # No later release writes these.
 RANKS = {"zero": 4, "fsdp": 4, "fsdp_blocks": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""
 RANKS |= {name: 4 for name in RUNS if name.startswith(("launcher_", "api_")) or name == "cpd_preset_by_host"}
@@ -838,4 +855,4 @@ def write(folder: Path, names: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    write(Path(sys.argv[1]).resolve(), sys.argv[2:] or list(RUNS))
+    write(Path(sys.argv[1]).resolve(), sys.argv[2:] or [name for name in RUNS if name not in ONLY_LOADED])

@@ -5,7 +5,7 @@
     DecentEngine       takes local steps, also between replicas
 
 A script builds its engine before it loads a checkpoint. If the options name no method, an `AllReduceEngine` therefore
-gives way to the local steps of a checkpoint.
+gives way to the local steps of a checkpoint, except in a script that has not called us (`keep_averaging`).
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups, has_shard_groups
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import PlainCheckpoints
 from decent_opt.integrations._internal.deepspeed.private_api import masters_of, settings_of
+from decent_opt.integrations._internal.deepspeed.saved_files import wants_average
 from decent_opt.integrations._internal.deepspeed.sharded.engine import ShardedEngine
 from decent_opt.integrations._internal.deepspeed.sharding import check_same_slices
 from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks
@@ -114,7 +115,8 @@ def _load_with_saved_method(decent: AllReduceEngine, load: Callable[..., Any], *
     call.apply_defaults()
     given = call.arguments
     resumes = given["load_optimizer_states"] and not given["load_module_only"]
-    saved = saved_method_in(given["load_dir"], given["tag"]) if resumes else None
+    may_switch = resumes and not wants_average(decent.engine)
+    saved = saved_method_in(given["load_dir"], given["tag"]) if may_switch else None
     if saved is None or not saved.has_rounds:
         return load(*args, **kwargs)
     engine = decent.engine

@@ -85,7 +85,7 @@ class Checkpoints:
         tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
         rounds.flush_state()
         exact = self.decent.config.exact_checkpoints and not rounds.alone
-        folder = _folder(save_dir, rounds.transport.rank if exact else 0)
+        folder = replica_folder(save_dir, rounds.transport.rank if exact else 0)
         writes = exact or is_first_here(self.decent, folder)
         carrier = self.decent.carrier.state_dict()
         if not exact:
@@ -140,7 +140,7 @@ class Checkpoints:
                 fingerprint.update({"step of the checkpoint": str(step), "run of the checkpoint": run})
 
         def load_replica(replica: int) -> Any:
-            folder = load_dir if saved is None else _folder(load_dir, replica)
+            folder = load_dir if saved is None else replica_folder(load_dir, replica)
             call.arguments.update(load_dir=os.fspath(folder), tag=tag)
             return load(*call.args, **call.kwargs)
 
@@ -166,14 +166,14 @@ class Checkpoints:
 
     def _fetch_own_replica(self, folder: Path, tag: str) -> None:
         """Fetch this replica's files, if its host has changed places with another. Collective."""
-        replica = _folder("", self.decent.rounds.transport.rank) / glob.escape(tag)
+        replica = replica_folder("", self.decent.rounds.transport.rank) / glob.escape(tag)
         fetch_matching(folder, [str(replica / "*.pt")], control())
 
     def _read(self, folder: Any, tag: str) -> dict[str, Any] | None:
         """Read the decent-opt state that this rank should load, or return None if there is none."""
         transport = self.decent.rounds.transport
         layout = self._layout()
-        own = _part_path(_folder(folder, transport.rank), tag, self.decent.engine.global_rank)
+        own = _part_path(replica_folder(folder, transport.rank), tag, self.decent.engine.global_rank)
         first = _part_path(Path(folder), tag, self._shard)  # the same shard in replica 0
         saved = next((load_part(part) for part in (own, first) if part.exists()), None)
         if saved is None:
@@ -189,7 +189,7 @@ class Checkpoints:
         if saved["replicas"] == transport.size:
             return saved if own.exists() else None
         for replica in range(transport.rank, saved["replicas"], transport.size):
-            part = _part_path(_folder(folder, replica), tag, replica * saved["shards"] + self._shard)
+            part = _part_path(replica_folder(folder, replica), tag, replica * saved["shards"] + self._shard)
             if not part.exists():
                 raise ConfigError(
                     f"The checkpoint file {os.fspath(part)!r} is missing. All saved replicas are needed to compute "
@@ -275,7 +275,8 @@ def described(tag: str | None) -> str:
     return "none, without a file 'latest'" if tag is None else repr(tag)
 
 
-def _folder(folder: Any, replica: int) -> Path:
+def replica_folder(folder: Any, replica: int) -> Path:
+    """Return the folder that holds the tags of one replica."""
     return Path(folder, f"replica-{replica}") if replica else Path(folder)
 
 

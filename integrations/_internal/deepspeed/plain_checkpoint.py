@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -19,22 +20,23 @@ from decent_opt._upgrades import FLAT_BLOCKS_FILE, split_flat_blocks
 from decent_opt.checkpoint.disk_full import write_together
 from decent_opt.checkpoint.disks import begin_shards, fetch_matching
 from decent_opt.communication import control
-from decent_opt.config.method import resolve_method
-from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.config.method import SavedMethod, resolve_method
+from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.checkpoint import (
     OPTIONS_FILE,
     bind_load,
     described,
-    load_part,
     parts_in,
     save_options,
     saved_method_in,
     tag_of,
     write_latest,
 )
+from decent_opt.integrations._internal.deepspeed.repartition import loading_average
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, removed_if_full, written_by
+from decent_opt.integrations._internal.deepspeed.saved_files import saved_replicas
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.state.initial_sync import differing
@@ -67,9 +69,10 @@ class PlainCheckpoints:
     def _load_checkpoint(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Load a checkpoint into every replica, with the same arguments as DeepSpeed's `load_checkpoint`.
 
+        A checkpoint of local steps is resumed from the average of its replicas.
+
         Raises:
-            ConfigError, Disagreement: on every rank, if ranks found different checkpoints, or if the run would resume
-                from replicas that differ.
+            ConfigError, Disagreement: on every rank, if ranks found different checkpoints.
         """
         call = bind_load(load, *args, **kwargs)
         load_dir = call.arguments["load_dir"]
@@ -80,20 +83,23 @@ class PlainCheckpoints:
                 tag = tag_of(load_dir, tag)
             fingerprint["tag of the checkpoint"] = described(tag)
             fingerprint["folder of the checkpoint"] = "one" if Path(load_dir, str(tag or "")).is_dir() else "none"
-            if tag is not None and resumes:
-                _check_single_replica(Path(load_dir), str(tag))
         if tag is not None:  # In stage 0, only rank 0 has written.
             fetch_matching(Path(load_dir, tag), ["*mp_rank_*_states.pt", OPTIONS_FILE], control())
         call.arguments.update(load_dir=os.fspath(load_dir), tag=tag)
-        result = load(*call.args, **call.kwargs)
+        saved = saved_method_in(load_dir, tag) if tag is not None and resumes else None
+        with self._loading_average(load_dir, str(tag)) if saved and saved.has_rounds else nullcontext():
+            result = load(*call.args, **call.kwargs)
         self._check_identical(load_dir)
         if tag is not None and resumes and result[0] is not None:
-            self._load_method(load_dir, str(tag))
+            self._load_method(saved, load_dir, str(tag))
         return result
 
-    def _load_method(self, folder: Any, tag: str) -> None:
+    def _loading_average(self, folder: Any, tag: str) -> AbstractContextManager[None]:
+        layouts = all_gather_object(saved_replicas(Path(folder, tag), None))  # Some hosts lack the first replica.
+        return loading_average(self.decent.engine, folder, tag, *next(filter(None, layouts)))
+
+    def _load_method(self, saved: SavedMethod | None, folder: Any, tag: str) -> None:
         """Continue with the checkpoint's options, unless the user's name another method, and with its state."""
-        saved = saved_method_in(folder, tag)
         if saved is not None and not saved.has_rounds:
             method = resolve_method(self.decent.requested, saved=saved)
             self.decent.config = method.config
@@ -175,15 +181,3 @@ def _save_method(engine: Any, folder: Path, writes_options: bool) -> None:
     save_blocks(engine.decent.allreduce.state, folder)
     if writes_options:
         save_options(folder, engine.decent.config)
-
-
-def _check_single_replica(folder: Path, tag: str) -> None:
-    """Raise `ConfigError` if the checkpoint holds the differing replicas of a method that has rounds."""
-    for path in parts_in(folder, tag)[:1]:
-        part = load_part(path)
-        if part.get("exact", True) and part["replicas"] > 1:
-            raise ConfigError(
-                f'A checkpoint must hold one replica to resume with algorithm="allreduce", got {part["replicas"]} '
-                f"different ones in {os.fspath(folder)!r}. Resume with the decent_opt block that it was saved with, "
-                "or pass load_module_only=True to start from its first replica."
-            )

@@ -12,11 +12,40 @@ from typing import Any, NoReturn
 
 import torch
 
+from decent_opt.config.method import SavedMethod, resumes_from_average
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checkpoint import OPTIONS_FILE, load_part, parts_in
 from decent_opt.state.saved_method import saved_method
 
 logger = logging.getLogger(__name__)
+
+_KEEPS_AVERAGING = "_decent_keeps_averaging"  # An attribute of an engine.
+
+
+def keep_averaging(engine: Any) -> None:
+    """Make an engine resume local steps from their average, even if its options name no method."""
+    vars(engine)[_KEEPS_AVERAGING] = True
+
+
+def wants_average(engine: Any) -> bool:
+    """Return whether an engine that averages gradients resumes a checkpoint of local steps from the average."""
+    decent = vars(engine).get("decent")
+    return decent is not None and (
+        _KEEPS_AVERAGING in vars(engine) or resumes_from_average(decent.requested, SavedMethod({}))
+    )
+
+
+def saved_replicas(folder: Path, shards: int | None) -> tuple[int, int] | None:
+    """Return the numbers of replicas in a checkpoint of local steps and of their shards, or None for any other.
+
+    Args:
+        shards: the result of `saved_shards`. Files that contradict it remain from an overwritten checkpoint.
+    """
+    for file in parts_in(folder.parent, folder.name)[:1]:
+        part = load_part(file)
+        if shards in (None, part["shards"]):
+            return part["replicas"] if part.get("exact", True) else 1, part["shards"]
+    return None
 
 
 def model_file(engine: Any, folder: Path, rank: int) -> Path:
@@ -60,7 +89,7 @@ def saved_shards(engine: Any, folder: Path) -> int | None:
 
 
 def check_method(engine: Any, folder: Path, shards: int | None) -> None:
-    """Raise `ConfigError` if the checkpoint has differing replicas or the state of m/n blocks.
+    """Raise `ConfigError` if the checkpoint has the state of m/n blocks, or replicas that the engine does not average.
 
     Args:
         shards: the result of `saved_shards`. Files that contradict it remain from an overwritten checkpoint.
@@ -74,7 +103,7 @@ def check_method(engine: Any, folder: Path, shards: int | None) -> None:
             _reject(folder, "m/n blocks", _formatted(options, stage=0))
     for file in parts_in(folder.parent, folder.name)[:1]:
         part = load_part(file)
-        if part["replicas"] == 1 or shards not in (None, part["shards"]):
+        if part["replicas"] == 1 or shards not in (None, part["shards"]) or wants_average(engine):
             return
         method = saved_method(part["carrier"]["groups"][0])
         options = dict(method.options) if method and method.options else {"algorithm": "onebit"}
@@ -82,6 +111,7 @@ def check_method(engine: Any, folder: Path, shards: int | None) -> None:
             options["shard_group_size"] = part["shards"]
         advice = _formatted(options, part["stage"])
         if part.get("exact", True):
+            advice += ', set algorithm="sparse" or "allreduce" to continue from their average'
             _reject(folder, f"local steps on {part['replicas']} different replicas", advice)
         if engine.global_rank == 0:
             logger.warning(

@@ -58,8 +58,19 @@ def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config
 
 def attached_models(accelerator: Accelerator) -> list[AttachedModel]:
     """Return the models that `prepare_allreduce` has prepared, in order."""
+    return [state.attached for state in _run_states(accelerator)]
+
+
+def resume_counters(accelerator: Accelerator, steps: int) -> None:
+    """Make all models count steps from this number, and their bytes from zero."""
+    for state in _run_states(accelerator):
+        state.metrics.load_state_dict({"bytes_sent": 0, "allreduce_bytes": 0, "step": steps})
+        state.attached.resume_at(steps)
+
+
+def _run_states(accelerator: Accelerator) -> list[_RunState]:
     owners = (getattr(hook, "__self__", None) for hook in accelerator._load_model_state_pre_hook.values())
-    return [owner.attached for owner in owners if isinstance(owner, _RunState)]
+    return [owner for owner in owners if isinstance(owner, _RunState)]
 
 
 class _RunState:
@@ -71,7 +82,7 @@ class _RunState:
     def __init__(self, accelerator: Accelerator, attached: AttachedModel) -> None:
         self._accelerator = accelerator
         self.attached = attached
-        self._metrics = report_allreduce(accelerator, attached.state.monitor)
+        self.metrics = report_allreduce(accelerator, attached.state.monitor)
         self._number = len(attached_models(accelerator))
         if self._number == 0:
             if accelerator.is_fsdp2:
@@ -88,15 +99,17 @@ class _RunState:
         if self._number == 0 and (accelerator.is_local_main_process if each_node else accelerator.is_main_process):
             if not takes_local_steps(accelerator._optimizers):
                 shutil.rmtree(Path(folder, PARTS), ignore_errors=True)  # Left by an overwritten checkpoint.
-            write_run_file(Path(folder), [attached.config for attached in attached_models(accelerator)], self._metrics)
+            write_run_file(Path(folder), [attached.config for attached in attached_models(accelerator)], self.metrics)
         save_blocks(self.attached.state, folder, self._number)
 
     def _load(self, models: list[nn.Module], folder: str) -> None:
         attached = self.attached
         if (saved := saved_method(folder, None, self._number)) is not None:
-            # This raises for a checkpoint with local steps, and warns if the options override the saved ones.
-            agree_on_config(self._accelerator, attached.config if saved.has_rounds else attached.requested, saved=saved)
+            if saved.has_rounds:  # See `accelerate_resume.py`.
+                return
+            # This warns if the options override the saved ones.
+            agree_on_config(self._accelerator, attached.requested, saved=saved)
             attached.configure(resolve_method(attached.requested, saved=saved))
-        restore_metrics(folder, self._metrics, 0)
-        attached.resume_at(self._metrics.step)
+        restore_metrics(folder, self.metrics, 0)
+        attached.resume_at(self.metrics.step)
         load_blocks(attached.state, folder, self._number)

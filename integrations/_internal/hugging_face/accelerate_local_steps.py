@@ -24,7 +24,7 @@ from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import prepa
 from decent_opt.integrations._internal.hugging_face.checks import check_accelerator_for_local_steps
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations._internal.hugging_face.layout import load_options
-from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
+from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas, parts_name
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics, report_rounds
 from decent_opt.integrations._internal.hugging_face.run_file import (
@@ -113,8 +113,7 @@ class _SavedState:
     def parts(self) -> RankParts:
         """The parts, whose folder is numbered by the order of the calls of `prepare`."""
         number = _saved_states(self.accelerator).index(self)
-        name = f"decent_opt_{number}" if number else "decent_opt"
-        return RankParts(self.model, self.optimizer, self._metrics, self.accelerator.scaler, name)
+        return RankParts(self.model, self.optimizer, self._metrics, self.accelerator.scaler, parts_name(number))
 
     @property
     def _writes(self) -> bool:

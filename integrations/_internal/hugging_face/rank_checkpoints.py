@@ -17,7 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import checkpoint
+from decent_opt.checkpoint.loading import load_average
 from decent_opt.checkpoint.parts import save_together
+from decent_opt.communication import control
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.optim import Decentralized
@@ -73,6 +75,22 @@ def average_replicas(optimizer: Any) -> None:
     """Permanently replace the replicas of a `Decentralized` or a DeepSpeed engine with their average. Collective."""
     with getattr(optimizer, "decent", optimizer).rounds.compressed_averages():
         optimizer.consensus_()
+
+
+def parts_name(number: int) -> str:
+    """Return the subfolder with the parts of the optimizer that was prepared as this number, counted from 0."""
+    return f"decent_opt_{number}" if number else "decent_opt"
+
+
+def load_average_of_parts(folder: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> int | None:
+    """Load the workers' average from their parts into a run that averages gradients. Collective.
+
+    Returns:
+        The workers' step, or None if the framework's own files hold the average.
+    """
+    if not any(control().gather(folder.is_dir())) or checkpoint.load(folder).get("in_files"):
+        return None
+    return load_average(folder, cast(nn.Module, OwnValues(model, optimizer)), optimizer)
 
 
 class RankParts:

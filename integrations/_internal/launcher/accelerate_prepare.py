@@ -15,6 +15,7 @@ from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import Unsupported
 from decent_opt.integrations import accelerate
+from decent_opt.integrations._internal.hugging_face.accelerate_resume import keep_averaging
 from decent_opt.integrations._internal.hugging_face.layout import (
     choose_sharding,
     has_one_shard_group,
@@ -57,6 +58,7 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
     source = with_plugin(None, accelerator.state.deepspeed_plugin)
     if config is None:
         raise needs_identical_replicas(load_options(None, accelerator.state.deepspeed_plugin), "accelerate")
+    keep_averaging(accelerator)
     choose_sharding(accelerator, options_for_shard_groups(source) is None)
     with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))) as prepared:
         ready = {id(item): accelerator.prepare(item) for item in unpaired}

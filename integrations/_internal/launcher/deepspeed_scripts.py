@@ -29,6 +29,7 @@ from decent_opt.integrations._internal.deepspeed.by_host import (
     shard_by_host,
 )
 from decent_opt.integrations._internal.deepspeed.config_guard import has_block
+from decent_opt.integrations._internal.deepspeed.saved_files import keep_averaging
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.hugging_face.sharding import options_for_shard_groups
 from decent_opt.integrations._internal.launcher.callers import calling_integration
@@ -65,6 +66,8 @@ def patch_deepspeed(deepspeed: Any) -> None:
             record_active()
             init_distributed_for(given)
             result = original(*args, **kwargs)
+            if caller is None:
+                keep_averaging(result[0])
             with plain_if_unsupported(result[0], block):
                 _attach_as_sharded(result[0], config, announces=caller is None)
             return result
@@ -73,6 +76,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
         record_active()  # DeepSpeed steps some optimizers while it builds the engine.
         result = initialize_by_host(config, *args, attach=False, **kwargs)
         engine = result[0]
+        keep_averaging(engine)
         if engine.basic_optimizer is not None and config.has_rounds and dist.get_world_size() > 1:
             _require_attached(engine, config)
         elif engine.basic_optimizer is not None:

@@ -15,6 +15,7 @@ from decent_opt._patching import is_in_integration
 from decent_opt.config.merge import merge
 from decent_opt.config.switches import check_not_elastic
 from decent_opt.errors import Unsupported
+from decent_opt.integrations._internal.ddp.loaded_state import check_loaded_state
 from decent_opt.integrations._internal.ddp.script_hooks import Hook
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.launcher.ddp_scripts import has_allreduce
@@ -41,8 +42,9 @@ optimizer = decentralize(model, optimizer, mesh=mesh)"""
 
 
 def patch_loops() -> None:
-    """Observe optimizers, to find those that are not supported."""
+    """Observe optimizers, to find those that are not supported, and those that have loaded local steps."""
     subscribe("before_step", Order.LAUNCHER, _before_step)
+    subscribe("before_step", Order.LAUNCHER, lambda optimizer, _: check_loaded_state(optimizer, script.ddp_models))
     observe_optimizers()
 
 

@@ -137,19 +137,17 @@ def mismatches(rank: int, folder: str) -> None:
         prepare(accelerator, model, torch.optim.AdamW(model.parameters()), config=config)
         return accelerator
 
-    # Both runs save into the same folder.
-    for saving, loading, advice in [
-        ("onebit", "allreduce", "Remove algorithm and its options"),
-        ("allreduce", "onebit", '="allreduce"'),
-    ]:
-        with launched():
-            prepared(saving).save_state(folder)
-            dist.barrier()
-            with pytest.raises(ConfigError, match=advice):
-                prepared(loading).load_state(folder)
+    with launched():
+        prepared("onebit").save_state(folder)
+        dist.barrier()
+        prepared("allreduce").load_state(folder)
+        prepared("allreduce").save_state(folder)  # It overwrites the other method's checkpoint.
+        dist.barrier()
+        with pytest.raises(ConfigError, match='="allreduce"'):
+            prepared("onebit").load_state(folder)
     with launched(), pytest.raises(ConfigError, match="each optimizer together with its model"):
         prepare(Accelerator(), wide_net(), torch.optim.AdamW(wide_net().parameters()), config=BITS_4)
 
 
-def test_a_checkpoint_of_the_other_method_and_an_unpaired_optimizer_raise(ranks: RankPool, tmp_path: Path) -> None:
+def test_local_steps_from_a_plain_checkpoint_and_an_unpaired_optimizer_raise(ranks: RankPool, tmp_path: Path) -> None:
     ranks.run(mismatches, 2, (str(tmp_path),))
