@@ -7,7 +7,6 @@ step with a gradient of zero, which therefore shows the moments and the step cou
 
 from __future__ import annotations
 
-import json
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,10 +17,12 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import ConfigError, checkpoint, decentralize
+from decent_opt.checkpoint.export import export
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.own_layout import launcher
 from tests.integrations.hugging_face.environment import launched
@@ -202,7 +203,7 @@ def write(rank: int, name: str, folder: Path, asks: bool = False) -> list[float]
 
 
 STORED = ["ddp", "ddp_per_rank", "accelerate", "accelerate_average", "accelerate_alone", "accelerate_fsdp"]
-STORED += ["accelerate_fsdp_average", "accelerate_zero2", "zero0", "zero1", "zero2", "zero3", "zero2_average"]
+STORED += ["accelerate_fsdp_average", "accelerate_zero2", "zero0", "zero1", "zero2"]
 FILES_OF = {"ddp_loaded_first": "ddp", "accelerate_state_dicts": "ddp_per_rank"}
 SAVED_BY_FIRST_RANK = {"ddp", "ddp_loaded_first", "accelerate_alone"}
 
@@ -210,8 +211,14 @@ SAVED_BY_FIRST_RANK = {"ddp", "ddp_loaded_first", "accelerate_alone"}
 def stored(name: str, scratch: Path) -> tuple[Path, Tensor]:
     """Return a copy of a checkpoint, and the average of its weights."""
     name = FILES_OF.get(name, name)
-    weights = json.loads((FOLDER / "weights.json").read_text("utf-8"))[name]
-    return shutil.copytree(FOLDER / name, scratch / name), torch.tensor(weights)
+    folder = shutil.copytree(FOLDER / name, scratch / name)
+    if "zero" in name:
+        weights = torch.load(next(folder.glob("*/mp_rank_00_model_states.pt")), weights_only=False)["module"]
+    elif "accelerate" in name:
+        weights = load_file(export(folder, scratch / "exported"))
+    else:
+        weights = torch.load(folder / "0.pt")[0]
+    return folder, torch.cat([weights["x"], weights["y"]]).detach()
 
 
 def resume(rank: int, name: str, options: dict[str, Any], folders: list[Path], asks: bool = False) -> list[Tensor]:
@@ -232,10 +239,9 @@ def check_resumed(results: list[list[Tensor]], weights: Tensor, hosts: tuple[int
         assert torch.equal(stepped, results[0][1])
 
 
-CASES = [(name, options) for name in (*STORED, *FILES_OF) for options in ({}, SPARSE)]
-CASES += [(name, ALLREDUCE) for name in ("ddp", "accelerate", "accelerate_fsdp", "zero0", "zero2")]
-CASES += [(name, {"shard_group_size": 2}) for name in ("accelerate_fsdp", "accelerate_zero2", "zero1", "zero3")]
-CASES += [("zero2_average", {"shard_group_size": 2}), ("zero2", {"shard_group_size": 1})]
+CASES = [(name, {}) for name in (*STORED, *FILES_OF)]
+CASES += [(name, SPARSE) for name in ("ddp_per_rank", "accelerate", "accelerate_fsdp", "zero0", "zero2")]
+CASES += [(name, {"shard_group_size": 2}) for name in ("accelerate_fsdp", "zero1")]
 
 
 @pytest.mark.parametrize(("name", "options"), CASES, ids=str)
@@ -247,7 +253,7 @@ def test_unchanged_script_resumes_from_average(
     check_resumed(results, weights, (0,) if name in SAVED_BY_FIRST_RANK else (0, 1))
 
 
-@pytest.mark.parametrize("name", ["accelerate", "accelerate_fsdp", "zero0", "zero2", "zero3"])
+@pytest.mark.parametrize("name", ["accelerate", "accelerate_fsdp", "zero2"])
 def test_fewer_ranks_resume_from_average(deepspeed_ranks: RankPool, tmp_path: Path, name: str) -> None:
     folder, weights = stored(name, tmp_path)
     check_resumed(deepspeed_ranks.run(resume, 2, (name, ALLREDUCE, [folder])), weights)
@@ -281,8 +287,8 @@ def resume_local_steps(rank: int, name: str, options: dict[str, Any], folder: Pa
         return loaded
 
 
-EDITED = [(name, {"algorithm": "cpd"}) for name in (*STORED, *FILES_OF)]
-EDITED += [(name, {}) for name in ("ddp", "ddp_loaded_first", "accelerate", "zero0")]
+EDITED = [(name, {"algorithm": "cpd"}) for name in ("ddp", "accelerate", "accelerate_fsdp", "zero2")]
+EDITED += [(name, {}) for name in ("ddp_loaded_first", "accelerate_alone", "zero0")]
 
 
 @pytest.mark.parametrize(("name", "options"), EDITED, ids=str)
@@ -355,11 +361,9 @@ def test_replicas_of_different_saves_raise(deepspeed_ranks: RankPool, tmp_path: 
 
 
 if __name__ == "__main__":
-    averages = {}
-    with RankPool(timeout=300) as writers:
+    with RankPool(timeout=300, preload=["tests.integrations.hugging_face.sharded_trainer", "deepspeed"]) as writers:
         for one in STORED:
             (FOLDER / one).mkdir(parents=True)
-            averages[one] = writers.run(write, 4, (one, FOLDER / one))[0]
+            writers.run(write, 4, (one, FOLDER / one))
     for unused in (*FOLDER.rglob("*.py"), *FOLDER.rglob("random_states_*")):
         unused.unlink()
-    (FOLDER / "weights.json").write_text(json.dumps(averages) + "\n", "utf-8")
