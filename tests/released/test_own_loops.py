@@ -158,8 +158,7 @@ def zero(name: str, module: nn.Module, asks: bool) -> Script:
     from decent_opt.integrations.deepspeed import initialize
 
     base = adam(module)
-    settings = zero_settings(name) | ({"decent_opt": {}} if asks else {})
-    engine = (initialize if asks else deepspeed.initialize)(model=module, optimizer=base, config=settings)[0]
+    engine = (initialize if asks else deepspeed.initialize)(model=module, optimizer=base, config=zero_settings(name))[0]
 
     def step(slope: Tensor) -> None:
         engine.backward(engine(slope))
@@ -170,8 +169,10 @@ def zero(name: str, module: nn.Module, asks: bool) -> Script:
 
 @contextmanager
 def running(name: str, options: dict[str, Any], asks: bool = False, seed: int = 1) -> Iterator[Script]:
+    from tests.integrations.deepspeed.small_deepspeed import ready
     from tests.integrations.hugging_face.sharded_trainer import as_on_gpus
 
+    ready()  # An earlier engine's shard groups would also apply to FSDP2.
     engine = next((engine for engine in ("fsdp", "zero") if engine in name), None)
     start = {"ddp": ddp, "acc": accelerate, "zer": zero}[name[:3]]
     with launched() if engine is None else as_on_gpus(engine), launcher(**options):
@@ -259,7 +260,7 @@ def test_fewer_ranks_resume_from_average(deepspeed_ranks: RankPool, tmp_path: Pa
     check_resumed(deepspeed_ranks.run(resume, 2, (name, ALLREDUCE, [folder])), weights)
 
 
-@pytest.mark.parametrize("name", ["accelerate", "accelerate_fsdp", "zero0", "zero2", "zero3"])
+@pytest.mark.parametrize("name", ["accelerate", "accelerate_fsdp", "zero0", "zero2", "zero3", "zero2_average"])
 def test_named_method_averages_differing_replicas_on_separate_disks(
     deepspeed_ranks: RankPool, tmp_path: Path, name: str
 ) -> None:
