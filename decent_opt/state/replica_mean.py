@@ -46,7 +46,7 @@ def average_replicas_(optimizer: Optimizer, transport: Transport, bucket_bytes: 
     parameters = [p for p in parameters_of(optimizer) if not is_ddp_ignored(p)]
     _fill_missing_state(optimizer, parameters, transport)
     averaged = {f"parameter {index}": p.detach() for index, p in enumerate(parameters) if _is_mixable(p)}
-    copied = {}
+    copied: dict[str, Tensor] = {}
     for index, parameter in enumerate(parameters):
         entries = optimizer.state.get(parameter, {})
         is_quantized = _is_quantized(entries)
