@@ -32,7 +32,7 @@ def disable_grad_sync(ddp: DistributedDataParallel) -> None:
 
 def _drop_reducer(ddp: DistributedDataParallel) -> None:
     """Free DDP's buckets and autograd hooks, so that it reduces no gradients even if its synchronization is on."""
-    if not isinstance(ddp.reducer, NoReducer):
+    if not isinstance(vars(ddp)["reducer"], NoReducer):
         reducer = NoReducer(ddp)
         vars(ddp).update(reducer=reducer, logger=reducer)
         next_pass_of.update(dict.fromkeys(ddp.parameters(), reducer.next_pass))

@@ -11,6 +11,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import fsdp
 
+LR = 1e-4  # At a high rate, `cpd` would average gradients.
+
 folder, kind, *block = sys.argv[1:]
 setup = Path(folder, "setup.py")
 average = Path(folder, "average.py")
@@ -45,14 +47,14 @@ else:
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # Compiling it takes minutes.
     config = {
         "train_micro_batch_size_per_gpu": 4,
-        "optimizer": {"type": "AdamW", "params": {"lr": 0.01, "torch_adam": True}},
+        "optimizer": {"type": "AdamW", "params": {"lr": LR, "torch_adam": True}},
         "zero_optimization": {"stage": int(kind[4]), "reduce_bucket_size": 10_000},
         **dict(zip(["decent_opt"], block, strict=False)),
     }
     plain_call = "engine, optimizer, _, _ = deepspeed.initialize(model=model, config=config)"
 
 copies = {p: p.detach().clone() for p in module.parameters()} if kind == "master_weights" else {}
-optimizer = torch.optim.AdamW(list(copies.values()) or module.parameters(), 0.01)
+optimizer = torch.optim.AdamW(list(copies.values()) or module.parameters(), LR)
 seen = {"weights": []}
 try:
     exec(setup.read_text("utf-8") if setup.exists() else plain_call)
