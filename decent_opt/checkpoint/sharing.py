@@ -19,7 +19,7 @@ from torch import Tensor
 from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.disk_full import write_together
 from decent_opt.communication import Transport
-from decent_opt.state.checksums import checksums
+from decent_opt.state.checksums import checksums, inner_tensors
 
 _BATCH = 64 * 2**20  # bytes that are averaged at once
 
@@ -55,7 +55,8 @@ def kinds(tensors: dict[str, Tensor], transport: Transport) -> dict[str, Kind]:
     """Return the `Kind` of each tensor. Only tensors whose samples match another's are checksummed. Collective."""
     looks = {name: _look(tensor) for name, tensor in tensors.items()}
     seen = Counter(look for looked in transport.gather(list(looks.values())) for look in looked)
-    zeros = {name for name, look in looks.items() if not look.strip("0") and not tensors[name].any()}
+    blank = [name for name, look in looks.items() if not look.strip("0") and not inner_tensors(tensors[name])]
+    zeros = {name for name in blank if not tensors[name].any()}
     read = {name: tensors[name] for name, look in looks.items() if seen[look] > 1 and name not in zeros}
     whole = checksums(read)
     found = {}
@@ -69,6 +70,8 @@ def kinds(tensors: dict[str, Tensor], transport: Transport) -> dict[str, Kind]:
 
 def _look(tensor: Tensor) -> str:
     """Return a sample of a tensor: the bits of a few elements of its first, middle and last row."""
+    if inner := inner_tensors(tensor):
+        return "".join(map(_look, inner))
     rows = []
     for place in (0.0, 0.5, 0.999):
         row = tensor.detach()
@@ -138,12 +141,9 @@ def averages(
     device = next((tensor.device for tensor in tensors.values() if tensor.device.type != "cpu"), torch.device("cpu"))
     found: dict[str, Tensor] = {}
     for batch in batches({name: known[name].nbytes for name in names}):
-        copies = {
-            name: tensors[name].to(device, copy=True)
-            if name in tensors
-            else torch.zeros(known[name].shape, dtype=known[name].dtype, device=device)
-            for name in batch
-        }
+        copies = {name: torch.zeros(known[name].shape, dtype=known[name].dtype, device=device) for name in batch}
+        for name in copies.keys() & tensors.keys():
+            copies[name].copy_(tensors[name])  # This also dequantizes.
         average_(across, list(copies.values()), _BATCH)
         found.update({name: copy.cpu() for name, copy in copies.items() if name in kept})
     return found

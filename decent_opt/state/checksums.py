@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 import torch
 from torch import Tensor
+from torch.distributed.tensor import DTensor
 
 from decent_opt.buckets.bucket import flatten
 from decent_opt.buckets.host_copy import HostCopy
@@ -50,6 +51,17 @@ def checksums(tensors: dict[str, Tensor]) -> dict[str, int]:
     return {name: found[name] for name in tensors}
 
 
+def inner_tensors(tensor: Tensor) -> list[Tensor]:
+    """Return the tensors in which a subclass stores its values, such as the codes and scales of 8-bit moments.
+
+    The list is empty for an ordinary tensor and for a DTensor.
+    """
+    if isinstance(tensor, DTensor) or not hasattr(tensor, "__tensor_flatten__"):
+        return []
+    members = [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
+    return [inner for member in members for inner in inner_tensors(member) or [member]]
+
+
 class MemoryRanges:
     """The address ranges that a set of tensors occupies.
 
@@ -73,6 +85,8 @@ class MemoryRanges:
 
 
 def _checksum(tensor: Tensor) -> Tensor:
+    if inner := inner_tensors(tensor):
+        tensor = torch.stack([_checksum(one).to(tensor.device) for one in inner])
     data = flatten(tensor)[0].view(torch.uint8)
     # The kernels read memory directly, and a subclass may have none of its own.
     return lossless.checksum(data) if type(data) is Tensor else lossless_reference.checksum(data)
