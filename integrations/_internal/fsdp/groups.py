@@ -24,6 +24,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._private_api import FSDP, FSDP_LOCAL_STEPS
+from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication import ShardedHosts
 from decent_opt.config import DecentConfig, short_repr
 from decent_opt.errors import ConfigError, Unsupported
@@ -86,7 +87,7 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
     names = _names_of(mesh)
     refuse_other_wrappers(model)
     for name, parameter in model.named_parameters():
-        _check_shard(name, parameter, mesh)
+        _check_shard(name, parameter)
     if not list(model.parameters()) or not isinstance(model, FSDPModule):
         raise ConfigError("model must be sharded by torch.distributed.fsdp.fully_shard, including its root module.")
     inter_node = replicate_dimension(model, mesh)
@@ -161,12 +162,7 @@ def fsdp_groups(model: nn.Module) -> list[FSDPParamGroup]:
     """Return FSDP2's parameter groups. The gradients of a group are reduced together in one flat buffer."""
     states = fsdp_states(model)
     FSDP.check(*states)
-    groups: list[FSDPParamGroup] = []
-    for state in states:
-        if hasattr(state, "_fsdp_param_groups"):
-            groups += state._fsdp_param_groups
-        elif state._fsdp_param_group is not None:  # Older versions of torch have at most one group per state.
-            groups.append(state._fsdp_param_group)
+    groups = [group for state in states for group in _groups_of(state)]
     FSDP.check(*groups)
     FSDP.check(*fsdp_parameters(groups))
     return groups
@@ -191,6 +187,13 @@ def fsdp_parameters(groups: Iterable[FSDPParamGroup]) -> list[FSDPParam]:
     return [parameter for group in groups for parameter in group.fsdp_params]
 
 
+def _groups_of(state: FSDPState) -> list[FSDPParamGroup]:
+    if hasattr(state, "_fsdp_param_groups"):
+        return state._fsdp_param_groups
+    group = state._fsdp_param_group  # Older versions of torch have at most one group per state.
+    return [] if group is None else [group]
+
+
 def _names_of(mesh: DeviceMesh) -> tuple[str, ...]:
     """Validate a mesh and return its dimension names."""
     if not isinstance(mesh, DeviceMesh):
@@ -212,21 +215,21 @@ def _ranks_at_same_coordinate(mesh: DeviceMesh, name: str) -> set[int]:
     return set(mesh.mesh.select(dimension, mesh.get_local_rank(dimension)).flatten().tolist())
 
 
-def _check_shard(name: str, parameter: Tensor, mesh: DeviceMesh) -> None:
-    """Raise `ConfigError` unless rounds can mix this rank's shard of `parameter`."""
+def _check_shard(name: str, parameter: Tensor) -> None:
+    """Raise `ConfigError` unless rounds can mix this rank's shard of `parameter`, or need not."""
+    if parameter.is_meta:
+        raise ConfigError(f"model must have its weights loaded or initialized, got {name} on meta.")
+    if not parameter.requires_grad:
+        return
     if not isinstance(parameter, DTensor):
         raise ConfigError(
-            f"model must be fully sharded, but {name} is not sharded. Call fully_shard on the root module too."
+            f"model must be fully sharded, but {name} is not sharded. Call fully_shard on the root module too. To "
+            'train its ignored_params, use algorithm="allreduce".'
         )
     if all(placement.is_replicate() for placement in parameter.placements):
         raise ConfigError(
             f"model must be sharded, got {name} placed as {parameter.placements}, so every rank holds all of it. Use "
             "fully_shard, or DistributedDataParallel with decent_opt.integrations.ddp."
-        )
-    if parameter.device.type != mesh.device_type:
-        raise ConfigError(
-            f"model must have its parameters materialized on the mesh's device ({mesh.device_type}), without an "
-            f"offload policy, got {name} on {parameter.device.type}."
         )
 
 
@@ -296,7 +299,24 @@ def _disable_hsdp_all_reduce(model: nn.Module) -> None:
     `set_requires_all_reduce(False)` cannot be used, because it holds back the reduced gradients until a later step.
     Instead, each module's mesh info is changed to that of plain FSDP.
     """
-    for group in fsdp_groups(model):
-        if isinstance(group.mesh_info, HSDPMeshInfo):
-            # All users of the mesh info share this object, and it has the fields of both classes.
-            group.mesh_info.__class__ = FSDPMeshInfo  # type: ignore[assignment]
+    replicas = {
+        group: group.mesh_info.replicate_mesh_size
+        for group in fsdp_groups(model)
+        if isinstance(group.mesh_info, HSDPMeshInfo)
+    }
+    for group in replicas:
+        # All users of the mesh info share this object, and it has the fields of both classes.
+        group.mesh_info.__class__ = FSDPMeshInfo
+    _adjust_divide_factors(replicas)
+    for module in model.modules():
+        if isinstance(module, FSDPModule) and hasattr(module, "set_gradient_divide_factor"):
+            groups = _groups_of(module._get_fsdp_state())
+            if own := {group: replicas[group] for group in groups if group in replicas}:
+                Replacements().after(module, "set_gradient_divide_factor", partial(_adjust_divide_factors, own))
+
+
+def _adjust_divide_factors(replicas: dict[FSDPParamGroup, int]) -> None:
+    """Divide a script's factors by the number of replicas, because rounds average where HSDP's all-reduce summed."""
+    for group, count in replicas.items():
+        if (factor := getattr(group, "gradient_divide_factor", None)) is not None:
+            group.gradient_divide_factor = factor / count

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from importlib import import_module
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import torch
 from torch import Tensor, nn
@@ -30,6 +30,8 @@ class Shard(Alias):
 
     def follow(self) -> None:
         local = self.whole._local_tensor
+        if local.is_cpu and (kind := self.whole.device_mesh.device_type) != "cpu":
+            torch.get_device_module(kind).synchronize()  # A forward pass may still be reading the offloaded shard.
         if (local.data_ptr(), local.device, local.dtype) != (self.data_ptr(), self.device, self.dtype):
             self.data = local
 
@@ -51,9 +53,10 @@ class Shard(Alias):
     def as_part(self, value: Tensor) -> DTensor:
         """Wrap `value` as the local shard of a DTensor that is sharded like the parameter."""
         whole = self.whole
-        return DTensor.from_local(
+        part = DTensor.from_local(
             value, whole.device_mesh, whole.placements, run_check=False, shape=whole.shape, stride=whole.stride()
         )
+        return cast(DTensor, part.to(value.device))  # `from_local` moves an offloaded value to the mesh's device.
 
     def __deepcopy__(self, memo: Any) -> NoReturn:
         raise TypeError("An optimizer of shards cannot be copied, because it is tied to its model. Use state_dict().")
@@ -67,11 +70,14 @@ getattr(import_module("torch.optim.optimizer"), "_foreach_supported_types", []).
 
 
 class ShardedModel(nn.Module):
-    """A view of an FSDP2 model whose parameters are this rank's `Shard`s, under their original names."""
+    """A view of an FSDP2 model whose parameters are this rank's `Shard`s, under their original names.
+
+    Frozen parameters that FSDP2 ignores appear as they are.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
-        self._shards = {name: Shard.of(p) for name, p in model.named_parameters() if isinstance(p, DTensor)}
+        self._shards = {name: Shard.of(p) if isinstance(p, DTensor) else p for name, p in model.named_parameters()}
         self._buffers_of = model.buffers
 
     def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
@@ -89,15 +95,15 @@ class ShardedModel(nn.Module):
         Raises:
             ConfigError: if the optimizer has a parameter that is not in the model. The optimizer is left unchanged.
         """
-        check_parameters(optimizer, [shard.whole for shard in self._shards.values()])
-        shard_of = {id(shard.whole): shard for shard in self._shards.values()}
+        shard_of = {getattr(shard, "whole", shard): shard for shard in self._shards.values()}
+        check_parameters(optimizer, shard_of)
         for parameter in list(optimizer.state):
             moments = optimizer.state.pop(parameter)
-            optimizer.state[shard_of[id(parameter)]] = {
+            optimizer.state[shard_of[parameter]] = {
                 name: value._local_tensor if isinstance(value, DTensor) else value for name, value in moments.items()
             }
         for group in optimizer.param_groups:
-            group["params"] = [shard_of[id(parameter)] for parameter in group["params"]]
+            group["params"] = [shard_of[parameter] for parameter in group["params"]]
 
 
 def check_parameters(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor]) -> None:

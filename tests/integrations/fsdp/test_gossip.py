@@ -457,7 +457,7 @@ REFUSED = {
     "world": "mesh must have a dimension across replicas, but the model is sharded over ranks [0, 1, 2, 3]",
     "no mesh": "mesh must be given unless the model is sharded over a mesh with replicate and shard dimensions",
     "one rank": "is not sharded",
-    "meta": "on the mesh's device (cpu), without an offload policy, got first.weight on meta",
+    "meta": "must have its weights loaded or initialized, got first.weight on meta",
     "names": "mesh must have at least two named dimensions",
     "one dimension": "mesh must have at least two named dimensions",
     "option": "period must be ",
