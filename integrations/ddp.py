@@ -14,8 +14,8 @@ By default, `decentralize` instead registers `quantized_hook` and leaves the res
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
 import logging
 import os
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, overload
 
 import torch
@@ -25,9 +25,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from decent_opt import islands
+from decent_opt._patching import replaced
 from decent_opt._private_api import GOSSIP_HOOK
 from decent_opt._warnings import warn_for_job
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
+from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
@@ -39,6 +41,7 @@ from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import CombinedOptimizer, together
 from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.optimizer_state import for_base, restore_own_entries
+from decent_opt.state.param_groups import STEP
 from decent_opt.worker.base import wait_as_long_as
 from decent_opt.worker.local_step import Scaling, called, closure_in, is_state_probe, with_closure
 from decent_opt.worker.worker import Worker
@@ -144,6 +147,21 @@ def decentralize(
     return wrappers if isinstance(optimizer, Sequence) else wrappers[0]
 
 
+class _HookWorker(Worker):
+    """The worker of `gossip_hook`. Scripts average through it, so it records when they do."""
+
+    equal_at = 0
+
+    def consensus_(self) -> None:
+        super().consensus_()
+        self.equal_at = self.group[STEP]
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        with super().averaged(), replaced(self, equal_at=self.group[STEP]):
+            yield
+
+
 class GossipState:
     """The state of `gossip_hook`, which runs rounds from the optimizer's step hooks instead of wrapping the optimizer.
 
@@ -151,6 +169,8 @@ class GossipState:
     `find_unused_parameters=True` makes DDP all-reduce its used-parameter map at every step, and
     `broadcast_buffers=True` makes every forward pass wait for rank 0. If you pass `ddp=`, the former raises
     `ConfigError` and the latter is disabled.
+
+    The model's `state_dict()` warns once if it is called while the replicas differ.
 
     A deep-copied or unpickled optimizer has no step hooks, so it runs no rounds. Create a new state for it.
 
@@ -216,7 +236,8 @@ class GossipState:
         if getattr(config, "shard_state", False):  # The script would save only one rank's shard.
             config = ConfigError("shard_state must be False in a training loop without decentralize(), got True.")
         transport = connect(process_group, getattr(config, "timeout", None))
-        self.rounds = Worker(optimizer, config, transport, self.monitor, buffers, module)
+        self.rounds = _HookWorker(optimizer, config, transport, self.monitor, buffers, module)
+        watch(module, self, "state.rounds")
         self._depth = 0
         self._hidden: AbstractContextManager[None] | None = None
         self._overflowed: list[tuple[Tensor, Tensor]] = []
@@ -238,6 +259,11 @@ class GossipState:
                 member.register_step_post_hook(self._leave_step),
             ]
         self.rounds.scaled_steps.attach()
+
+    @property
+    def equal_at(self) -> int:
+        """The step at which the replicas were last averaged."""
+        return self.rounds.equal_at
 
     def _before_save(self, _: torch.optim.Optimizer) -> None:
         self.rounds.flush_state()

@@ -79,7 +79,8 @@ def decentralize(
     """Synchronize the replicas of an FSDP2 model over a slow network. Collective over all ranks.
 
     With local steps, compressors work on each shard separately, and the distance in a record covers only this rank's
-    shards. `consensus_distance()` covers whole replicas.
+    shards. `consensus_distance()` covers whole replicas. The model's `state_dict()` permanently averages the replicas
+    if all ranks call it.
 
     Args:
         model: A model after `fully_shard(..., mesh=mesh)` of its layers and of itself. It may be compiled.

@@ -30,6 +30,7 @@ import torch
 from torch import nn
 
 from decent_opt._private_api import HOROVOD
+from decent_opt.checkpoint.mixture import WatchingIntegration
 from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import Source, resolve
 from decent_opt.config.switches import check_not_elastic
@@ -96,9 +97,7 @@ def decentralize(
         )
     settings = resolve(config, {name: value for name, value in options.items() if name != "sinks"})
     timeout = getattr(settings, "timeout", None) or DEFAULT_TIMEOUT  # `Decentralized` reports an invalid option.
-    transport = HorovodTransport(process_set, timeout)
-    wrapper = Decentralized(
-        optimizer, model=model, config=config, transport=transport, default_algorithm="allreduce", **options
-    )
+    integration = WatchingIntegration(model, transport=HorovodTransport(process_set, timeout))
+    wrapper = Decentralized(optimizer, config=config, integration=integration, default_algorithm="allreduce", **options)
     wrapper.monitor.report.info = engine_info.HOROVOD
     return wrapper

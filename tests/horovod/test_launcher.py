@@ -353,7 +353,7 @@ def refusals(rank: int) -> None:
         with pytest.raises(ConfigError, match=r"compression must be .* got Custom"):
             horovod_optimizer(net(), type("Custom", (hvd.Compression.fp16,), {}))
     for options, message in (
-        ({"algorithm": "onebit"}, "import decentralize"),
+        ({"algorithm": "onebit"}, "import CPDSGDMCompression"),
         ({"algorithm": "blocks", "tau": 0.5, "host_size": 2}, "host_size"),
     ):
         model = net()

@@ -2,6 +2,7 @@
 
 import copy
 import re
+from unittest import mock
 
 import pytest
 import torch
@@ -13,7 +14,8 @@ pytest.importorskip("horovod.torch", reason="Horovod is not installed; run `make
 import horovod.torch as hvd
 
 from decent_opt import ConfigError
-from decent_opt.integrations.horovod import CPDSGDMCompression, PDSGDMCompression, SparseCompression
+from decent_opt.checkpoint import mixture
+from decent_opt.integrations.horovod import CPDSGDMCompression, PDSGDMCompression, SparseCompression, decentralize
 from tests.docs.examples import examples_of, outcome_of, printed_losses, support_table
 from tests.horovod.quantized_checks import backward
 from tests.integrations.ddp.small_ddp import flat, net, sgd
@@ -55,7 +57,7 @@ def unchanged(rank, method):
 def test_a_cell_says_what_the_launcher_does(worlds, ranks, method, cell):
     found = worlds[2].run(unchanged, method)
     if cell == "edit":
-        assert all("PDSGDMCompression" in error and "decentralize" in error for error in found)
+        assert all("PDSGDMCompression" in error and "consensus_()" in error for error in found)
     else:
         assert cell == "yes"
         torch.testing.assert_close(found, with_hook(ranks, method), atol=1e-5, rtol=0)
@@ -125,6 +127,34 @@ def resumes_without_consensus(rank):
 
 def test_the_consensus_terms_of_rank_0_do_not_move_all_replicas(worlds):
     assert max(worlds[2].run(resumes_without_consensus)) < 1e-5
+
+
+WRAPPERS = {
+    "pd": lambda model: hvd.DistributedOptimizer(sgd(model), compression=PDSGDMCompression(model)),
+    "cpd": lambda model: hvd.DistributedOptimizer(sgd(model), compression=CPDSGDMCompression(model)),
+    "without the model": lambda model: hvd.DistributedOptimizer(sgd(model), compression=CPDSGDMCompression),
+    "decentralize": lambda model: decentralize(model, sgd(model), algorithm="pd"),
+}
+
+
+def warnings_of_saves(rank, kind):
+    model = net()
+    optimizer = WRAPPERS[kind](model)
+    with mock.patch.object(mixture.logger, "warning") as warning:
+        hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+        backward(model, rank, 0)
+        optimizer.step()
+        with optimizer.averaged():
+            model.state_dict()
+        before = warning.call_count
+        model.state_dict()
+        model.state_dict()
+    return before, warning.call_count
+
+
+@pytest.mark.parametrize("kind", WRAPPERS)
+def test_saving_one_replica_warns_once(worlds, kind):
+    assert worlds[2].run(warnings_of_saves, kind) == [(0, 1)] * 2
 
 
 def misuses(rank):

@@ -6,21 +6,25 @@
 With ZeRO stages 1 and 2, DeepSpeed's all-gather of the model waits until after the round, so that a step has only one.
 
 A step is anything that `engine.global_steps` counts, whether or not the update was applied. A worker whose gradients
-overflow therefore still takes part in the round.
+overflow therefore still takes part in the round. A script's own call of `engine.optimizer.step()` is a step too.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial, wraps
+from types import MethodType
 from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt._patching import replaced
 from decent_opt.buckets.collectives import average_
+from decent_opt.checkpoint.mixture import needs_average, own_is_wanted, watch
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.deepspeed.equal_start import local_part, untrained_parameters
@@ -31,7 +35,7 @@ from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import disable_grad_sync, enable_grad_sync, scale_first
 from decent_opt.monitoring import RoundRecord
 from decent_opt.state.initial_sync import broadcast_differing_
-from decent_opt.state.param_groups import DUE, ROUND
+from decent_opt.state.param_groups import DUE, ROUND, STEP
 from decent_opt.worker.local_step import Scaling
 from decent_opt.worker.worker import Worker
 
@@ -62,6 +66,7 @@ class DecentEngine(EngineExtension):
     Attributes:
         rounds: the `Worker` that runs the algorithm on this rank.
         warmup_steps: the number of initial steps that all-reduce gradients.
+        equal_at: the step at which the replicas were last averaged.
     """
 
     def __init__(self, engine: Any, masters: Masters, config: DecentConfig, transport: Transport) -> None:
@@ -102,29 +107,65 @@ class DecentEngine(EngineExtension):
             masters.refresh()
         self._step = engine.step
         engine.step = self.step
+        self._is_stepping = False
+        self._follow_optimizer_steps()
+        self.equal_at = 0
+        self._watch_saves()
         self._corrects = False
         if isinstance(base := engine.basic_optimizer, torch.optim.Optimizer):
             base.register_step_pre_hook(self._before_update)
             base.register_step_post_hook(self._after_update)
             scale_first(engine, lambda: self.rounds.config.averaged_moment)
-        if masters.shares:  # DeepSpeed calls this method after it has reduced the gradients, to apply them.
-            self.replacements.before(engine, "_take_model_step", self._average_gradients)
         self._install()
         self.enter_phase()
+
+    def _follow_optimizer_steps(self) -> None:
+        optimizer = self.engine.optimizer
+        update = optimizer.step
+
+        @wraps(update)
+        def step(_: object, *args: Any, **kwargs: Any) -> Any:
+            def average_and_update() -> Any:
+                if self.masters.shares:
+                    self._average_gradients()
+                return update(*args, **kwargs)
+
+            return average_and_update() if self._is_stepping else self._run(average_and_update, lambda: True)
+
+        optimizer.step = MethodType(step, optimizer)  # torch's schedulers need a bound method.
+
+    def _watch_saves(self) -> None:
+        """Warn about the state dict of one replica, and average the one that ZeRO-3 gathers on all ranks."""
+
+        def own(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            with own_is_wanted():
+                return call(*args, **kwargs)
+
+        def average(gather: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            with self.rounds.compressed(self.averaged) if needs_average(self) else nullcontext():
+                return gather(*args, **kwargs)
+
+        watch(self.engine.module, self, "engine")
+        self.replacements.wrap(self.engine, "save_checkpoint", own)
+        self.replacements.wrap(self.engine, "load_checkpoint", own)
+        self.replacements.wrap(self.engine, "_zero3_consolidated_16bit_state_dict", average)
 
     # -- training ------------------------------------------------------------------------------------------------
 
     def step(self, *args: Any, **kwargs: Any) -> Any:
         """Run DeepSpeed's step. If it was an optimizer step, count it and run a round if one is due."""
         before = self.engine.global_steps
+        return self._run(partial(self._step, *args, **kwargs), lambda: self.engine.global_steps != before)
+
+    def _run(self, step: Callable[[], Any], has_stepped: Callable[[], bool]) -> Any:
         self._follow_buffers()
         self.rounds.before_step()
         self.carrier.follow_schedule()
-        with self.masters.postponing_gather() as gathers:
-            result = self._step(*args, **kwargs)
+        with self.masters.postponing_gather() as gathers, replaced(self, _is_stepping=True):
+            result = step()
         is_mixed = False
         try:
-            is_mixed = self.engine.global_steps != before and self._after_step()
+            is_mixed = has_stepped() and self._after_step()
         finally:  # A script may catch `PeerLost` and save the model, which must then be whole.
             if is_mixed:
                 self.masters.refresh()
@@ -177,7 +218,7 @@ class DecentEngine(EngineExtension):
         dtype: torch.dtype = self.engine.communication_data_type
         sent = ring_all_reduce_bytes(numel * dtype.itemsize, self.rounds.transport.size)
         unscaled = round(sent / self.monitor.report.plain_scale)  # The monitor expects the master weights' dtype.
-        self.monitor.emit(RoundRecord("gradient", self.engine.global_steps, -1, {-1: sent}, {-1: sent}, unscaled))
+        self.monitor.emit(RoundRecord("gradient", self.rounds.group[STEP] + 1, -1, {-1: sent}, {-1: sent}, unscaled))
 
     def _average_gradients(self) -> None:
         """Average gradients across shard groups during the warm-up. ZeRO only averages them within a group."""
@@ -203,6 +244,7 @@ class DecentEngine(EngineExtension):
         """
         self.carrier.load_state_dict(state_dict)
         self.rounds.enter_loaded()
+        self.equal_at = 0
         self.enter_phase()
 
     # -- consensus -----------------------------------------------------------------------------------------------
@@ -211,6 +253,7 @@ class DecentEngine(EngineExtension):
         """Replace each worker's parameters with the average, x_k <- (1/n) sum_j x_j. Collective."""
         self._follow_buffers()
         self.rounds.consensus_()
+        self.equal_at = self.rounds.group[STEP]
         self._refresh()
 
     @contextmanager
@@ -218,7 +261,7 @@ class DecentEngine(EngineExtension):
         """Temporarily replace the parameters with the workers' average, for evaluation or saving. Collective."""
         self._follow_buffers()
         try:
-            with self.rounds.averaged():
+            with self.rounds.averaged(), replaced(self, equal_at=self.rounds.group[STEP]):
                 self._refresh()
                 yield
         finally:

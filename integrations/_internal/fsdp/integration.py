@@ -13,7 +13,6 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from decent_opt._warnings import warn_for_job
-from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import ShardedHosts, agreement, control
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
@@ -21,6 +20,7 @@ from decent_opt.integrations._internal.fsdp.allreduce import attach_to_all_ranks
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.fsdp.groups import mesh_of, plain_scale_of, shard_groups
 from decent_opt.integrations._internal.fsdp.muon import is_torchs_muon, orthogonalize_whole
+from decent_opt.integrations._internal.fsdp.saving import average_in_state_dict
 from decent_opt.integrations._internal.fsdp.shards import Shard, ShardedModel
 from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.monitoring import Monitor
@@ -87,7 +87,7 @@ class FSDPIntegration(Integration):
         last.monitor.report.info = HSDP
         last.monitor.report.plain_scale = plain_scale_of(self._whole)
         wait_as_long_as(cast(ShardedHosts, self.process_group).intra_node, last.rounds)
-        watch(self._whole, last)
+        average_in_state_dict(self._whole, last)
 
 
 def _wrap_local_moments(optimizer: torch.optim.Optimizer) -> None:

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from decent_opt._patching import once, patch, patch_everywhere
 from decent_opt._private_api import HOROVOD
 from decent_opt._signatures import signature
+from decent_opt.checkpoint.mixture import WatchingIntegration
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication.objects import sendable
 from decent_opt.config import DecentConfig, resolve
@@ -81,7 +82,7 @@ class PDSGDMCompression(MethodCompression):
     """Take local steps, and mix parameters with the neighbors every `period` steps (PD-SGDM).
 
     `hvd.DistributedOptimizer` then is collective and returns a `Decentralized` optimizer. Replicas differ, so call its
-    `consensus_()` or `averaged()` on all ranks before you evaluate or save.
+    `consensus_()` or `averaged()` on all ranks before you evaluate or save. Otherwise `state_dict()` warns once.
 
     Args:
         model: The model, whose buffers are mixed too. Without it, they stay local, as in plain Horovod.
@@ -188,8 +189,8 @@ def _with_local_steps(base: torch.optim.Optimizer, method: MethodCompression, gi
     if os.environ.get("HOROVOD_ELASTIC") == "1":
         raise ConfigError(f"The workers must be fixed with {name}, got an elastic run. Use SparseCompression.")
     timeout = getattr(resolve(None, method.options), "timeout", None) or TIMEOUT
-    transport = HorovodTransport(given["process_set"], timeout)
-    optimizer = LocalStepsOptimizer(base, model=method.model, transport=transport, sinks=method.sinks, **method.options)
+    integration = WatchingIntegration(method.model, transport=HorovodTransport(given["process_set"], timeout))
+    optimizer = LocalStepsOptimizer(base, integration=integration, sinks=method.sinks, **method.options)
     optimizer.backward_passes_per_step = given["backward_passes_per_step"]
     optimizer.monitor.report.info = engine_info.HOROVOD
     return optimizer
