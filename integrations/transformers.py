@@ -123,7 +123,8 @@ class DecentTrainerMixin(_Base):
     def consensus_model(self) -> AbstractContextManager[None]:
         """Return a context in which the model holds the average of all workers. This is a collective call.
 
-        Each worker's local parameters are restored on exit. Outside of training, the context has no effect.
+        Each worker's local parameters are restored on exit. Outside of training, the context has no effect. With local
+        steps, a callback such as `on_step_end` needs it for `state_dict()`, which otherwise raises `ConfigError`.
         """
         return self.decent.average()
 
@@ -151,7 +152,7 @@ class DecentTrainerMixin(_Base):
             choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
             self.decent.restart()
             recovering = recovery.training() if recovery else nullcontext()
-            with self.decent.sharding_by_host(), recovering, metrics_in_background(self):
+            with self.decent.sharding_by_host(), self.decent.training(), recovering, metrics_in_background(self):
                 result = super().train(checkpoint, *args[1:], **kwargs)
         self.decent.end()
         return result

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any
 
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from decent_opt.checkpoint.mixture import stop_watching
+from decent_opt.checkpoint.mixture import _Reads as _Reads  # Pickled models name it here.
+from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.state.checksums import checksums
-
-logger = logging.getLogger(__name__)
 
 
 class AveragedView:
@@ -27,7 +24,6 @@ class AveragedView:
         model: The model to switch.
         averaged: `Decentralized.averaged`, or the same method of a DeepSpeed engine.
         step: Returns the number of steps that this worker has taken.
-        show: Tries to put the average into the model on this rank alone, and returns whether it has.
     """
 
     def __init__(
@@ -35,19 +31,13 @@ class AveragedView:
         model: nn.Module,
         averaged: Callable[[], AbstractContextManager[None]],
         step: Callable[[], int],
-        show: Callable[[], bool],
     ) -> None:
         self.model = model
         self._averaged = averaged
         self._step = step
-        self._show = show
         self._synchronized_at = -1
         self._average_context: ExitStack | None = None
         self._entry_checksums: dict[str, int] = {}
-        self._local_requested = False
-        self._warned = False
-        stop_watching(model)
-        self._hook_handle = model.register_state_dict_pre_hook(_Reads(self))
 
     @contextmanager
     def average(self) -> Iterator[None]:
@@ -69,11 +59,8 @@ class AveragedView:
         """Restore the local model inside an `average` context, so that it can be saved for resuming."""
         was_averaged = self._average_context is not None
         self._exit_average()
-        self._local_requested = True
-        try:
+        with own_is_wanted():
             yield
-        finally:
-            self._local_requested = False
         if was_averaged:
             self._enter_average()
 
@@ -88,10 +75,6 @@ class AveragedView:
             self._exit_average()
             consensus_()
             self._synchronized_at = self._step()
-
-    def close(self) -> None:
-        """Remove the `state_dict` hook, which is not needed once the replicas are equal."""
-        self._hook_handle.remove()
 
     def _enter_average(self) -> None:
         block = ExitStack()
@@ -111,17 +94,6 @@ class AveragedView:
         for name, value in changed.items():
             tensors[name].copy_(value)
 
-    def note_read(self, module: nn.Module) -> None:
-        """Give `state_dict()` the average if the local model differs from the other replicas, or else warn once."""
-        if self._average_context is not None or self._local_requested or self.are_equal:
-            return
-        if module is self.model and not (self._show() or self._warned):
-            self._warned = True
-            logger.warning(
-                "state_dict() was called on one worker's local model, which differs from the other replicas. To get "
-                "their average, call it inside `with trainer.consensus_model():` on all ranks."
-            )
-
 
 def values_of(model: nn.Module) -> dict[str, Tensor]:
     """Return what this rank holds of the model's parameters and buffers, by name and detached."""
@@ -139,20 +111,3 @@ def _local_part(tensor: Tensor) -> Tensor:
 def fingerprints(model: nn.Module) -> dict[str, int]:
     """Return a checksum of each parameter and buffer, by name."""
     return checksums(values_of(model))
-
-
-class _Reads:
-    """A `state_dict` pre-hook that notifies an `AveragedView`.
-
-    Copies and pickles of the model get an inactive hook.
-    """
-
-    def __init__(self, shown: AveragedView | None = None) -> None:
-        self.shown = shown
-
-    def __call__(self, module: nn.Module, prefix: str, keep_vars: bool) -> None:
-        if self.shown is not None:
-            self.shown.note_read(module)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _Reads, ()

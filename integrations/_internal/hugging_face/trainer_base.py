@@ -51,7 +51,6 @@ class TrainerHooks:
         metrics: The communication metrics that are logged.
         resumed_from: The checkpoint that the Trainer has just loaded, until `begin` has handled it.
         connected: Whether the method has taken over the optimizer or the model. It cannot be replaced after that.
-        show_average: Under the launcher, gives the model the replicas' average without the other ranks' callbacks.
         recovery: Set during `train()` if that option is on.
     """
 
@@ -62,7 +61,6 @@ class TrainerHooks:
         self.resumed_from: str | None = None
         self.connected = False
         self.recovery: Recovery | None = None
-        self.show_average: Callable[[], bool] = lambda: False
         self.may_skip_save = False  # True where the Trainer itself makes its periodic saves
 
     @property
@@ -127,6 +125,10 @@ class TrainerHooks:
         files = files_on_every_host(transformers.trainer) if uses_fsdp else nullcontext()
         with preparing_by_host(accelerator, self.source), files:
             yield
+
+    def training(self) -> AbstractContextManager[None]:
+        """Return the context of the Trainer's own `train()`."""
+        return nullcontext()
 
     def wrap(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Return the optimizer that the Trainer should step in place of the one that it has created."""

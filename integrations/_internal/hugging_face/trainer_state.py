@@ -19,6 +19,7 @@ from transformers import TrainerCallback
 from decent_opt._patching import replaced
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.checkpoint.files import names_in
+from decent_opt.checkpoint.mixture import HasRounds, before_state_dict, needs_average, stop_watching, watch
 from decent_opt.checkpoint.sharing import batches
 from decent_opt.communication import control
 from decent_opt.config import Source
@@ -35,17 +36,15 @@ from decent_opt.integrations._internal.hugging_face.fsdp_files import write_empt
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
 from decent_opt.integrations._internal.hugging_face.resume_check import part_with_model
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
+from decent_opt.integrations._internal.hugging_face.same_flow import FlowVotes, has_own_flow, share_flags
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, without_tensors
-from decent_opt.integrations._internal.hugging_face.token_average import (
-    settle_token_average,
-    settle_token_average_early,
-)
+from decent_opt.integrations._internal.hugging_face.token_average import settle_token_average
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
 from decent_opt.integrations._internal.hugging_face.workers import start_workers
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
-from decent_opt.state.param_groups import STEP
+from decent_opt.state.param_groups import ROUND, STEP
 
 if TYPE_CHECKING:
     from transformers import Trainer
@@ -67,12 +66,15 @@ class LocalStepsHooks(TrainerHooks):
         self.saving = Saving()
         self._epochs_are_watched = False
         self._has_lost_parts = False
+        self._first_step = 0
+        self._votes: FlowVotes | None = None
+        self._voted_step = 0
+        self._voted_round = 0
 
     def install(self) -> None:
         """Patch the Trainer so that evaluation, saving and callbacks see the averaged model during training."""
         trainer: Any = self.trainer
         check_trainer_for_local_steps(trainer)
-        settle_token_average_early(trainer.args, self.config)
         handler = trainer.callback_handler
         for name in LOOKS:
             if hasattr(trainer, name):
@@ -125,6 +127,11 @@ class LocalStepsHooks(TrainerHooks):
         return wrapped
 
     def _adopt(self, optimizer: Decentralized) -> None:
+        if optimizer.rounds.config.on_peer_loss == "continue":
+            raise ConfigError(
+                'on_peer_loss must be "raise" with the Trainer, whose own collectives need all ranks, got "continue". '
+                "Set recovery=True to restart from the last checkpoint, or write your own loop with decentralize()."
+            )
         self._optimizer = optimizer
         clip_for_mean(self.trainer.accelerator, optimizer)
         self.connected = True
@@ -176,17 +183,42 @@ class LocalStepsHooks(TrainerHooks):
                 self.metrics.step = int(self.rounds.group[STEP])
                 if not self._has_lost_parts:
                     self._load_part(self.resumed_from)
-        settle_token_average(trainer.args, self.rounds.config, self.resumed_from)
+        settle_token_average(trainer.args, self.resumed_from)
         self.resumed_from = None
         self._has_lost_parts = False
-        if self._view is not None:  # Left over from an interrupted training run.
-            self._view.close()
-            self._view = None
+        self._view = None
+        self._votes = None
         if not self.rounds.alone:
-            self._epochs_are_watched = any(control().gather(self.averages_after_epochs))
+            answers = control().gather((self.averages_after_epochs, has_own_flow(trainer)))
+            self._epochs_are_watched, needs_votes = map(any, zip(*answers, strict=True))
+            self._votes = FlowVotes() if needs_votes else None
+            self._voted_step = trainer.state.global_step
+            self._voted_round = self.rounds.group[ROUND]
+            self._first_step = int(self.rounds.group[STEP])
             averaged = partial(self.rounds.compressed, self.mixing.averaged)
-            self._view = AveragedView(
-                self.model, averaged, lambda: int(self.rounds.group[STEP]), lambda: self.show_average()
+            self._view = AveragedView(self.model, averaged, lambda: int(self.rounds.group[STEP]))
+            before_state_dict(self.model, self._check_averaged)
+
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            if self._view is not None:  # After an error, the script may save what this rank has, with a warning.
+                watch(self.model, self._owner)
+
+    @property
+    def _owner(self) -> HasRounds:
+        owner: HasRounds = self.mixing.decent if self.trainer.is_deepspeed_enabled else self.mixing
+        return owner
+
+    def _check_averaged(self) -> None:
+        """Raise `ConfigError` if this worker has taken steps since the replicas were loaded or averaged."""
+        if self.rounds.group[STEP] != self._first_step and needs_average(self._owner):
+            raise ConfigError(
+                'algorithm must be "sparse" or "allreduce" if a callback takes the model\'s state_dict() between '
+                f'steps, got "{self.rounds.config.algorithm}", whose replicas differ. To keep local steps, take it in '
+                "on_save, on_evaluate or on_epoch_end, or inside `with trainer.consensus_model():` on all ranks."
             )
 
     def _take_over_ddp(self) -> None:
@@ -211,12 +243,31 @@ class LocalStepsHooks(TrainerHooks):
     def logs(self) -> dict[str, float]:
         return self.metrics.values() if self.apart else {}
 
-    def after_step(self) -> AbstractContextManager[None]:
-        """Return one averaged context for evaluation, saving, and the callbacks that are notified of them."""
-        control = self.trainer.control
-        if control.should_save:
+    @contextmanager
+    def after_step(self) -> Iterator[None]:
+        """Agree on the Trainer's next actions, and hold one average for evaluation, saving, and their callbacks."""
+        acts_together = self._agree_on_flow()
+        flow = self.trainer.control
+        if flow.should_save:
             self.average_replicas()
-        return self.average() if control.should_evaluate or control.should_save else nullcontext()
+        with self.average() if flow.should_evaluate or flow.should_save else nullcontext():
+            yield
+        if acts_together:  # The callbacks of these actions may have asked to stop.
+            share_flags(self.trainer.control)
+
+    def _agree_on_flow(self) -> bool:
+        """Vote after a step or an epoch, and return whether all ranks have waited for each other."""
+        if self._votes is None:
+            return False
+        if self._voted_step != self.trainer.state.global_step:
+            self._voted_step = self.trainer.state.global_step
+            had_round = self._voted_round != self.rounds.group[ROUND]
+            self._voted_round = self.rounds.group[ROUND]
+            has_communicated = had_round or bool(self.trainer.args.average_tokens_across_devices)
+            return self._votes.after_step(self.trainer.control, has_communicated)
+        if self._epochs_are_watched:  # Otherwise the ranks' epochs may end at different steps.
+            share_flags(self.trainer.control)
+        return self._epochs_are_watched
 
     def average(self) -> AbstractContextManager[None]:
         """Return a context that holds the averaged model during training and restores the local model on exit."""
@@ -244,8 +295,10 @@ class LocalStepsHooks(TrainerHooks):
 
     def agree(self) -> None:
         """Replace the replicas with their average, once, at the end of training. This is a collective call."""
+        if self._votes is not None:
+            self._votes.finish()
         if self._view is not None:
-            self._view.close()
+            stop_watching(self.model)
             self._view = None
             average_replicas(self.mixing)
             self._synchronized_checksums = fingerprints(self.model)

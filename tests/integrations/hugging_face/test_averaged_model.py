@@ -7,12 +7,19 @@ import pickle
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
+import pytest
 import torch
 from torch import Tensor
 from transformers import TrainerCallback
 
+from decent_opt import ConfigError, checkpoint
+from decent_opt.checkpoint import mixture
+from decent_opt.integrations.accelerate import decentralized
 from decent_opt.testing import RankPool
+from tests.helpers.combinations import quick
+from tests.integrations.hugging_face import sharded_trainer as small
 from tests.integrations.hugging_face.environment import flat, launched
 from tests.integrations.hugging_face.small_trainer import Texts, trainer_of
 
@@ -90,7 +97,7 @@ def changed(rank: int, folder: str) -> dict[str, Any]:
 
         def on_step_end(self, args: Any, state: Any, control: Any, model: Any, **kwargs: Any) -> None:
             if control.should_evaluate:
-                kept["own"] = copy.deepcopy(model.state_dict())
+                kept["own"] = copy.deepcopy(model).state_dict()
                 for parameter in model.parameters():
                     parameter.data.mul_(0.5)
 
@@ -99,7 +106,7 @@ def changed(rank: int, folder: str) -> dict[str, Any]:
 
         def on_step_begin(self, args: Any, state: Any, control: Any, model: Any, **kwargs: Any) -> None:
             if "own" in kept and "same" not in kept:
-                kept["same"] = all(torch.equal(value, kept["own"][name]) for name, value in model.state_dict().items())
+                kept["same"] = all(torch.equal(value, kept["own"][name]) for name, value in model.named_parameters())
 
     with launched():
         trainer = trainer_of(
@@ -113,34 +120,82 @@ def test_weights_restored_by_callback_during_averaging_persist(ranks: RankPool, 
     assert ranks.run(changed, 2, (str(tmp_path),)) == [{"same": True}] * 2
 
 
-def saved_by_hand(rank: int, folder: str) -> list[str]:
-    """A callback that saves the model of its worker between rounds, on the main process alone: what is logged."""
-    import logging
+def saved_by_hand(rank: int, folder: str, event: str) -> tuple[str, int]:
+    """Return the error of a callback that saves one replica, and the number of warnings if the script then does."""
 
-    messages: list[str] = []
+    def save(self: Any, args: Any, state: Any, control: Any, model: Any, **kwargs: Any) -> None:
+        copies = copy.deepcopy(model), pickle.loads(pickle.dumps(model))
+        assert all(torch.equal(flat(a_copy), flat(model)) for a_copy in copies)
+        assert all(a_copy.state_dict() for a_copy in copies)  # nobody is told of these
+        model.save_pretrained(folder)
 
-    class Saving(TrainerCallback):
+    with launched(), mock.patch.object(mixture.logger, "warning") as warning:
+        callback = type("Saving", (TrainerCallback,), {event: save})
+        trainer = trainer_of(folder, callbacks=[callback], max_steps=3, logging_steps=2, decent_opt=NEVER)
+        with pytest.raises(ConfigError) as error:
+            trainer.train()
+        assert not warning.called
+        trainer.model.state_dict()
+    return str(error.value), warning.call_count
+
+
+@pytest.mark.parametrize("event", ["on_step_end", "on_step_begin", "on_log", "on_optimizer_step"])
+def test_a_callback_that_saves_one_replica_gets_an_error(ranks: RankPool, tmp_path: Path, event: str) -> None:
+    for message, num_warnings in ranks.run(saved_by_hand, 2, (str(tmp_path), event)):
+        assert message.startswith('algorithm must be "sparse" or "allreduce"')
+        assert "trainer.consensus_model()" in message
+        assert num_warnings == 1
+
+
+def read_where_allowed(rank: int, root: Path, kind: str, options: dict[str, Any]) -> list[str]:
+    """Return the events in which a callback has taken the state dict, in a run and in its resumed half."""
+    events: list[str] = []
+
+    class Reading(TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, model: Any, **kwargs: Any) -> None:
-            copies = copy.deepcopy(model), pickle.loads(pickle.dumps(model))
-            assert all(torch.equal(flat(a_copy), flat(model)) for a_copy in copies)
-            assert all(a_copy.state_dict() for a_copy in copies)  # nobody is told of these
-            if state.is_world_process_zero:
-                model.save_pretrained(folder)
+            if state.global_step == 1:  # in the warm-up
+                model.state_dict()
+            if state.global_step == 3:
+                with pytest.raises(ConfigError, match="sparse"):
+                    model.state_dict()
+                with trainer.consensus_model():
+                    model.state_dict()
+                with trainer.decent.mixing.averaged():
+                    model.state_dict()
+                if kind == "ddp":
+                    own = decentralized(trainer.optimizer)
+                    checkpoint.save(root / f"own-{len(events)}", model=model, optimizer=own)
 
-    handler = logging.Handler()
-    handler.emit = lambda record: messages.append(record.getMessage())  # type: ignore[method-assign]
-    logger = logging.getLogger("decent_opt")
-    logger.addHandler(handler)
-    try:
-        with launched():
-            options: dict[str, Any] = {"save_strategy": "steps", "save_steps": 2, "decent_opt": NEVER}
-            trainer_of(folder, callbacks=[Saving()], max_steps=3, **options).train()
-    finally:
-        logger.removeHandler(handler)
-    return [message for message in messages if "consensus_model" in message]
+    def reader(event: str) -> Any:
+        def read(*_: Any, model: Any, **__: Any) -> None:
+            model.state_dict()
+            events.append(event)
+
+        return read
+
+    for event in ALLOWED:
+        setattr(Reading, event, reader(event))
+    arguments = {"load_best_model_at_end": True, "eval_on_start": True} | ({"use_cpu": True} if kind == "ddp" else {})
+    setup = small.Setup(kind, options, shared_folder=True, arguments=arguments)
+    for resume in (None, str(setup.folder(root) / "checkpoint-2")):
+        with launched() if kind == "ddp" else small.as_on_gpus(kind):
+            trainer = small.trainer_of(root, setup)
+            trainer.add_callback(Reading)
+            trainer.train(resume_from_checkpoint=resume)
+            trainer.model.state_dict()
+    return events
 
 
-def test_saving_one_replica_warns_once(ranks: RankPool, tmp_path: Path) -> None:
-    main, other = ranks.run(saved_by_hand, 2, (str(tmp_path),))
-    assert len(main) == 1
-    assert other == []
+ALLOWED = {"on_train_begin", "on_prediction_step", "on_evaluate", "on_save", "on_epoch_end", "on_train_end"}
+JOBS = [(kind, exact) for kind in ("ddp", "fsdp", "zero2", "zero3") for exact in (True, False)]
+
+
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize(("kind", "exact"), quick([("ddp", True), ("fsdp", False), ("zero2", True)], JOBS))
+def test_callbacks_may_take_the_state_dict_of_equal_replicas(
+    deepspeed_ranks: RankPool, tmp_path: Path, kind: str, exact: bool
+) -> None:
+    small.save_base(tmp_path)
+    options = {"algorithm": "pd", "period": 100, "warmup_steps": 1, "exact_checkpoints": exact}
+    for events in deepspeed_ranks.run(read_where_allowed, 4, (tmp_path, kind, options)):
+        assert set(events) == ALLOWED

@@ -59,7 +59,8 @@ def by_hand(rank: int, batches: list[list[dict[str, Tensor]]], accumulate: int) 
             group["lr"] = SGDM[1]["lr"] * (STEPS - step) / STEPS
         own = batches[rank][step * accumulate : (step + 1) * accumulate]
         # The Trainer counts the first position, too, in a model whose class is not called ...ForCausalLM.
-        tokens = sum(int((batch["labels"] != -100).sum()) for batch in own)
+        of_all = [batch for seen in batches for batch in seen[step * accumulate : (step + 1) * accumulate]]
+        tokens = sum(int((batch["labels"] != -100).sum()) for batch in of_all) / len(batches)
         for batch in own:
             logits = model(input_ids=batch["input_ids"]).logits[:, :-1]
             losses = nn.functional.cross_entropy(
@@ -452,6 +453,7 @@ def alone(rank: int, folder: str) -> float:
         trainer = trainer_of(
             folder, model=model, callbacks=[Later()], max_steps=4, gradient_accumulation_steps=2, logging_steps=4,
             ddp_find_unused_parameters=True, decent_opt={"period": 4, "timeout": 60},
+            average_tokens_across_devices=False,
         )  # fmt: skip
         trainer.train()
         assert trainer.model_wrapped.find_unused_parameters

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -14,6 +15,7 @@ from decent_opt.integrations._internal.hugging_face import token_average
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.integrations.transformers import DecentTrainer
 from decent_opt.testing import RankPool
+from tests.integrations.hugging_face import sharded_trainer as small
 from tests.integrations.hugging_face.environment import flat, launched
 from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2
 
@@ -52,21 +54,43 @@ def test_onebit_honors_token_averaging_and_resumes(ranks: RankPool, tmp_path: Pa
     assert ["was trained without it" in text for text in resumed["warnings"]] == ([] if averages else [True])
 
 
-def train_with_a_period(rank: int, folder: Path) -> dict[str, Any]:
-    return train(folder, decent_opt='{"algorithm": "pd", "period": 2}')
+def train_with(rank: int, folder: Path, options: dict[str, Any], accumulation: int) -> dict[str, Any]:
+    return train(folder, decent_opt=json.dumps(options), gradient_accumulation_steps=accumulation)
 
 
-def test_longer_period_disables_token_averaging_with_warning(ranks: RankPool, tmp_path: Path) -> None:
-    first, second = ranks.run(train_with_a_period, 2, (tmp_path,))
-    assert first["divisors"] == first["own"]
-    assert first["warnings"] == ["workers with period=2 do not wait for each other at every step"]
-    assert second["warnings"] == []
+@pytest.mark.parametrize(
+    ("options", "accumulation"),
+    [({"algorithm": "cpd"}, 1), ({"algorithm": "pd", "period": 2}, 1), ({"algorithm": "cpd", "period": 4}, 2)],
+    ids=str,
+)
+def test_all_tokens_of_a_step_weigh_the_same_with_any_period(
+    ranks: RankPool, tmp_path: Path, options: dict[str, Any], accumulation: int
+) -> None:
+    first, second = ranks.run(train_with, 2, (tmp_path, options, accumulation))
+    of_steps = torch.tensor([first["own"], second["own"]]).view(2, -1, accumulation).sum((0, 2))
+    assert first["divisors"] == second["divisors"] == of_steps.repeat_interleave(accumulation).tolist()
+    assert first["warnings"] == []
 
 
-def train_with_cpd(rank: int, folder: Path) -> dict[str, Any]:
-    return train(folder, decent_opt="cpd")
+def mean_after_one_step(rank: int, root: Path, kind: str, options: dict[str, Any]) -> dict[str, torch.Tensor]:
+    """Return the weights after one step of SGD on rows with 1 to 7 labels."""
+    settings = {"max_steps": 1, "per_device_train_batch_size": 1, "optim": "sgd", "learning_rate": 1.0}
+    settings |= {"max_grad_norm": 0, "save_strategy": "no", "eval_strategy": "no"}
+    with small.as_on_gpus(kind):
+        setup = small.Setup(kind, options, arguments=settings, settings={})
+        trainer = small.trainer_of(root, setup)
+        trainer.train_dataset = [
+            {"input_ids": text, "labels": text.where(torch.arange(8) > 2 * index, -100)}
+            for index, text in enumerate(small.TEXTS[:4])
+        ]
+        trainer.train()
+        return small.whole_weights(trainer.model)
 
 
-def test_automatic_period_disables_token_averaging(ranks: RankPool, tmp_path: Path) -> None:
-    first, _ = ranks.run(train_with_cpd, 2, (tmp_path,))
-    assert first["divisors"] == first["own"]
+@pytest.mark.timeout(200)
+def test_sharded_workers_take_the_step_of_the_all_reduce_on_average(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+    small.save_base(tmp_path)
+    exact = {"algorithm": "pd", "period": 8, "warmup_steps": 2}
+    expected = deepspeed_ranks.run(mean_after_one_step, 4, (tmp_path, "fsdp", exact | {"period": 1}))[0]
+    found = deepspeed_ranks.run(mean_after_one_step, 4, (tmp_path, "fsdp", exact | {"warmup_steps": 0}))[0]
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)  # Sums have another order.
