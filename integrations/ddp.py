@@ -170,7 +170,7 @@ class GossipState:
     `broadcast_buffers=True` makes every forward pass wait for rank 0. If you pass `ddp=`, the former raises
     `ConfigError` and the latter is disabled.
 
-    The model's `state_dict()` warns once if it is called while the replicas differ.
+    With `ddp=`, the model's `state_dict()` warns once if it is called while the replicas differ.
 
     A deep-copied or unpickled optimizer has no step hooks, so it runs no rounds. Create a new state for it.
 

@@ -6,7 +6,6 @@ rounds, each worker has different parameters. The Trainer raises an error instea
 
 from __future__ import annotations
 
-import gc
 import logging
 import threading
 import weakref
@@ -14,11 +13,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-import torch
 from torch import nn
 
 from decent_opt.optim.integration import Integration
-from decent_opt.state.initial_sync import parameters_of
 from decent_opt.state.param_groups import STEP, WARMUP
 from decent_opt.worker.worker import Worker
 
@@ -68,7 +65,7 @@ def watch(model: nn.Module | None, owner: HasRounds, name: str = "optimizer") ->
     """Warn once if the model's `state_dict` is called while the replicas differ.
 
     Args:
-        model: The model, or None if the script has passed only its optimizer.
+        model: The model, or None if the script has passed only its optimizer. Then nothing warns.
         name: What the warning calls the object that has `averaged()`.
     """
     reference = weakref.ref(owner)
@@ -84,8 +81,6 @@ def watch(model: nn.Module | None, owner: HasRounds, name: str = "optimizer") ->
                 name,
             )
 
-    if model is None and isinstance(rounds := owner.rounds, Worker):
-        model = _trained_layer(rounds.optimizer)
     if model is not None:
         before_state_dict(model, warn)
 
@@ -107,17 +102,6 @@ class WatchingIntegration(Integration):
 
     def hand_over_to_rounds(self, wrappers: list[Any]) -> None:
         watch(self.model, wrappers[-1])
-
-
-def _trained_layer(optimizer: torch.optim.Optimizer) -> nn.Module | None:
-    """Return a module with one of the trained parameters. The model's `state_dict` calls that module's too."""
-    trained = {id(p) for p in parameters_of(optimizer) if p.requires_grad}
-    for item in gc.get_objects():  # A parameter has no reference to its module.
-        is_module = issubclass(type(item), nn.Module) and hasattr(item, "_parameters")
-        if is_module and any(id(p) in trained for p in item.parameters(recurse=False)):
-            layer: nn.Module = item
-            return layer
-    return None
 
 
 class _Reads:

@@ -132,7 +132,6 @@ def test_the_consensus_terms_of_rank_0_do_not_move_all_replicas(worlds):
 WRAPPERS = {
     "pd": lambda model: hvd.DistributedOptimizer(sgd(model), compression=PDSGDMCompression(model)),
     "cpd": lambda model: hvd.DistributedOptimizer(sgd(model), compression=CPDSGDMCompression(model)),
-    "without the model": lambda model: hvd.DistributedOptimizer(sgd(model), compression=CPDSGDMCompression),
     "decentralize": lambda model: decentralize(model, sgd(model), algorithm="pd"),
 }
 

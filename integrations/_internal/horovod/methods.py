@@ -82,10 +82,11 @@ class PDSGDMCompression(MethodCompression):
     """Take local steps, and mix parameters with the neighbors every `period` steps (PD-SGDM).
 
     `hvd.DistributedOptimizer` then is collective and returns a `Decentralized` optimizer. Replicas differ, so call its
-    `consensus_()` or `averaged()` on all ranks before you evaluate or save. Otherwise `state_dict()` warns once.
+    `consensus_()` or `averaged()` on all ranks before you evaluate or save.
 
     Args:
-        model: The model, whose buffers are mixed too. Without it, they stay local, as in plain Horovod.
+        model: The model. Its buffers are mixed too, and its `state_dict()` warns once if the replicas differ. Without
+            it, buffers stay local, as in plain Horovod.
         sinks, options: As in `Decentralized`.
     """
 

@@ -10,10 +10,10 @@ from decent_opt.checkpoint import mixture
 from tests.integrations.ddp.small_ddp import net, sgd, train
 
 
-def warnings_of_saves(rank, algorithm, passes_model):
+def warnings_of_saves(rank, algorithm):
     ddp = DistributedDataParallel(net())
     optimizer = sgd(ddp)
-    state = GossipState(optimizer, ddp=ddp if passes_model else None, algorithm=algorithm, warmup_steps=1)
+    state = GossipState(optimizer, ddp=ddp, algorithm=algorithm, warmup_steps=1)
     ddp.register_comm_hook(state, gossip_hook)
     with mock.patch.object(mixture.logger, "warning") as warning:
         train(ddp, optimizer, rank, range(1))
@@ -31,7 +31,6 @@ def warnings_of_saves(rank, algorithm, passes_model):
     return before, warning.call_count
 
 
-@pytest.mark.parametrize("passes_model", [True, False])
-@pytest.mark.parametrize("algorithm", ["pd", "cpd"])
-def test_saving_one_replica_warns_once(ranks, algorithm, passes_model):
-    assert ranks.run(warnings_of_saves, 2, (algorithm, passes_model)) == [(0, 1)] * 2
+@pytest.mark.parametrize("algorithm", ["pd", "cpd", "cpd-paper", "onebit"])
+def test_saving_one_replica_warns_once(ranks, algorithm):
+    assert ranks.run(warnings_of_saves, 2, (algorithm,)) == [(0, 1)] * 2
