@@ -312,7 +312,8 @@ def torchao_run(rank: int, name: str, scale_steps: bool) -> tuple[int, float]:
 
     graphs = []
     x = nn.Parameter(torch.full((SIZE,), 0.5))
-    base = getattr(optim, name)([x], 1e-4, weight_decay=1.0)
+    decay = 1.0 if name.startswith("AdamW") else 0.01
+    base = getattr(optim, name)([x], 1e-4, weight_decay=decay)
     with torch.compiler.set_stance(force_backend=lambda graph, _: graphs.append(1) or graph.forward):
         optimizer = Decentralized(base, scale_steps=scale_steps, compressor="identity", **CPD)
         for step in range(STEPS):
@@ -322,7 +323,7 @@ def torchao_run(rank: int, name: str, scale_steps: bool) -> tuple[int, float]:
                 graphs.clear()
     optimizer.close()
     torch.compiler.reset()
-    assert base.param_groups[0]["weight_decay"] == 1.0
+    assert base.param_groups[0]["weight_decay"] == decay
     return len(graphs), 0.5 - x[0].item()
 
 

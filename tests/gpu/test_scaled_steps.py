@@ -51,3 +51,21 @@ def test_factor_adds_no_host_sync_and_few_launches(ranks: RankPool, flags: dict[
     scaled, plain = (ranks.run(train, 2, ("cuda", flags, on))[0][1] for on in (True, False))
     assert [counts.syncs.total() for counts in scaled] == [counts.syncs.total() for counts in plain]
     assert scaled[-1].launches - plain[-1].launches <= 40
+
+
+def at_a_high_rate(rank: int) -> tuple[list[float], set[str]]:
+    weight = nn.Parameter(torch.full((64, 256), 0.02, device="cuda"))
+    optimizer = Decentralized(torch.optim.AdamW([weight], 1e-5), algorithm="cpd")
+    for gradient in torch.randn(STEPS, 64, 256, generator=torch.Generator().manual_seed(rank)).cuda():
+        weight.grad = gradient.clone()
+        optimizer.step()
+        optimizer.param_groups[0]["lr"] = 1e-3
+    optimizer.close()
+    return weight.detach().flatten().tolist(), {record.kind for record in optimizer.monitor.records}
+
+
+@pytest.mark.gpu
+def test_a_rate_that_becomes_high_makes_the_replicas_equal(ranks: RankPool) -> None:
+    first, second = ranks.run(at_a_high_rate, 2)
+    assert first == second
+    assert first[1] == {"gossip", "gradient"}
