@@ -22,6 +22,7 @@ from tests.helpers.combinations import quick
 
 pytestmark = pytest.mark.timeout(200)
 STEPS = 5
+AUTO = {"algorithm": "cpd", "period": "auto"}  # The preset would average gradients at these rates.
 
 
 def start():
@@ -39,19 +40,19 @@ def with_torch(rank, engine):
     if engine == "FSDP2":
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
         base = torch.optim.AdamW(fully_shard(model, mesh=mesh).parameters())
-        optimizer = fsdp.decentralize(model, base, mesh=mesh, algorithm="cpd")
+        optimizer = fsdp.decentralize(model, base, mesh=mesh, **AUTO)
         rounds = optimizer.rounds
     elif engine == "hook":
         optimizer = torch.optim.AdamW(model.parameters())
         model = DistributedDataParallel(model)
-        state = GossipState(optimizer, ddp=model, algorithm="cpd")
+        state = GossipState(optimizer, ddp=model, **AUTO)
         model.register_comm_hook(state, gossip_hook)
         rounds = state.rounds
     else:
         hosts = host_groups(2)
         model = DistributedDataParallel(model, process_group=hosts.intra_node)
         base = torch.optim.AdamW(model.parameters())
-        optimizer = decentralize(model, base, hosts=hosts, shard_state=engine == "shard_state", algorithm="cpd")
+        optimizer = decentralize(model, base, hosts=hosts, shard_state=engine == "shard_state", **AUTO)
         rounds = optimizer.rounds
     with closing(rounds), slow_on_last_rank(rank):
         for _ in range(STEPS):
