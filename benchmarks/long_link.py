@@ -42,7 +42,9 @@ def trained(layers: int, bucket_mb: float | None = None) -> Decentralized:
     """Return the optimizer of an MLP after a few steps of cpd."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
-    optimizer = Decentralized(torch.optim.Adam(model.parameters()), algorithm="cpd", bucket_mb=bucket_mb, report=False)
+    optimizer = Decentralized(
+        torch.optim.Adam(model.parameters()), algorithm="cpd", period="auto", bucket_mb=bucket_mb, report=False
+    )
     torch.manual_seed(dist.get_rank())
     for _ in range(4):
         for parameter in model.parameters():

@@ -78,7 +78,7 @@ def _remedy(method: Method, usage: Usage, share: float, is_latency: bool) -> str
         return f"try {usage.spell(algorithm='allreduce')} instead, which sends 4 bits per parameter"
     if not has_rounds or method.bits is None:
         return _ACCUMULATE
-    options = usage.spell(algorithm="cpd", period="auto") if method.algorithm == "cpd" else usage.spell(algorithm="cpd")
+    options = usage.spell(algorithm="cpd", period="auto")  # Without a period, a high rate would keep the all-reduce.
     if method.algorithm in _QUANTIZED and usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY):
         options += " with the Trainer or `decentralize`"
     if method.algorithm in _QUANTIZED and not is_latency and (sparse := _sparse_options(method, usage)):

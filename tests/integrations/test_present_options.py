@@ -30,7 +30,7 @@ STEPS = range(10)  # more than a period
 
 
 def adamw(model):
-    return torch.optim.AdamW(model.parameters(), lr=0.01)
+    return torch.optim.AdamW(model.parameters(), lr=1e-4)
 
 
 # Each entry point trains with these options, and returns the options in force, the weights and the bytes sent.

@@ -94,7 +94,7 @@ def test_advice_follows_the_blocking_steps_if_overlap_is_not_enough(capsys: pyte
     assert len(lines(capsys)) == 2
     run.train(200, compute=0.1, wait=0.4, overlapped=0.1)
     (report_text,) = lines(capsys)
-    assert 'try algorithm="cpd", which' in report_text
+    assert 'try algorithm="cpd", period="auto", which' in report_text
 
 
 def test_messages_that_overlap_fully_have_a_rate_but_need_no_advice(capsys: pytest.CaptureFixture[str]) -> None:
@@ -509,20 +509,20 @@ def test_the_waiting_share_agrees_with_the_clock_at_100_mbit(algorithm: str, tmp
     [
         (ALLREDUCE, Usage.KEYWORDS, 0.15, None),
         (ALLREDUCE, Usage.KEYWORDS, 0.7, 'accumulation, or if you fine-tune, try algorithm="sparse",'),
-        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'Otherwise try algorithm="cpd",'),
-        (Method("sparse", 2, adapts=True), Usage.KEYWORDS, 0.7, 'accumulation, or try algorithm="cpd",'),
-        (ALLREDUCE, Usage.LAUNCHER, 0.7, "try decent-opt run --config cpd,"),
+        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'Otherwise try algorithm="cpd", period="auto",'),
+        (Method("sparse", 2, adapts=True), Usage.KEYWORDS, 0.7, 'accumulation, or try algorithm="cpd", period="auto",'),
+        (ALLREDUCE, Usage.LAUNCHER, 0.7, """"cpd", "period": "auto"}' with the Trainer or `decentralize`,"""),
         (ALLREDUCE, Usage.LAUNCHER, 0.3, "try decent-opt run --config sparse,"),
         (ALLREDUCE, Usage.TRAINER, 0.3, 'try decent_opt={"algorithm": "sparse"},'),
         (ALLREDUCE, Usage.DEEPSPEED, 0.3, """try "decent_opt": {"algorithm": "sparse"} in DeepSpeed's config,"""),
         (Method("allreduce", 2), Usage.HOOK, 0.7, 'try QuantizedState(algorithm="sparse"),'),
         (ALLREDUCE, Usage.HOROVOD, 0.7, "try compression=SparseCompression(),"),
         (Method("cpd", 0.13), Usage.KEYWORDS, 0.7, 'try algorithm="cpd", period="auto",'),
-        (Method("sparse", 1, slices=2), Usage.CONFIG, 0.7, 'try config={"algorithm": "cpd"},'),
+        (Method("sparse", 1, slices=2), Usage.CONFIG, 0.7, 'try config={"algorithm": "cpd", "period": "auto"},'),
         (Method("allreduce", 4, is_tunable=False), Usage.KEYWORDS, 0.7, 'try algorithm="sparse",'),
         (Method("blocks", 8), Usage.KEYWORDS, 0.3, 'try algorithm="allreduce" instead'),
-        (Method("pd", 4), Usage.KEYWORDS, 0.3, 'try algorithm="cpd",'),
-        (ONEBIT, Usage.KEYWORDS, 0.7, 'try algorithm="cpd",'),
+        (Method("pd", 4), Usage.KEYWORDS, 0.3, 'try algorithm="cpd", period="auto",'),
+        (ONEBIT, Usage.KEYWORDS, 0.7, 'try algorithm="cpd", period="auto",'),
         (Method("cpd", None), Usage.KEYWORDS, 0.7, "use more gradient accumulation. This host alone"),
     ],
 )

@@ -11,10 +11,11 @@ from typing import Any
 
 from decent_opt.cli.plan.job import Scenario
 from decent_opt.cli.tables import in_bytes, rounded
+from decent_opt.config.shares import HIGHEST_RATE_OF_REPLICAS
 from decent_opt.theory.hardware import Processor
 from decent_opt.theory.host_memory import SLAB, cache_budget
 from decent_opt.theory.job import Job
-from decent_opt.theory.message_sizes import learning_rate
+from decent_opt.theory.message_sizes import learning_rate, relative_rate
 from decent_opt.theory.methods import Layout
 from decent_opt.theory.plan import ERROR, WORTH_IT, Row, cache_per_gpu, on_hosts, plan, row_of, rows_of
 from decent_opt.theory.workload import ModelShape
@@ -95,6 +96,10 @@ def options(row: Row) -> dict[str, Any]:
     found: dict[str, Any] = {"algorithm": method.algorithm}
     if method.algorithm in ("allreduce", "sparse") and method.layout is Layout.HOST_SHARDS:
         found["shard_group_size"] = "host"
+    if (
+        method.algorithm == "cpd" and relative_rate(job) > HIGHEST_RATE_OF_REPLICAS
+    ):  # The preset would average gradients.
+        found["period"] = "auto"
     if method.caches_weights and job.reductions > 1 and not job.uses_zero:  # The loop does not mark its last pass.
         found["micro_batches"] = job.accumulation
     return found
