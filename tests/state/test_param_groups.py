@@ -74,7 +74,7 @@ def test_each_optimizer_keeps_its_own_entries() -> None:
 
 def edited(rank: int, name: str) -> tuple[str, list[Any]]:
     x = torch.nn.Parameter(torch.zeros(3))
-    optimizer = Decentralized(torch.optim.SGD([{"params": [x], "warmup_steps": 1}], lr=0.1), algorithm="pd", period=3)
+    optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), algorithm="pd", period=3, warmup_steps=1)
     exchanged = train(optimizer, x, 3)
     optimizer.param_groups[0][name] = 2
     exchanged += train(optimizer, x, 3)
