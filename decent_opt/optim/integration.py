@@ -20,7 +20,7 @@ from decent_opt.monitoring import Monitor
 from decent_opt.state.initial_sync import parameters_of, replica_fingerprint, take_values_of_rank_0
 from decent_opt.state.replica import PIPELINE_HINT
 from decent_opt.state.sharding import Transports
-from decent_opt.worker.allreduce import AllReduceWorker, check_no_options_of_rounds
+from decent_opt.worker.allreduce import AllReduceWorker
 from decent_opt.worker.base import wait_as_long_as
 
 
@@ -160,6 +160,4 @@ def _fingerprint(
             "Use decentralize() with torch.optim.AdamW."
         )
     optimizers = getattr(optimizer, "joined", [optimizer])
-    for one in optimizers:
-        check_no_options_of_rounds(one, config)
     return method_fingerprint(config) | replica_fingerprint(optimizers, config, model, fresh)

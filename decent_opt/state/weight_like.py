@@ -32,7 +32,6 @@ _MIN_RETAINED = 0.5  # steps preserve a change to the parameters if more than th
 _MAX_DIM_SIZE = 4  # keeps the parameters of a trial small
 _INITIAL_OFFSET = 3  # keeps a trial's initial parameters far from 0, where moments start
 _TRIAL_LR = 0.01  # replaces the optimizer's learning rate, since a schedule may start at 0
-_GAIN = 256  # the factor on the gradients in a trial that tests for normalization
 _PLAIN = (int, float, complex, str, bytes, type(None), type, torch.dtype, torch.device, torch.Size, BuiltinFunctionType)
 
 
@@ -67,20 +66,6 @@ def find_weight_like(optimizer: torch.optim.Optimizer) -> WeightLikeState | None
         except Exception:  # unknown code may raise anything on parameters that it was not designed for
             continue
     return None
-
-
-def normalizes_update(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether the size of an optimizer's update hardly depends on that of the gradient, unlike SGD's."""
-    options = {name for group in optimizer.param_groups for name in group}
-    if options & {"betas", "dampening"}:  # the many implementations of Adam and Lion, or of SGD
-        return "betas" in options
-    devices = {p.device for group in optimizer.param_groups for p in group["params"] if p.device.type == "cuda"}
-    try:
-        with torch.random.fork_rng(devices=devices), torch.no_grad():
-            short, long = (_Trial(optimizer, begun=False, gain=gain).distances for gain in (1, _GAIN))
-    except Exception:  # SGD runs anywhere
-        return True
-    return any(far < _GAIN**0.5 * near for near, far in zip(short, long, strict=True))
 
 
 class SmallCopy:
@@ -229,17 +214,12 @@ class _Trial:
         begun: Whether the copy starts with state modeled on the original's.
         moved: The key of an entry to perturb by adding 1 halfway through the run.
         side: The factor for the parameters' initial values, 1 or -1.
-        gain: The factor for the gradients.
 
     Attributes:
-        distances: How far each parameter has moved.
         candidates: The keys of the entries that started at the parameters' values.
     """
 
-    def __init__(
-        self, optimizer: torch.optim.Optimizer, begun: bool, moved: str | None = None, side: int = 1, gain: int = 1
-    ) -> None:
-        self._gain = gain
+    def __init__(self, optimizer: torch.optim.Optimizer, begun: bool, moved: str | None = None, side: int = 1) -> None:
         self._generator = torch.Generator().manual_seed(0)
         self._side = side
         copy = SmallCopy(self._small, begun).of(optimizer)
@@ -253,17 +233,15 @@ class _Trial:
         self.candidates: list[str] = []
         getattr(copy, "train", lambda: None)()  # Schedule-Free optimizers refuse to step before `train()`
         self._record_new_entries()
-        start = [p.clone() for p in self._parameters]
         for step in range(_STEPS):
             self._step()
             self._record_new_entries()
             if moved is not None and step == _STEPS // 2:
                 for entry, _ in self._entries(moved):
                     entry.add_(1.0)
-        self.distances = [float((p - first).norm()) for p, first in zip(self._parameters, start, strict=True)]
 
     def _step(self) -> None:
-        gradients = [self._gain * self._random(p) for p in self._parameters]
+        gradients = [self._random(p) for p in self._parameters]
 
         def closure() -> Tensor:
             for parameter, gradient in zip(self._parameters, gradients, strict=True):

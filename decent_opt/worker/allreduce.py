@@ -73,6 +73,7 @@ class AllReduceWorker(ReplicaSync):
         self.exchange: GradientExchange | None = None
         self._ddp = ddp
         self._is_in_join = False
+        self._own_keys = {key for group in optimizer.param_groups for key in group if key in HYPERPARAMETERS}
         if self.is_plain_module:
             self.exchange = GradientExchange(attachment, self.replicas)
             if model is not None:  # If it ended with a dropped optimizer, it would do so at different times per rank.
@@ -115,7 +116,7 @@ class AllReduceWorker(ReplicaSync):
         base = wrapper.base
         if is_state_probe(base, closure):
             return base.step()
-        check_no_options_of_rounds(base, self.config)
+        _check_no_options_of_rounds(base, self.config, self._own_keys)
         parameters = parameters_of(base)
         result = None
         if closure is not None:
@@ -281,11 +282,11 @@ class AllReduceWorker(ReplicaSync):
         """Do nothing, because the optimizer holds the model's own parameters."""
 
 
-def check_no_options_of_rounds(optimizer: torch.optim.Optimizer, config: DecentConfig) -> None:
+def _check_no_options_of_rounds(optimizer: torch.optim.Optimizer, config: DecentConfig, own_keys: set[str]) -> None:
     """Raise `ConfigError` if the script has set an option of local steps in a group, where nothing would read it."""
     group = optimizer.param_groups[0]
     for key in group:
-        if key in _KEYS_OF_ROUNDS and key not in optimizer.defaults:
+        if key in _KEYS_OF_ROUNDS and key not in own_keys:
             raise ConfigError(
                 f'param_groups[0]["{key}"] must be unset with algorithm="{config.algorithm}", which has no local '
                 f'steps, got {group[key]!r}. Pass algorithm="cpd" or "pd".'

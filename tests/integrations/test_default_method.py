@@ -375,8 +375,8 @@ def test_a_period_in_a_parameter_group_names_the_missing_algorithm():
     message = r'param_groups\[0\]\["period"\] must be unset .* got 4. Pass algorithm='
     with pytest.raises(ConfigError, match=message):
         optimizer.step()
-    with pytest.raises(ConfigError, match=message):
-        decentralize(model, optim.RMSprop([{"params": model.parameters(), "period": 4}]))
+    own = decentralize(model, optim.RMSprop([{"params": model.parameters(), "period": 4}]))
+    own.step()  # A key that the group comes with is the script's.
 
 
 def saving_one_replica(rank):
