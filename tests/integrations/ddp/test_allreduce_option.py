@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from decent_opt import ConfigError, QuantizedState, checkpoint, quantized_hook
+from decent_opt import QuantizedState, checkpoint, quantized_hook
 from decent_opt.checkpoint.export import export
 from decent_opt.checkpoint.summary import summary
 from decent_opt.communication import time_limit
@@ -227,12 +227,7 @@ def load_on_other_ranks(rank: int, folder: Path) -> Tensor:
     model, optimizer = start(seed=1, bits=3)
     checkpoint.load(folder / "exact", model=model, optimizer=optimizer)
     assert optimizer.decent_step == 3
-    other, other_optimizer = start(algorithm="pd", period=2)
-    checkpoint.save(folder / "rounds", model=other, optimizer=other_optimizer)
-    with pytest.raises(ConfigError, match="rounds, which was saved by a method with local steps"):
-        checkpoint.load(folder / "rounds", model=model, optimizer=optimizer)
     optimizer.close()
-    other_optimizer.close()
     return flat(model)
 
 

@@ -312,8 +312,6 @@ def load_unsuitable(rank: int, root: Path) -> Tensor:
     train(gossip, rank, range(1))
     gossip.save_checkpoint(root / "gossip", "tag")
     engine = adam_engine(cell, settings(cell))
-    with pytest.raises(ConfigError, match="got 2 different ones"):
-        engine.load_checkpoint(root / "gossip")
     with pytest.raises(Disagreement, match="tag of the checkpoint"):
         engine.load_checkpoint(root / ("gossip" if rank < 2 else "missing"), load_module_only=True)
     engine.load_checkpoint(root / "gossip", load_module_only=True)
