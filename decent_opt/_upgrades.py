@@ -308,6 +308,7 @@ _PICKLED = {
     "integrations._internal.autopatch.ddp_scripts:_State": _QUANTIZED_STATE,
     "integrations._internal.ddp.hosts:_refuse_join": _NO_JOIN,
     "integrations._internal.ddp.quantized_option:_SharedState": _QUANTIZED_STATE,
+    "integrations._internal.hugging_face.averaged_view:_Reads": _RETIRED,
     "integrations._internal.launcher.comparison:_before_forward": "_upgrades:retired_hook",
     "integrations._internal.launcher.skips:count_pass": "_upgrades:retired_hook",
     "integrations.bucket_layout:BucketLayout": _BUCKET_LAYOUT,

@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from decent_opt.checkpoint.mixture import _Reads as _Reads  # Pickled models name it here.
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.state.checksums import checksums
