@@ -440,8 +440,8 @@ def on_shards(rank, folder, hybrid):
         fixed = {"period": 8} if algorithm == "cpd" else {}
         saved_model, saved = start_shards(optim.AdamW, hybrid, algorithm=algorithm, **fixed)
         train_shards(saved_model, saved, rank, range(2))
+        weights, state = copy.deepcopy((saved_model.state_dict(), saved.state_dict()))  # averages the replicas
         checkpoint.save(folder / algorithm, model=saved_model, optimizer=saved)
-        weights, state = copy.deepcopy((saved_model.state_dict(), saved.state_dict()))
         for entries in state["state"].values():  # as version 0.6.0 stored those of its default all-reduce
             entries.update({name: value.to_local() for name, value in entries.items() if isinstance(value, DTensor)})
         train_shards(saved_model, saved, rank, range(2, 4))

@@ -299,8 +299,9 @@ def _disable_hsdp_all_reduce(model: nn.Module) -> None:
     `set_requires_all_reduce(False)` cannot be used, because it holds back the reduced gradients until a later step.
     Instead, each module's mesh info is changed to that of plain FSDP.
     """
+    # A mesh info that only `QuantizedReplicateGroup` has made hybrid has no size, and its factor counts one replica.
     replicas = {
-        group: group.mesh_info.replicate_mesh_size
+        group: getattr(group.mesh_info, "replicate_mesh_size", 1)
         for group in fsdp_groups(model)
         if isinstance(group.mesh_info, HSDPMeshInfo)
     }
