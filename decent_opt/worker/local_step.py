@@ -24,6 +24,7 @@ from decent_opt.algorithms.base import Algorithm
 from decent_opt.buckets.stats import exact_average_stats
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.state.period_fit import is_rate_high
+from decent_opt.state.sharding import needs_closure
 from decent_opt.worker.mean_gradients import QuantizedMean, average_gradients_
 from decent_opt.worker.peer_loss import Surviving, UnevenData
 
@@ -222,9 +223,10 @@ class LocalStep:
         if closure is not None:
             return self._averaging_closure(base, closure)
         scaling.unscale_(self._parameters(base).values())
+        is_idle = self._data.has_batches is False or all(p.grad is None for p in self._parameters(base).values())
         anyone_overflowed = self._average_gradients(base, scaling.found_inf)
-        # A worker that has run out of batches has no GradScaler, but must skip the same steps as the others.
-        if scaling.found_inf is not None or self._data.has_batches is False:
+        # An idle worker has no GradScaler, but must skip the same updates as the others.
+        if scaling.found_inf is not None or is_idle:
             scaling.found_inf = anyone_overflowed
         return None
 
@@ -264,7 +266,8 @@ class LocalStep:
             with torch.enable_grad():
                 loss = closure()
             self._average_gradients(base)
-            if isinstance(loss, Tensor):
+            # At a high rate, idle workers take part without a closure, and so without a loss.
+            if isinstance(loss, Tensor) and (needs_closure(base) or not self.quantizes_gradients):
                 # The loss determines how often a line search calls the closure, so it must be equal on all workers.
                 loss = loss.detach().clone().reshape(1)
                 self.algorithm.transport.average_([loss])

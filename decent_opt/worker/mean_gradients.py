@@ -106,17 +106,23 @@ def average_gradients_(
         if p.grad is not None and not p.grad.is_sparse and p.grad.stride() != p.stride():
             p.grad = torch.empty_like(p).copy_(p.grad)
 
-    # 4. Flag the gradients that exist and, in the last entry, an overflow. Fill missing gradients with zeros.
-    missing = [p for p in parameters.values() if p.grad is None]
+    # 4. All-reduce flags: 1 for each dense gradient, -1 for each sparse one, and in the last entry 1 for an overflow.
     device = next(iter(parameters.values())).device
-    flags = torch.tensor([float(p.grad is not None) for p in parameters.values()] + [0.0]).to(device, non_blocking=True)
+    signs = [0.0 if p.grad is None else -1.0 if p.grad.is_sparse else 1.0 for p in parameters.values()]
+    flags = torch.tensor([*signs, 0.0]).to(device, non_blocking=True)
     if found_inf is not None:
         flags[-1] = found_inf
-    for parameter in missing:
-        parameter.grad = torch.zeros_like(parameter)
+    sent = transport.average_([flags])
+
+    # 5. Fill missing gradients with zeros in the other workers' layout, and all-reduce the gradients.
+    missing = []
+    if not all(signs):  # Reading the flags synchronizes with an accelerator.
+        missing = [(p, flag) for p, flag in zip(parameters.values(), flags.tolist(), strict=False) if p.grad is None]
+    for parameter, flag in missing:
+        zeros = torch.zeros_like(parameter)
+        parameter.grad = zeros.to_sparse(1) if flag < 0 else zeros
     gradients = [p.grad for p in parameters.values() if p.grad is not None]
 
-    # 5. All-reduce the gradients, and then the flags.
     def warn_non_finite(indices: list[int]) -> None:
         if indices and found_inf is None:
             logger.warning(
@@ -130,17 +136,14 @@ def average_gradients_(
     # On an accelerator, the report would force a host-device synchronization in every step.
     report = warn_non_finite if device.type == "cpu" else None
     if quantized is None:
-        sent = average_(transport, gradients, bucket_bytes, report=report).sent
+        sent += average_(transport, gradients, bucket_bytes, report=report).sent
     else:
-        sent = quantized.average_(gradients, report)
-    sent += transport.average_([flags])
+        sent += quantized.average_(gradients, report)
 
     # 6. Reset the gradients that no worker had to None.
-    if missing:
-        has_gradient = dict(zip(map(id, parameters.values()), flags.tolist(), strict=False))
-        for parameter in missing:
-            if not has_gradient[id(parameter)]:
-                parameter.grad = None
+    for parameter, flag in missing:
+        if not flag:
+            parameter.grad = None
 
     # 7. Let the base optimizer observe the mean gradients, and return whether any worker overflowed.
     overflow = flags[-1] > 0

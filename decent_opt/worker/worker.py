@@ -308,8 +308,18 @@ class Worker:
         if self.hosts.is_active and self.hosts.is_check_due():
             self._check_hosts(averages=True)
         if self.follow_rate() and self.data.anyone_goes_on():
+            if self.data.has_batches is not None:
+                self._share_rates(base)
             closure = self.local_step.use_mean_gradients(base, scaling, closure)
         return closure
+
+    def _share_rates(self, base: torch.optim.Optimizer) -> None:
+        """Give a worker without batches, whose scheduler stands still, the others' learning rates. Collective."""
+        own = [float(group["lr"]) for group in base.param_groups] if self.data.has_batches else None
+        rates = next(filter(None, self.transport.gather(own)))
+        if own is None:
+            for group, rate in zip(base.param_groups, rates, strict=True):
+                group["lr"] = group["lr"].fill_(rate) if isinstance(group["lr"], Tensor) else rate
 
     def follow_rate(self) -> bool:
         """Return whether the coming update must use the quantized mean of the gradients. Collective in some steps."""

@@ -191,6 +191,70 @@ def test_replicas_stay_equal_if_one_worker_has_no_gradient(how: str) -> None:
     assert all(map(math.isfinite, first))
 
 
+def with_uneven_data(rank: int, how: str) -> list[float]:
+    model, optimizer = start()
+    scheduler = LambdaLR(optimizer, lambda step: 1 - step / 10 if how == "scheduler" else 1)
+
+    def closure(step: int) -> Tensor:
+        optimizer.zero_grad()
+        loss = loss_of(model, 100 * step + rank)
+        loss.backward()
+        return loss
+
+    with optimizer.join():
+        for step in range(3 if rank else 6):
+            if how == "closure":
+                optimizer.step(partial(closure, step))
+            else:
+                closure(step)
+                optimizer.step()
+            scheduler.step()
+    return weights(model)
+
+
+@pytest.mark.parametrize("how", ["closure", "scheduler"])
+def test_a_worker_without_batches_takes_the_others_steps(how: str) -> None:
+    first, second = run_ranks(with_uneven_data, 2, "loopback", (how,))
+    assert first == second
+
+
+def skipping_an_overflow(rank: int) -> tuple[list[float], int]:
+    model, optimizer = start()
+    scaler = torch.amp.GradScaler("cpu")
+    for step in range(4):
+        optimizer.zero_grad()
+        if (rank, step) == (1, 2):
+            optimizer.skip_step()
+            continue
+        scaler.scale((math.inf if step == 2 else 1.0) * loss_of(model, 100 * step + rank)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    return weights(model), int(optimizer.state[next(model.parameters())]["step"])
+
+
+def test_a_worker_that_skips_a_step_learns_of_an_overflow() -> None:
+    first, second = run_ranks(skipping_an_overflow, 2, "loopback")
+    assert first == second
+    assert first[1] == 3
+
+
+def without_its_sparse_gradient(rank: int) -> list[float]:
+    with seeded(0):
+        model = nn.Embedding(6, 4, sparse=True)
+    base = torch.optim.SparseAdam(model.parameters(), 0.1)
+    optimizer = decentralize(model, base, algorithm="cpd", transport=connect())
+    for step in range(3):
+        optimizer.zero_grad()
+        model(torch.tensor([step + rank])).sum().backward()
+        optimizer.skip_step() if (rank, step) == (1, 1) else optimizer.step()
+    return weights(model)
+
+
+def test_a_worker_may_lack_a_sparse_gradient() -> None:
+    first, second = run_ranks(without_its_sparse_gradient, 2, "loopback")
+    assert first == second
+
+
 def with_sparse_gradients(rank: int) -> list[float]:
     with seeded(0):
         model = nn.Embedding(6, 4, sparse=True)

@@ -52,6 +52,8 @@ def _resume_from_average(optimizer: Optimizer, models: Iterable[DistributedDataP
 
 
 def _takes_local_steps(model: DistributedDataParallel) -> bool:
+    if any(hasattr(state, "rounds") for _, state in model._comm_hooks):  # a `GossipState`
+        return True
     served: list[Any] = list(filter(is_decentralized, process.served_optimizers))
     return any(
         optimizer.rounds.config.has_rounds and any(trains(wrapper, model) for wrapper in optimizer.wrappers)

@@ -261,7 +261,7 @@ class LocalStepsHooks(TrainerHooks):
             return False
         if self._voted_step != self.trainer.state.global_step:
             self._voted_step = self.trainer.state.global_step
-            had_round = self._voted_round != self.rounds.group[ROUND]
+            had_round = self._voted_round != self.rounds.group[ROUND] or self.rounds.local_step.quantizes_gradients
             self._voted_round = self.rounds.group[ROUND]
             has_communicated = had_round or bool(self.trainer.args.average_tokens_across_devices)
             return self._votes.after_step(self.trainer.control, has_communicated)

@@ -72,6 +72,8 @@ def _lacks_local_steps(optimizer: Optimizer, model: DistributedDataParallel | No
     """Return whether an optimizer trains a distributed model for which the script has chosen no method itself."""
     if is_in_integration() or script.trainer_accelerators or optimizer in process.served_optimizers:
         return False
+    if any(map(is_decentralized, members_of(optimizer))):  # A wrapper. Its plain members step next.
+        return False
     if model is not None:
         return not (has_allreduce(model) or any(Hook(*hook).is_ours for hook in model._comm_hooks))
     # A DDP script may step copies of its weights.

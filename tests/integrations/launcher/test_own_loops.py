@@ -147,6 +147,19 @@ state = GossipState(optimizer, ddp=model)
 model.register_comm_hook(state, gossip_hook)
 optimizer.rounds = state.rounds
 """
+WRAPPER = """
+class Wrapper(torch.optim.Optimizer):
+    def __init__(self, inner):
+        super().__init__(inner.param_groups, inner.defaults)
+        self.inner, self.param_groups, self.state = inner, inner.param_groups, inner.state
+    def step(self, closure=None):
+        return self.inner.step(closure)
+"""
+WRAPPED = """
+from decent_opt import decentralize
+optimizer = Wrapper(decentralize(model, optimizer))
+optimizer.rounds = optimizer.inner.rounds
+"""
 ATTACH = """
 from decent_opt.integrations.deepspeed import attach
 exec(plain_call)
@@ -158,6 +171,14 @@ attach(engine)
     ("kind", "source", "setup", "average"),
     [
         pytest.param("ddp", "command", HOOK, "state.rounds.consensus_()", id="gossip_hook"),
+        pytest.param(
+            "ddp",
+            "command",
+            f"{WRAPPER}optimizer = Wrapper(optimizer){HOOK}",
+            "state.rounds.consensus_()",
+            id="gossip_hook with a wrapper",
+        ),
+        pytest.param("ddp", "command", WRAPPER + WRAPPED, "optimizer.inner.consensus_()", id="wrapped decentralize"),
         pytest.param("zero0", "block", ATTACH, "engine.consensus_()", id="attach"),
         pytest.param("zero2", "command", ATTACH, "engine.consensus_()", id="attach with ZeRO"),
     ],
