@@ -58,7 +58,7 @@ def transformers(shell):
 def accelerate(shell):
     (shell.folder / "accelerate.yaml").write_text(readme_block("yaml"), "utf-8")
     line = command("accelerate.md", "_example.py").replace("launch", f"launch --main_process_port {reserve_port()}")
-    assert "exchange compressed parameter updates (CPD-SGDM)" in run_example(shell, "accelerate", line)
+    assert "use the sparse exchange" in run_example(shell, "accelerate", line)
 
 
 def deepspeed(shell):

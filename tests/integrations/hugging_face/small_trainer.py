@@ -59,7 +59,10 @@ def trainer_of(folder: Path | str, model: nn.Module | None = None, kind: Any = N
     from decent_opt.integrations.transformers import DecentTrainer
 
     own = {name: options.pop(name) for name in ("callbacks", "optimizer_cls_and_kwargs") if name in options}
-    options["decent_opt"] = json.dumps({"algorithm": "pd", "period": PERIOD, **options.get("decent_opt", {})})
+    method = {"algorithm": "pd", "period": PERIOD, **options.get("decent_opt", {})}
+    if method["period"] is None:  # The preset chooses.
+        del method["period"]
+    options["decent_opt"] = json.dumps(method)
     return (kind or DecentTrainer)(
         model=gpt2() if model is None else model,
         args=arguments(folder, **options),

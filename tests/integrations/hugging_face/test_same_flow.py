@@ -40,6 +40,7 @@ def follow(rank, folder, event, flags, steps, options):
 
 
 WITHOUT_GATHERS = {"decent_opt": PD, "average_tokens_across_devices": False}
+HIGH_RATE = {"decent_opt": CPD | {"period": None}, "learning_rate": 0.01}
 # The event, its flags, each rank's step and the arguments; then the last step, and the steps that evaluate and save.
 CASES = {
     "time limit": ("on_step_end", ["should_save", STOP], (3, 2), {"decent_opt": CPD}, (3, [], [3])),
@@ -49,6 +50,7 @@ CASES = {
     "in the last step": ("on_step_end", ["should_save"], (None, 9), {"decent_opt": PD}, (9, [], [9])),
     "by a logged norm": ("on_log", [STOP], (6, None), {"decent_opt": PD}, (6, [], [])),
     "at the next round": ("on_step_end", [STOP], (None, 1), WITHOUT_GATHERS, (4, [], [])),
+    "at a high rate": ("on_step_end", [STOP], (None, 1), WITHOUT_GATHERS | HIGH_RATE, (2, [], [])),
     "at the next log": ("on_step_end", ["should_save"], (5, None), WITHOUT_GATHERS, (9, [], [6])),
     "after an epoch": ("on_epoch_end", [STOP], (None, 4), {"per_device_train_batch_size": 8}, (4, [], [])),
 }
