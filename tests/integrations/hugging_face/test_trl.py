@@ -168,6 +168,7 @@ def gathers_with_other_trl(rank: int, folder: str, change: str) -> tuple[int, li
     with launched(), mock.patch.object(trl.SFTTrainer, "compute_loss", as_in_trl):
         trainer = trainer_of("SFT", folder)
         trainer.args.eval_strategy = trainer.args.save_strategy = "no"
+        trainer.args.average_tokens_across_devices = False  # It gathers once per step.
         with mock.patch.object(trainer.accelerator, "gather", wraps=trainer.accelerator.gather) as gather:
             trainer.train()
     return gather.call_count, [entry["entropy"] for entry in trainer.state.log_history if "entropy" in entry]
