@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations._internal.deepspeed import gathered_edits
 from decent_opt.integrations.deepspeed import initialize, shard_groups
@@ -78,8 +79,9 @@ def edit_differing_replicas(rank, size):
             if engine.mpu.get_data_parallel_rank() == 0:
                 model.head.weight.data.mul_(2)
                 model.frozen.weight.data.mul_(2)
-        if rank >= 2:  # The other shard groups need not take part in an export.
-            engine._zero3_consolidated_16bit_state_dict()
+        if rank >= 2:  # The other shard groups need not take part in an export of this replica.
+            with own_is_wanted():
+                engine._zero3_consolidated_16bit_state_dict()
         assert not broadcasts
 
     with suppress(KeyError), editing(model.parameters()):
