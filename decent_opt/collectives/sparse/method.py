@@ -169,7 +169,8 @@ class Sparse:
         self._extend_streaks(keys)
         spread = spread_for(period, self.sends_weights)
         max_rank = self.auto.max_rank if self.auto else MAX_RANK
-        return Schedule(self.steps.number, period, spread, self.loss_scale(), is_cumulative, max_rank)
+        passes_left = self.pattern.passes_left
+        return Schedule(self.steps.number, period, spread, self.loss_scale(), is_cumulative, max_rank, passes_left)
 
     def replicas_over(self, transport: Transport, reduce: Reduce, meter: Meter) -> FreshAndLate:
         """Return the delayed gradients of the all-reduce over a transport."""
@@ -227,7 +228,7 @@ class Sparse:
             self.auto.report = report
         self.usage.end_exchange()
         self.usage.may_be_cleared = self.config.slices > 1 and not self.usage.has_stepped
-        self.usage.may_synchronize = not self.pattern.expects_another_pass or self.steps.number % _READ_EVERY == 0
+        self.usage.may_synchronize = not self.pattern.passes_left or self.steps.number % _READ_EVERY == 0
         self._exchanges += 1
         if self._exchanges == _PATIENCE and not self.has_optimizer:
             report.note(

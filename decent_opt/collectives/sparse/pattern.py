@@ -90,9 +90,9 @@ class StepPattern:
         return self.is_slicing
 
     @property
-    def expects_another_pass(self) -> bool:
-        """Whether one more backward pass in this step would still be sliced."""
-        return self.is_slicing and self._passes < self._usual_passes
+    def passes_left(self) -> int | None:
+        """How many more backward passes in this step would still be sliced, or None if this one is not."""
+        return max(0, self._usual_passes - self._passes) if self.is_slicing else None
 
     @property
     def _has_background_votes(self) -> bool:

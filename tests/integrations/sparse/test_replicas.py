@@ -152,6 +152,29 @@ def test_nothing_is_lost_with_unused_layers_accumulation_overflows_and_new_perio
     assert max(errors) < 0.15
 
 
+def accumulates_whole_gradients(rank, count, disturbance):
+    """Return the relative error of a step of 12 passes at 2 bits, after a step that is disturbed."""
+    with sparse(**hosts(count)), Replica(is_scaled=True).choosing() as run:
+        for step in range(7):
+            before = run.given[1].clone()
+            for index in range(5 if (step, disturbance) == (5, "short step") else 12):
+                overflows = (step, index, rank, disturbance) == (1, 3, 1, "overflow")
+                run.backward(unused=[0], factor=math.inf if overflows else 1.0)
+            gradient = run.step()[1]
+        (replicas,) = attachment_of(run.model).state.sparse._replicas.values()
+        assert not replicas._totals
+    exact = run.given[1] - before
+    return float((gradient - exact).norm() / exact.norm())
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "disturbance"), [(2, 2, None), (2, 2, "overflow"), (3, 3, "short step"), (4, 2, None)]
+)
+def test_the_error_of_whole_gradients_does_not_compound_over_a_steps_passes(own_ranks, size, count, disturbance):
+    (error,) = set(own_ranks.run(accumulates_whole_gradients, size, (count, disturbance)))
+    assert error < 0.2  # Quantizing the sum in each pass gives more than 0.5.
+
+
 def returns_to_whole_gradients(rank, count):
     """Layer 0 is unused from the return on, and an overflow takes back the step that delivers the other layers."""
     with unquantized(**hosts(count)), Replica(is_scaled=True).choosing() as run:
