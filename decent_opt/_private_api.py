@@ -250,7 +250,7 @@ FSDP_COLLECTIVES = PrivateApi(
         f"{_FULLY_SHARD}._fsdp_collectives": ("dist", "_div_if_needed", "_get_gradient_divide_factors"),
         f"{_FULLY_SHARD}._fsdp_param": (
             "FSDPParam._sharded_local_tensor",
-            *_members("FSDPParam()", "_sharded_param_data padded_sharded_param_size sharded_state"),
+            *_members("FSDPParam()", "_sharded_param_data padded_sharded_param_size sharded_size sharded_state"),
         ),
         f"{_FULLY_SHARD}._fsdp_param_group": (
             "foreach_all_gather",
@@ -286,7 +286,7 @@ FSDP_EXPORT = PrivateApi(
         ),
         f"{_FULLY_SHARD}._fsdp_param": (
             *_members("FSDPParam()", "_module_info _orig_size _sharded_param_data fsdp_placement"),
-            *_members("FSDPParam()", "is_dtensor mp_policy padded_sharded_param_size"),
+            *_members("FSDPParam()", "is_dtensor mp_policy padded_sharded_param_size sharded_size"),
         ),
         f"{_FULLY_SHARD}._fsdp_param_group": ("FSDPParamGroup().device",),
     },

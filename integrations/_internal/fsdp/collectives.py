@@ -87,9 +87,19 @@ def all_gather(
     collectives.weights.gather_(output_tensor, [(key, numel)], sources if is_readable else None)
 
 
+def padded_shard(parameter: FSDPParam, shard: Tensor) -> Tensor:
+    """Return a parameter's flat shard as FSDP2 packs it, with zeros at the end of the sharded dimension."""
+    shape = parameter.padded_sharded_param_size
+    if shard.numel() == shape.numel():
+        return shard
+    padded = shard.new_zeros(shape)
+    padded[tuple(map(slice, parameter.sharded_size))] = shard.view(parameter.sharded_size)
+    return padded.view(-1)
+
+
 def _shards_of(parameters: list[FSDPParam], dtype: torch.dtype) -> list[Tensor]:
     """Return the padded shards. FSDP2 packs those of different dtypes as bytes."""
-    shards = [parameter._sharded_param_data for parameter in parameters]
+    shards = [padded_shard(parameter, parameter._sharded_param_data) for parameter in parameters]
     if dtype != torch.uint8:
         return shards
     return [shard.to(p.param_dtype or shard.dtype).view(dtype) for p, shard in zip(parameters, shards, strict=True)]

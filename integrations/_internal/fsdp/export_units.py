@@ -15,6 +15,7 @@ from torch.distributed.tensor import DTensor, Replicate
 from decent_opt._private_api import FSDP1_EXPORT, FSDP_EXPORT
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.broadcasts import is_readable
+from decent_opt.integrations._internal.fsdp.collectives import padded_shard
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups
 
 Place = tuple[nn.Module, str]  # a module, and the name of its attribute
@@ -144,10 +145,10 @@ class _FSDP2Unit:
             return {}
 
         # The all-gather is lossless for any input. In the layout of training, it sends only what the cache lacks.
-        shards = [p._sharded_param_data.to(self.device).to(_cached_dtype(p), copy=True) for p in parameters]
-        for index, tensor in tensors.items():
-            local = tensor.to_local().flatten()
-            shards[index][: len(local)] = local
+        shards = []
+        for index, parameter in enumerate(parameters):
+            local = tensors[index].to_local().flatten() if index in tensors else parameter._sharded_param_data
+            shards.append(padded_shard(parameter, local.to(self.device).to(_cached_dtype(parameter))))
         if len({shard.dtype for shard in shards}) > 1:
             shards = [shard.view(torch.uint8) for shard in shards]
         own = torch.cat(shards)
@@ -161,7 +162,8 @@ class _FSDP2Unit:
     def _joined(self, parameter: Any, tensor: DTensor, rows: Tensor) -> Tensor:
         """Join the ranks' padded shards of a tensor. Any tensor-parallel sharding remains."""
         shards = rows.contiguous().view(tensor.dtype).view(len(rows), *parameter.padded_sharded_param_size)
-        local = torch.cat(shards.unbind(), parameter.fsdp_placement.dim)[: parameter._orig_size[0]]
+        dim = parameter.fsdp_placement.dim
+        local = torch.cat(shards.unbind(), dim).narrow(dim, 0, parameter._orig_size[dim]).contiguous()
         placements = list(tensor.placements)
         placements[tensor.device_mesh.get_all_groups().index(self._process_group)] = Replicate()
         return DTensor.from_local(local, tensor.device_mesh, placements, shape=tensor.shape, stride=tensor.stride())

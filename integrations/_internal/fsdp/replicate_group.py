@@ -125,7 +125,10 @@ def _runs_of_matrices(
     runs: list[dict[Matrix, FSDPParam]] = [{}]
     offset = 0
     for parameter in parameters:
-        shape = torch.Size([parameter.sharded_size.numel()]) if parameter in exact else parameter.sharded_size
+        # Padding of any dimension but the first lies between the values, so it is sent with them.
+        shape = parameter.sharded_size[:1] + parameter.padded_sharded_param_size[1:]
+        if parameter in exact:
+            shape = torch.Size([shape.numel()])
         if is_ddp_ignored(parameter.sharded_param):
             runs.append({})
         else:
