@@ -1,5 +1,6 @@
 """All ranks of a job take one decision, also where the engine knows only its own data-parallel group."""
 
+import os
 import re
 from contextlib import nullcontext
 from functools import cache
@@ -18,7 +19,8 @@ from decent_opt.collectives.attachment import attachment_of
 from decent_opt.communication import votes
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
-from decent_opt.errors import Unsupported
+from decent_opt.config.switches import Switch
+from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
 from decent_opt.integrations._internal.hugging_face import checks
 from decent_opt.testing import RankPool
@@ -202,7 +204,7 @@ def second_step(driver, **options):
     with launched(driver, **options) as (run, output):
         play(run, "l ")
         result = is_compressed(run)
-        if not options:
+        if not options.get("lossless"):
             assert_copies_are_equal(run)
     return result, output.getvalue()
 
@@ -337,10 +339,50 @@ def test_no_group_quantizes_if_only_some_span_hosts(own_ranks, engine):
     assert "".join(printed).count("This job trains uncompressed") == 1
 
 
-def test_a_named_method_stays_with_a_warning_if_only_some_groups_span_hosts(own_ranks):
-    results, printed = zip(*own_ranks.run(partly_across_hosts, 6, ("FSDP2", {"algorithm": "allreduce"})), strict=True)
+@pytest.mark.parametrize(
+    ("engine", "options"),
+    [
+        ("FSDP2", {"algorithm": "allreduce"}),
+        ("FSDP2", {"bits": 2}),
+        ("FSDP1", {"algorithm": "sparse", "tau": 0.5}),
+    ],
+    ids=str,
+)
+def test_a_named_method_steps_aside_too_if_only_some_groups_span_hosts(own_ranks, engine, options):
+    results, printed = zip(*own_ranks.run(partly_across_hosts, 6, (engine, options)), strict=True)
+    assert not any(results)
+    assert "".join(printed).count("This job trains uncompressed") == 1
+
+
+def test_lossless_stays_if_only_some_groups_span_hosts(own_ranks):
+    results, _ = zip(*own_ranks.run(partly_across_hosts, 6, ("FSDP2", {"lossless": True})), strict=True)
     assert results == (False, False, True, True, False, False)
-    assert "".join(printed).count("may drift apart") == 1
+
+
+def resuming_partly_across_hosts(rank):
+    with launched(OwnPeers(engine="FSDP2", groups=((0, 1), (2, 3), (4, 5)), host_size=3)) as (run, _):
+        play(run, "l ")
+        attachment_of(run.model).resume_with(resolve_method(DecentConfig(bits=3)))
+        return is_compressed(run)
+
+
+def test_a_checkpoints_method_does_not_quantize_if_only_some_groups_span_hosts(own_ranks):
+    assert not any(own_ranks.run(resuming_partly_across_hosts, 6))
+
+
+def required_partly_across_hosts(rank):
+    driver = OwnPeers(engine="FSDP2", groups=((0, 1), (2, 3), (4, 5)), host_size=3)
+    with mock.patch.dict(os.environ, {Switch.REQUIRE.value: "1"}), launched(driver) as (run, _):
+        try:
+            play(run, "l ")
+        except ConfigError as error:
+            return str(error)
+    return ""
+
+
+def test_require_raises_if_only_some_groups_span_hosts(own_ranks):
+    messages = own_ranks.run(required_partly_across_hosts, 6)
+    assert all("spread differently" in message for message in messages[2:4]), messages
 
 
 def unsupported_in_one_group(rank):

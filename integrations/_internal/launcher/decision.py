@@ -32,7 +32,7 @@ from decent_opt.collectives.sharded.loaded import drop_loaded_shards
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.votes import Polls
 from decent_opt.config import DecentConfig, Source
-from decent_opt.config.switches import Switch
+from decent_opt.config.switches import Switch, raise_if_required
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back, is_default_method, is_left_plain, leave_plain
 from decent_opt.integrations._internal.launcher import fast_network
@@ -193,6 +193,7 @@ class Team:
         self._topic = f"start {job.trained_teams}"
         self._members: WeakKeyDictionary[Attachment, _Member] = WeakKeyDictionary()
         self._bits: float | None = None
+        self._is_unlike_peers = False  # whether other teams would not quantize the same gradients alike
         self._has_reported_bits = False
         self._has_trained = False
         self._exchanges = 0
@@ -272,33 +273,37 @@ class Team:
         compressing = [(rank, answer.bits) for rank, own in answers.items() for answer in own if answer.spread]
         bits = min(self._bits or 0.0, min((speed or 0.0 for _, speed in compressing), default=0.0))
         obstacle = _why_unlike(answers)
-        may_fall_back = self._members[attachment].may_stay_plain and not Switch.REQUIRE.is_on
-        is_plain = fast_network.is_fast(bits) or (obstacle is not None and may_fall_back)
+        is_plain = fast_network.is_fast(bits) or (obstacle is not None and not attachment.config.lossless)
         # The team's ranks have read different polls if they have trained different models before.
-        compresses, is_certain = attachment.max_over_ranks([not is_plain, not fast_network.is_uncertain(bits)])
+        votes: list[float] = [not is_plain, not fast_network.is_uncertain(bits), obstacle is None]
+        compresses, is_certain, is_alike = attachment.max_over_ranks(votes)
         self.is_plain |= not compresses
+        self._is_unlike_peers = not is_alike
+        if self._would_drift(attachment):
+            raise_if_required(f"weights that the ranks share would drift apart, because {obstacle}")
         if self.comparison is None and not is_certain:
             self._compare(bits)
         if self.is_plain and self.comparison is not None:
             self.comparison.is_done = True
         if dist.get_rank() != min((rank for rank, _ in compressing), default=0):
             return
-        if obstacle is not None and self.is_plain:
-            remedy = announcements.launcher_usage().spell(algorithm="allreduce")
+        if self._would_drift(attachment):
             announcements.say(
                 f"This job trains uncompressed, so that weights which its ranks share stay equal: {obstacle} "
-                f"If they share none, use {remedy}."
+                "A sharded model can keep its weight cache with --config lossless."
             )
-        elif obstacle is not None and not attachment.config.lossless:
-            announcements.say(f"weights that tensor-parallel ranks share may drift apart, because {obstacle}")
         elif bits and not self._has_reported_bits:
             fast_network.report(bits, attachment)
+
+    def _would_drift(self, attachment: Attachment) -> bool:
+        """Return whether a model must stay plain, whatever its method, so that its peers' copies stay equal."""
+        return self._is_unlike_peers and not attachment.config.lossless
 
     def _keep_method(self, reference: ref[Attachment]) -> None:
         """Treat the method of a checkpoint like one that the user has named. Collective."""
         if (attachment := reference()) is not None and self._members[attachment].may_stay_plain:
             self._members[attachment].may_stay_plain = False
-            if self.is_plain or not self._is_compared(attachment):
+            if (self.is_plain or not self._is_compared(attachment)) and not self._would_drift(attachment):
                 attachment.resume()
 
     def _apply_to_all(self, current: Attachment) -> None:
@@ -314,7 +319,7 @@ class Team:
     def _apply(self, attachment: Attachment) -> None:
         member = self._members[attachment]
         comparison = self.comparison
-        if self.is_plain and member.may_stay_plain:
+        if (self.is_plain and member.may_stay_plain) or self._would_drift(attachment):
             attachment.retire()
         elif comparison is None or attachment.is_retired or not self._is_compared(attachment):
             return
