@@ -39,19 +39,26 @@ def test_one_task_per_node_still_starts_a_rank_per_gpu(cluster: Cluster, command
     check_trained(cluster.run(command.format(srun="srun --kill-on-bad-exit --nodes 2 --gpus-per-node 2")), 4)
 
 
-@pytest.mark.parametrize("kind", ["ddp", "subscript", "accelerate", "transformers", "deepspeed"])
+@pytest.mark.parametrize("kind", ["subscript", "optional"])
+def test_tasks_without_spare_gpus_are_ranks_from_the_start(cluster: Cluster, kind: str) -> None:
+    check_trained(cluster.run(f"srun --kill-on-bad-exit --nodes 2 decent-opt run -- python train.py {kind}"), 2)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "accelerate", "transformers", "deepspeed"])
 def test_a_job_that_relies_on_our_variables_connects(cluster: Cluster, kind: str) -> None:
-    if kind not in ("ddp", "subscript") and find_spec(kind) is None:
+    if kind != "ddp" and find_spec(kind) is None:
         pytest.skip(f"{kind} is not installed")
-    output = cluster.run(f"srun --kill-on-bad-exit --nodes 2 python -m decent_opt.run train.py {kind}")
+    output = cluster.run(
+        f"srun --kill-on-bad-exit --nodes 2 --gpus-per-node 2 python -m decent_opt.run train.py {kind}"
+    )
     check_trained(output, 2)
     assert "tests for" not in output.replace("__main__ tests for", ""), "a framework's own tests need no message"
 
 
 def test_tasks_that_do_not_connect_are_reported(cluster: Cluster) -> None:
-    output = cluster.run("srun --nodes 2 decent-opt run -- python train.py optional")
+    output = cluster.run("srun --nodes 2 --gpus-per-node 2 decent-opt run -- python train.py optional")
     assert "trained on" not in output
-    assert output.count("tests for WORLD_SIZE, which srun does not set") == 1
+    assert output.count("tests for WORLD_SIZE, which is not set") == 1
     assert output.count("never became active on this host") == 2
 
 

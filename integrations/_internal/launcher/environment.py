@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import os
 import shlex
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NoReturn
@@ -24,7 +23,6 @@ from decent_opt.errors import ConfigError
 
 BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
 INTERFACE = "PYTHON_DECENT_OPT_GLOO_SOCKET_IFNAME"
-WRAPS_SRUN = "PYTHON_DECENT_OPT_SRUN"  # Set if srun is part of the launcher's command.
 _LONGEST_OPTIONS = 64_000  # Characters. Linux limits a variable to 128 KiB, which large mixing matrices exceed.
 
 
@@ -96,12 +94,6 @@ def export_interface() -> None:
     """Pass gloo's network interface on to other hosts, as DeepSpeed does for NCCL's."""
     if name := os.environ.get("GLOO_SOCKET_IFNAME"):
         os.environ[INTERFACE] = name
-
-
-def export_srun(command: Sequence[str]) -> None:
-    """Tell the tasks if the launcher's command has started them with srun."""
-    if any(os.path.basename(word) == "srun" for word in command):
-        os.environ[WRAPS_SRUN] = "1"
 
 
 def export_bootstrap() -> None:

@@ -1,8 +1,8 @@
 """Supply torchrun's environment variables to processes that srun has launched directly.
 
-A task is not always a rank. Many scripts start a rank per GPU themselves unless they find LOCAL_RANK, so a script that
-only tests for a variable must not find it. The variables appear when the script would otherwise fail with a KeyError,
-or when a framework looks for them to connect. Only `decent-opt run -- srun` sets them at once.
+A task is a rank, and gets the variables at once, unless the environment says otherwise. In particular, a node's only
+task may start a rank for each of several GPUs, as many scripts do unless they find LOCAL_RANK. Such a task gets the
+variables only when a framework looks for them to connect.
 """
 
 from __future__ import annotations
@@ -14,15 +14,14 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from decent_opt._patching import on_revert, once, patch
-from decent_opt.integrations._internal.launcher.callers import asking_module, handles_absence
-from decent_opt.integrations._internal.launcher.environment import WRAPS_SRUN
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.launcher.callers import asking_module
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.announcements import say_once
 
@@ -31,6 +30,8 @@ FIRST_PORT = 20_000
 PORTS = 10_000
 
 _ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
+# The ranks of mpirun inherit Slurm's variables from its daemons, which srun has started.
+_NUMBERING = {"RANK": "RANK", "WORLD_SIZE": "WORLD_SIZE", "OMPI_COMM_WORLD_SIZE": "WORLD_SIZE"}
 # These modules look the variables up only to connect, and fail without them.
 _CONNECTING = frozenset(
     {
@@ -46,15 +47,14 @@ _DETECTING = frozenset(
 )
 # Their other modules test for the variables all the time, mostly for logging.
 _FRAMEWORKS = frozenset({"accelerate", "decent_opt", "deepspeed", "megatron", "torch", "transformers"})
-_REMEDY = "If each task is meant to be a rank, launch with `decent-opt run -- srun`, and one task per GPU."
+_REMEDY = "If each task is meant to be a rank, start one task per GPU, or launch with torchrun."
 
 
 @dataclass
 class _Task:
     offered: dict[str, str] = field(default_factory=dict)  # The variables that this process gets on demand.
-    missed: set[str] = field(default_factory=set)  # Those that the script has tested for in vain.
+    missed: dict[str, str] = field(default_factory=dict)  # Those that the script has tested for, with its module.
     relies_on_us: bool = False
-    has_tested_address: bool = False
 
 
 _task = _Task()
@@ -66,16 +66,18 @@ def offer_variables() -> None:
     variables = variables_of_torchrun(os.environ)
     if variables.keys() <= os.environ.keys() or _may_start_ranks():
         return
-    if WRAPS_SRUN in os.environ and "RANK" not in os.environ and not _has_spare_gpus():
-        _supply(variables)
-        return
     _task.offered.update(variables)
     on_revert(_task.offered.clear)
+    if _may_be_rank() and not _has_spare_gpus():
+        _supply(*variables)
+        return
+    if variables["WORLD_SIZE"] != "1":  # The nodes need a common address, whoever their ranks are.
+        _supply(*_ADDRESS)
     original = type(os.environ).__getitem__
 
     def getitem(self: Any, name: str) -> str:
         if name in variables and not torch.compiler.is_compiling() and name not in list(self):
-            _on_missing(name, sys._getframe(1))
+            _on_missing(name, asking_module(sys._getframe(1)))
         return original(self, name)
 
     patch("os.environ.__class__", __getitem__=getitem)
@@ -86,7 +88,7 @@ def complete_variables() -> None:
     if not (_task.offered and _may_be_rank()):
         return
     if _task.relies_on_us:
-        _supply(_task.offered)
+        _supply(*_task.offered)
     else:  # The script has connected by itself. Our caches still need to know how many ranks share the host's memory.
         os.environ.setdefault("LOCAL_WORLD_SIZE", _task.offered["LOCAL_WORLD_SIZE"])
 
@@ -110,36 +112,35 @@ def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def _on_missing(name: str, frame: FrameType) -> None:
-    """Supply a variable that a frame is looking up, unless it only tests for it."""
-    module = asking_module(frame)
+def _on_missing(name: str, module: str) -> None:
+    """Supply a variable if the module that is looking it up connects the ranks."""
     is_connecting = module in _CONNECTING or (module in _DETECTING and _should_connect())
-    is_needed = is_connecting or not handles_absence(frame, _has_spare_gpus())
-    is_script = module.partition(".")[0] not in _FRAMEWORKS
-    if name in _ADDRESS:
-        if is_needed:  # The address also serves ranks that the task has started.
-            _supply({key: _task.offered[key] for key in _ADDRESS})
-        elif is_script and name == "MASTER_ADDR":
-            _task.has_tested_address = True
-    elif is_needed and _may_be_rank():
-        _supply(_task.offered)
-    elif is_script and _task.offered["WORLD_SIZE"] != "1" and _may_be_rank():
-        _task.missed.add(name)
-        _tell(f"{module} tests for {name}, which srun does not set, and continues without it. {_REMEDY}", "slurm test")
+    if is_connecting and name in _ADDRESS:  # The address also serves ranks that the task has started.
+        _supply(*_ADDRESS)
+    elif not _may_be_rank():
+        return
+    elif is_connecting:
+        for stale in ("RANK", "WORLD_SIZE"):  # The usual defaults of the others suit a node's only task.
+            if stale in _task.missed and stale not in list(os.environ) and not dist.is_initialized():
+                raise ConfigError(
+                    f"{stale} must be set before {_task.missed[stale]} reads it, or all tasks may act as rank 0 of 1. "
+                    f"It was not, because this node has one task for {_gpus_on_node()} GPUs. {_REMEDY}"
+                )
+        _supply(*_task.offered)
+    elif module.partition(".")[0] not in _FRAMEWORKS and _task.offered["WORLD_SIZE"] != "1":
+        _task.missed[name] = module
+        reason = f"this node's only task may start a rank for each of its {_gpus_on_node()} GPUs"
+        _tell(f"{module} tests for {name}, which is not set, because {reason}. {_REMEDY}", "slurm test")
 
 
-def _supply(variables: Mapping[str, str]) -> None:
+def _supply(*names: str) -> None:
     """Set those of the variables that are missing, and say so."""
-    missing = {name: value for name, value in variables.items() if name not in os.environ}
-    if "RANK" in missing and _task.has_tested_address and os.environ.get("MASTER_ADDR") in ("localhost", "127.0.0.1"):
-        missing["MASTER_ADDR"] = variables["MASTER_ADDR"]  # The script's default would not reach the other nodes.
+    missing = {name: _task.offered[name] for name in names if name not in os.environ}
     if not missing:
         return
     os.environ.update(missing)
     _task.relies_on_us = True
     sentence = f"set {', '.join(missing)} from Slurm's variables."
-    if stale := sorted(_task.missed & missing.keys()):
-        sentence += f" The script has already looked for {', '.join(stale)}, and may still use a default. {_REMEDY}"
     if "LOCAL_RANK" in missing and _has_spare_gpus():
         sentence += f" This node has one rank for {_gpus_on_node()} GPUs. To use them all, start one task per GPU."
     _tell(sentence)
@@ -155,7 +156,7 @@ def _may_be_rank() -> bool:
     known = dict(os.environ)
     if dist.is_initialized():
         known.update(RANK=str(dist.get_rank()), WORLD_SIZE=str(dist.get_world_size()))
-    return all(known[name] == _task.offered[name] for name in ("RANK", "WORLD_SIZE") if name in known)
+    return all(known[name] == _task.offered[meaning] for name, meaning in _NUMBERING.items() if name in known)
 
 
 def _should_connect() -> bool:

@@ -24,7 +24,6 @@ from decent_opt.integrations._internal.launcher.environment import (
     export_flags,
     export_interface,
     export_options,
-    export_srun,
 )
 
 
@@ -48,7 +47,6 @@ def run_command(config: str | None, command: Sequence[str], flags: Flags = NO_FL
     export_bootstrap()  # Even a job that is turned off needs it, because Accelerate would reject our key in its file.
     if is_on:
         export_interface()
-        export_srun(command)
         os.environ.setdefault("PET_RDZV_CONF", "read_timeout=300")  # torchrun's 60 s would end the job in an outage.
         os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "240")  # Its 30 s are too few to save after SIGTERM.
         if MARKER not in os.environ:  # Otherwise an enclosing launcher reports at the end.

@@ -1,13 +1,10 @@
-"""A Slurm task gets torchrun's variables if it needs them, but not if it only tests for them."""
+"""A Slurm task gets torchrun's variables at once, unless it may start a rank for each of several GPUs."""
 
 from __future__ import annotations
 
 import os
-import runpy
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -15,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 from decent_opt import _patching
+from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import slurm
 from decent_opt.integrations._internal.launcher.slurm import variables_of_torchrun
 from decent_opt.monitoring.activity import ENABLED
@@ -23,40 +21,13 @@ from decent_opt.recipes.support.workers import device_of
 pytestmark = pytest.mark.timeout(120)
 
 SRUN = {"SLURM_PROCID": "5", "SLURM_LOCALID": "1", "SLURM_NODEID": "1", "SLURM_JOB_ID": "123456"}
-WRAPPED = {slurm.WRAPS_SRUN: "1"}
-TESTS = [
-    "NAME in os.environ",
-    "NAME in os.environ.keys()",
-    "os.environ.get(NAME, -1)",
-    "os.getenv(NAME)",
-    "int(os.getenv('RANK')) if 'RANK' in os.environ else 0",
-    "try: int(os.environ.get('RANK'))\nexcept TypeError: pass",
-    "(int(os.getenv('RANK'))\n if os.getenv('RANK') else 0)",
-    "int(os.getenv('RANK') or 0), int(os.getenv('LOCAL_RANK', default=0))",
-    "os.getenv(NAME)  # not int(os.getenv('RANK'))",
-    "os.environ.pop(NAME, None)",
-    "os.path.expandvars('$' + NAME)",
-    "try: os.environ[NAME]\nexcept KeyError: pass",
-    "try: os.environ[NAME]\nexcept (ValueError, KeyError): pass",
-    "try: os.environ[NAME]\nexcept: pass",
-    "with suppress(SystemExit):\n try: os.environ[NAME]\n except KeyError: raise SystemExit",
-    "with suppress(KeyError): os.environ[NAME]",
-    "def read(): os.environ[NAME]\ntry: read()\nexcept KeyError: pass",
-]
-READS = [
-    "int(os.getenv('LOCAL_RANK'))",
-    "LOCAL_RANK = int(os.getenv('LOCAL_RANK'))",
-    "rank = int(os.environ.get('LOCAL_RANK'))  # LOCAL_RANK selects the GPU",
-    "rank = int(\n    os.getenv(\n        'LOCAL_RANK',\n    )\n)",
-    "ranks = {'RANK': int(os.getenv('RANK', None)), 'LOCAL_RANK': int(os.getenv('LOCAL_RANK'))}",
-    "assert int(os.getenv('RANK')) in range(4)",
-    "import sys\ntry: os.environ[NAME]\nexcept KeyError: sys.exit('use torchrun')",
-    "os.environ[NAME]",
-    "try: os.environ[NAME]\nfinally: pass",
-    "try: os.environ[NAME]\nexcept KeyboardInterrupt: pass",
-    "try: os.environ[NAME]\nexcept KeyError: raise RuntimeError('use torchrun')",
-    "try: os.environ['OTHER']\nexcept KeyError: os.environ[NAME]",
-    "def main(): os.environ[NAME]\ntry: main()\nexcept Exception: pass",
+SPARE = {"SLURM_GPUS_ON_NODE": "4"}
+LOOKUPS = [
+    "found = os.getenv(NAME)",
+    "found = os.environ.get(NAME, None)",
+    "found = dict(os.environ).get(NAME)",
+    "found = os.environ[NAME] if NAME in os.environ else None",
+    "try: found = os.environ[NAME]\nexcept KeyError: found = None",
 ]
 
 
@@ -76,45 +47,29 @@ def first_task(per_node: int = 1, nodes: int = 2, **variables: str) -> Iterator[
         yield said
 
 
-def run(folder: Path, code: str, name: str) -> None:
-    (folder / "script.py").write_text(f"import os\nfrom contextlib import suppress\n{code}\n", "utf-8")
-    runpy.run_path(str(folder / "script.py"), {"NAME": name})
+def look_up(name: str, module: str = "__main__", code: str = LOOKUPS[0]) -> object:
+    scope = {"os": os, "NAME": name, "__name__": module}
+    exec(code, scope)
+    return scope["found"]
 
 
-@pytest.mark.parametrize("code", TESTS)
-def test_testing_for_a_variable_sets_nothing(tmp_path: Path, code: str) -> None:
-    with first_task() as said:
-        for name in variables_of_torchrun(os.environ):
-            run(tmp_path, code, name)
-            assert name not in dict(os.environ)
-    assert "tests for RANK, which srun does not set" in said[0]
+@pytest.mark.parametrize("code", LOOKUPS)
+@pytest.mark.parametrize(("per_node", "gpus"), [(1, "0"), (1, "1"), (4, "4")])
+def test_a_task_without_spare_gpus_has_the_variables_however_it_reads_them(code: str, per_node: int, gpus: str) -> None:
+    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_PORT"):
+        with first_task(per_node, SLURM_GPUS_ON_NODE=gpus) as said:
+            assert look_up(name, code=code) == variables_of_torchrun(os.environ)[name]
+        (sentence,) = said
+        assert sentence.startswith("set RANK, WORLD_SIZE, LOCAL_RANK")
 
 
-@pytest.mark.parametrize("code", READS)
-def test_a_read_that_would_fail_sets_all_variables(tmp_path: Path, code: str) -> None:
-    for name in ("LOCAL_RANK", "RANK", "WORLD_SIZE"):
-        with first_task():
-            run(tmp_path, code, name)
-            assert variables_of_torchrun(os.environ).items() <= dict(os.environ).items()
-
-
-def test_a_handler_in_a_command_line_script_is_found() -> None:
-    code = "try: os.environ['RANK']\nexcept KeyError: pass"
-    with first_task(), mock.patch.multiple(sys, argv=["-c"], orig_argv=["python", "-c", code]):
-        exec(code, {"os": os})
-        assert "RANK" not in os.environ
-
-
-def test_a_task_with_spare_gpus_takes_its_callers_branch(tmp_path: Path) -> None:
-    with first_task(SLURM_GPUS_ON_NODE="4"):
-        run(tmp_path, "def rank(): os.environ[NAME]\ntry: rank()\nexcept Exception: pass", "RANK")
-        assert "RANK" not in os.environ
-
-
-def test_a_default_address_gives_way_if_the_tasks_are_the_ranks(tmp_path: Path) -> None:
-    with first_task(SLURM_STEP_NODELIST="node[1-2]"):
-        run(tmp_path, "os.environ.setdefault('MASTER_ADDR', 'localhost'); os.environ[NAME]", "RANK")
-        assert os.environ["MASTER_ADDR"] == "node1"
+@pytest.mark.parametrize("code", LOOKUPS)
+@pytest.mark.parametrize("gpus", [SPARE, {"CUDA_VISIBLE_DEVICES": "0,1"}], ids=str)
+def test_a_task_with_spare_gpus_finds_only_the_address(code: str, gpus: dict[str, str]) -> None:
+    with first_task(SLURM_STEP_NODELIST="node[1-2]", **gpus) as said:
+        assert [look_up(name, code=code) for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK")] == [None] * 3
+        assert look_up("MASTER_ADDR", code=code) == "node1"
+    assert "dict(" in code or "__main__ tests for RANK, which is not set" in said[1]
 
 
 def test_a_recipe_selects_the_gpu_of_its_task() -> None:
@@ -122,42 +77,29 @@ def test_a_recipe_selects_the_gpu_of_its_task() -> None:
         assert device_of("cuda").index == 3
 
 
-def test_reading_the_address_does_not_make_the_task_a_rank() -> None:
-    with first_task(MASTER_PORT="7"):
-        assert (os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"]) == ("127.0.0.1", "7")
-        assert "LOCAL_RANK" not in os.environ
-
-
-def test_a_rank_that_the_task_started_does_not_get_the_tasks_numbers() -> None:
-    with first_task(RANK="0", WORLD_SIZE="4"), pytest.raises(KeyError):
-        os.environ["LOCAL_RANK"]
-
-
-def test_a_default_that_the_script_took_earlier_is_reported() -> None:
-    with first_task() as said:
-        assert (os.getenv("RANK"), os.environ["WORLD_SIZE"]) == (None, "2")
-    assert "has already looked for RANK" in said[-1]
-
-
 @pytest.mark.parametrize(
-    ("per_node", "variables", "is_set"),
-    [
-        (1, {"SLURM_GPUS_ON_NODE": "1"}, True),
-        (1, {"CUDA_VISIBLE_DEVICES": ""}, True),
-        (4, {"SLURM_GPUS_ON_NODE": "4"}, True),
-        (1, {"SLURM_GPUS_ON_NODE": "4"}, False),
-        (1, {"CUDA_VISIBLE_DEVICES": "0,1"}, False),
-    ],
+    "own", [{"RANK": "0", "WORLD_SIZE": "4"}, {"RANK": "1"}, {"OMPI_COMM_WORLD_SIZE": "3"}], ids=str
 )
-def test_wrapping_srun_sets_variables_unless_gpus_are_spare(
-    per_node: int, variables: dict[str, str], is_set: bool
-) -> None:
-    with first_task(per_node, **WRAPPED, **variables) as said:
-        assert ("LOCAL_RANK" in dict(os.environ)) == is_set
-        assert os.environ["LOCAL_RANK"] == "0"
-    (sentence,) = said
-    assert sentence.startswith("set RANK, WORLD_SIZE, LOCAL_RANK")
-    assert ("This node has one rank for" in sentence) != is_set
+def test_a_rank_that_the_task_started_does_not_get_the_tasks_numbers(own: dict[str, str]) -> None:
+    with first_task(**own):
+        assert look_up("LOCAL_RANK", "accelerate.state") is None
+
+
+@pytest.mark.parametrize("module", ["torch.distributed.rendezvous", "accelerate.state", "deepspeed.comm.comm"])
+@pytest.mark.parametrize("name", ["RANK", "WORLD_SIZE"])
+def test_tasks_do_not_connect_after_the_script_has_taken_a_default_rank(name: str, module: str) -> None:
+    with first_task(**SPARE):
+        look_up(name)
+        with pytest.raises(ConfigError, match=f"{name} must be set before __main__ reads it"):
+            look_up("RANK", module)
+
+
+def test_tasks_with_spare_gpus_connect_if_the_script_has_no_wrong_default() -> None:
+    with first_task(**SPARE) as said:
+        assert look_up("LOCAL_RANK") is look_up("RANK") is None
+        os.environ["RANK"] = os.environ["SLURM_PROCID"]
+        assert look_up("WORLD_SIZE", "torch.distributed.rendezvous") == "2"
+    assert "This node has one rank for 4 GPUs" in said[-1]
 
 
 @pytest.mark.parametrize(("nodes", "expected"), [(1, False), (2, True)])
@@ -169,7 +111,7 @@ def test_accelerate_keeps_all_gpus_of_a_single_task(nodes: int, expected: bool) 
 @pytest.mark.parametrize("needs", ["everything", "address", "nothing"])
 def test_init_process_group_gets_what_it_needs(needs: str) -> None:
     ranks = {} if needs == "everything" else {"rank": 0, "world_size": 1}
-    with first_task(nodes=1, MASTER_PORT="0", GLOO_SOCKET_IFNAME="lo"):
+    with first_task(nodes=1, MASTER_PORT="0", GLOO_SOCKET_IFNAME="lo", **SPARE):
         dist.init_process_group("gloo", store=dist.HashStore() if needs == "nothing" else None, **ranks)
         try:
             slurm.complete_variables()
@@ -185,7 +127,7 @@ def test_compiled_code_can_read_the_environment() -> None:
     def shifted(x: torch.Tensor) -> torch.Tensor:
         return x + int(os.environ.get("RANK", "5")) + int(os.environ["SLURM_STEP_NUM_TASKS"])
 
-    with first_task():
+    with first_task(**SPARE):
         assert shifted(torch.zeros(())) == 7
 
 
@@ -218,5 +160,5 @@ def test_srun_variables_map_to_torchrun_variables(hosts: str, tasks: str, first:
     ],
 )
 def test_a_shell_or_a_notebook_under_srun_is_not_a_rank(tasks: str, variable: str, is_rank: bool) -> None:
-    with first_task(int(tasks), 1, **WRAPPED, **{variable: "0"}):
+    with first_task(int(tasks), 1, **{variable: "0"}):
         assert ("LOCAL_RANK" in os.environ) == is_rank
