@@ -24,7 +24,7 @@ import torch.distributed as dist
 from decent_opt._marker import MARKER
 from decent_opt._patching import TARGETS, once
 from decent_opt.config import DecentConfig, Source
-from decent_opt.config.layers import Layer, Priority, export_layers, process_layers, spell_source
+from decent_opt.config.layers import Layer, Priority, export_layers, name_source, process_layers, spell_source
 from decent_opt.config.merge import merge, merge_layers
 from decent_opt.config.sources import OFF, is_off
 from decent_opt.config.switches import Switch, why_off
@@ -57,12 +57,12 @@ def enable_here(config: Source) -> None:
             tell_off(setting)
             return
     elif is_off(config):
-        _switch_off()
+        _switch_off(name_source(config, f"decent_opt.enable({OFF!r})"))
         return
     layers = process_layers()
     if config is not None:  # It replaces the config of an earlier call, which is no conflict.
         layers = [layer for layer in layers if layer.priority is not Priority.ENABLE]
-        layers.append(Layer(Priority.ENABLE, f"decent_opt.enable({spell_source(config)})", config))
+        layers.append(Layer(Priority.ENABLE, name_source(config, f"decent_opt.enable({spell_source(config)})"), config))
     layers = environment.portable_layers(layers)
     is_first = not is_installed()
     options = merge_layers(layers)
@@ -85,9 +85,8 @@ def enable_here(config: Source) -> None:
         join_ranks(is_new_group=False)
 
 
-def _switch_off() -> None:
+def _switch_off(name: str) -> None:
     """Implement `enable("off")`, which like any config of `enable` yields to the command's and to a later one."""
-    name = f"decent_opt.enable({OFF!r})"
     layers = [layer for layer in process_layers() if layer.priority is not Priority.ENABLE]
     if command := next((layer for layer in layers if layer.priority is Priority.COMMAND), None):
         print_rank0(f"ignoring {name}, in favor of {command.name}")
