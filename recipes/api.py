@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         image_classifier,
         new_model,
         pretrained,
+        sequence_length,
         side_of,
         with_adapters,
         with_padding,
@@ -67,7 +68,8 @@ _NAMES = {
         "method_flag method_of name_of options_of order_flag period_flag topology_flag"
     ),
     "recipes.support.models": (
-        "classifier freeze_random_factors image_classifier new_model pretrained side_of with_adapters with_padding"
+        "classifier freeze_random_factors image_classifier new_model pretrained sequence_length side_of with_adapters "
+        "with_padding"
     ),
     "recipes.support.preferences": "to_preference",
     "recipes.support.progress": "progress_bar",

@@ -64,8 +64,6 @@ def train(settings: Settings, arguments: Arguments) -> None:
     )
     if settings.freeze_lora_a:
         freeze_random_factors(trainer.model.named_parameters())
-    if len(trainer.train_dataset) == 0:
-        raise ConfigError(f"--max_length must leave room for an answer, got {arguments.max_length}. Increase it.")
     noun = "pair" if len(trainer.train_dataset) == 1 else "pairs"
     trainer.accelerator.print(f"Training on {len(trainer.train_dataset)} {noun}.")
 

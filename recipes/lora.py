@@ -30,6 +30,7 @@ from decent_opt.recipes.api import (
     pretrained,
     report,
     run_of_trainer,
+    sequence_length,
     train_resumably,
     with_adapters,
     with_padding,
@@ -44,9 +45,11 @@ class Settings:
     data: str = field(default="", metadata={"help": "table with the columns text and label; default: Reuters R8"})
     test: str = field(default="", metadata={"help": "test data in the same format"})
     all_reduce: bool = field(default=False, metadata={"help": "train with the plain Trainer, as a baseline"})
-    length: int = field(default=32, metadata={"help": "maximum sequence length in tokens"})
+    length: int = field(default=0, metadata={"help": "tokens to cut texts to; 0: none of --data, and R8 to 32"})
     rank: int = field(default=8, metadata={"help": "rank of the LoRA adapters"})
     target_modules: list[str] = field(default_factory=lambda: ["query", "value"], metadata={"help": "layers to adapt"})
+    freeze_lora_a: bool = field(default=False, metadata={"help": "train only LoRA's B, which needs a higher rate"})
+    map_columns: list[str] = field(default_factory=list, metadata={"help": "as in text=review label=stars"})
 
 
 @dataclass
@@ -54,7 +57,7 @@ class Arguments(DecentTrainingArguments):  # (*) instead of TrainingArguments
     """The Trainer's flags, with defaults for a run of minutes on CPUs."""
 
     max_steps: int = 150
-    learning_rate: float = 1.6e-2
+    learning_rate: float = 4e-3
     warmup_steps: float = 30
     per_device_eval_batch_size: int = 32
     eval_strategy: str = "steps"
@@ -73,15 +76,17 @@ def train(settings: Settings, arguments: Arguments) -> Run:
     path = settings.model or default_model()
     tokenizer = pretrained(AutoTokenizer, path)
     with one_first():
-        train_set, test_set = load_texts(settings.data, settings.test)
+        train_set, test_set = load_texts(settings.data, settings.test, settings.map_columns)
     torch.manual_seed(arguments.seed)
     encoder = classifier(AutoModelForSequenceClassification, path, train_set.names)
     train_set, test_set = (part.in_order(encoder.config.id2label.values()) for part in (train_set, test_set))
     with_padding(tokenizer, encoder)
-    model = with_adapters(encoder, settings.rank, "SEQ_CLS", settings.target_modules)  # freezes LoRA's A
+    with one_first():
+        length = sequence_length(settings, ("text", "label"), tokenizer, encoder, default=32)
+    model = with_adapters(encoder, settings.rank, "SEQ_CLS", settings.target_modules, settings.freeze_lora_a)
 
     def encoded(part: Labelled) -> list[dict[str, Any]]:
-        tokens = tokenizer(part.inputs, truncation=True, max_length=settings.length)
+        tokens = tokenizer(part.inputs, truncation=True, max_length=length)
         return [{**{k: tokens[k][i] for k in tokens}, "label": int(part.labels[i])} for i in range(len(part))]
 
     kind: Any = Trainer if settings.all_reduce else DecentTrainer  # (*)

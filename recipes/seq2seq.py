@@ -36,9 +36,12 @@ from decent_opt.recipes.api import (
     read_text,
     report,
     run_of_trainer,
+    sequence_length,
     split,
     train_resumably,
 )
+
+COLUMNS = ("source", "target")
 
 
 class DecentSeq2SeqTrainer(DecentTrainerMixin, Seq2SeqTrainer):  # (*) the mixin also works with your own subclass
@@ -56,9 +59,10 @@ class Settings:
     )
     test: str = field(default="", metadata={"help": "test data in the same format"})
     all_reduce: bool = field(default=False, metadata={"help": "train with the plain Seq2SeqTrainer, as a baseline"})
-    length: int = field(default=48, metadata={"help": "maximum sequence length in tokens"})
+    length: int = field(default=0, metadata={"help": "tokens to cut texts to; 0: none of --data, and verses to 48"})
     layers: int = field(default=2, metadata={"help": "encoder and decoder layers of a new model"})
     width: int = field(default=64, metadata={"help": "hidden size of a new model"})
+    map_columns: list[str] = field(default_factory=list, metadata={"help": "as in source=en target=fr"})
 
 
 @dataclass
@@ -89,18 +93,19 @@ def train(settings: Settings, arguments: Arguments) -> Run:
         model: Any = pretrained(AutoModelForSeq2SeqLM, settings.model, dtype=torch.float32)
     else:
         model = new_model(settings, tokenizer)
+    with one_first():
+        trained, tested = load_pairs(settings.data, settings.test, settings.map_columns)
+        length = sequence_length(settings, COLUMNS, tokenizer, model, default=48)
 
     def encoded(pairs: list[tuple[str, ...]]) -> list[dict[str, Any]]:
         sources, targets = zip(*pairs, strict=True)
-        inputs = tokenizer(list(sources), truncation=True, max_length=settings.length)
-        labels = tokenizer(text_target=list(targets), truncation=True, max_length=settings.length)["input_ids"]
+        inputs = tokenizer(list(sources), truncation=True, max_length=length)
+        labels = tokenizer(text_target=list(targets), truncation=True, max_length=length)["input_ids"]
         return [{**{k: inputs[k][i] for k in inputs}, "labels": labels[i]} for i in range(len(pairs))]
 
     # Without this, `generate` on the saved model would stop after 20 tokens.
-    model.generation_config.max_new_tokens = settings.length
+    model.generation_config.max_new_tokens = length
 
-    with one_first():
-        trained, tested = load_pairs(settings.data, settings.test)
     kind: Any = Seq2SeqTrainer if settings.all_reduce else DecentSeq2SeqTrainer  # (*)
     trainer = kind(
         model,
@@ -118,7 +123,9 @@ def train(settings: Settings, arguments: Arguments) -> Run:
     return run_of_trainer(trainer, "T5")
 
 
-def load_pairs(data: str = "", test: str = "") -> tuple[list[tuple[str, ...]], list[tuple[str, ...]]]:
+def load_pairs(
+    data: str = "", test: str = "", mapped: Sequence[str] = ()
+) -> tuple[list[tuple[str, ...]], list[tuple[str, ...]]]:
     """Return the (source, target) pairs for training and for testing.
 
     Raises:
@@ -130,8 +137,7 @@ def load_pairs(data: str = "", test: str = "") -> tuple[list[tuple[str, ...]], l
         parts = [[line.strip() for line in part.splitlines() if len(line) > 20] for part in split(read_text())]
         pairs: list[list[tuple[str, ...]]] = [[(line.replace(" ", ""), line) for line in part] for part in parts]
         return pairs[0][:8000], pairs[1][:256]
-    columns = ("source", "target")
-    return read_columns(data, columns), read_columns(test, columns)
+    return read_columns(data, COLUMNS, mapped), read_columns(test, COLUMNS, mapped)
 
 
 def new_model(settings: Settings, tokenizer: Any) -> Any:

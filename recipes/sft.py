@@ -59,11 +59,10 @@ def train(settings: Settings, arguments: Arguments) -> None:
     )
     if settings.freeze_lora_a:
         freeze_random_factors(trainer.model.named_parameters())
-    if len(trainer.train_dataset) == 0:
-        raise ConfigError(f"--max_length must leave room for an answer, got {arguments.max_length}. Increase it.")
-    kind = "texts" if is_raw(train_set) else "chats"
-    noun = kind.removesuffix("s") if len(train_set) == 1 else kind
-    trainer.accelerator.print(f"Training on {len(train_set)} {noun}. The loss covers {loss_covers(trainer, kind)}.")
+    noun = ("text" if is_raw(train_set) else "chat") + ("" if len(train_set) == 1 else "s")
+    trainer.accelerator.print(
+        f"Training on {len(train_set)} {noun}. The loss covers {loss_covers(trainer, train_set)}."
+    )
 
     train_resumably(trainer)  # calls `trainer.train`; on SIGTERM, it saves a checkpoint and exits
     if test_set is not None:
@@ -71,14 +70,16 @@ def train(settings: Settings, arguments: Arguments) -> None:
     export_model(trainer, settings)
 
 
-def loss_covers(trainer: Any, kind: str = "chats") -> str:
+def loss_covers(trainer: Any, train_set: Any) -> str:
     """Describe which tokens are trained on, which depends on the format of the data."""
     if trainer.completion_only_loss:
         return "the completions"
     if trainer.args.assistant_only_loss:
         return "the assistant's messages"
-    if kind == "texts":
+    if is_raw(train_set):
         return "all tokens"
+    if "prompt_length" in train_set.column_names and trainer.args.completion_only_loss is None:
+        return "the completions, and all messages of whole conversations"
     return "all messages (see --assistant_only_loss)"
 
 

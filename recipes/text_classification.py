@@ -43,6 +43,7 @@ from decent_opt.recipes.api import (
     process_group,
     progress_bar,
     report,
+    sequence_length,
     shards_of,
     topology_flag,
     with_padding,
@@ -70,7 +71,7 @@ class Settings:
     clip: float = flag(1.0, "maximum gradient norm; 0: no clipping")
     steps: int = flag(240, "optimizer steps")
     batch: int = flag(8, "texts per worker and step")
-    length: int = flag(32, "maximum sequence length in tokens")
+    length: int = flag(0, "tokens to cut texts to; 0: none of --data, and R8 to 32")
     model: str = flag("", f"local folder or Hub name of an encoder; default: {default_model()}")
     data: str = flag("", "CSV, JSON, .xlsx or NAME:SPLIT on the Hub, with text and label; default: Reuters R8")
     test: str = flag("", "test data in the same format")
@@ -79,6 +80,7 @@ class Settings:
     eval_every: int = flag(60, "steps between evaluations on 256 test texts; 0: only at the end")
     device: str = flag("auto", "auto: CUDA device LOCAL_RANK if there is one", choices=["auto", "cpu", "cuda"])
     output: str = flag("", "output folder for the model, tokenizer, plot and metrics")
+    map_columns: tuple[str, ...] = flag((), "your names for columns, as in text=review label=stars", nargs="+")
 
 
 def train(settings: Settings, progress: bool = True) -> Run:
@@ -88,11 +90,12 @@ def train(settings: Settings, progress: bool = True) -> Run:
     with one_first():
         path = settings.model or default_model()
         tokenizer = pretrained(AutoTokenizer, path)
-        train_set, test_set = load_texts(settings.data, settings.test)
+        train_set, test_set = load_texts(settings.data, settings.test, settings.map_columns)
         torch.manual_seed(settings.seed)  # all workers initialize the new classification head identically
         model = classifier(AutoModelForSequenceClassification, path, train_set.names)
         train_set, test_set = (part.in_order(model.config.id2label.values()) for part in (train_set, test_set))
         with_padding(tokenizer, model)
+        length = sequence_length(settings, ("text", "label"), tokenizer, model, default=32)
     shard = train_set.shard(rank, shards_of(settings.shards))
     torch.manual_seed(1000 * settings.seed + rank)  # dropout differs between workers
     model.to(device).train()
@@ -112,7 +115,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
     run.warmup_steps = warmup_steps(settings) if isinstance(optimizer, Decentralized) else 0
 
     def encoded(part: Labelled) -> dict[str, Tensor]:
-        tokens = tokenizer(part.inputs, padding=True, truncation=True, max_length=settings.length, return_tensors="pt")
+        tokens = tokenizer(part.inputs, padding=True, truncation=True, max_length=length, return_tensors="pt")
         return {key: tensor.to(device) for key, tensor in {**tokens, "labels": part.labels}.items()}
 
     bar = progress_bar(range(settings.steps), desc=run.name, disable=not progress or rank > 0)

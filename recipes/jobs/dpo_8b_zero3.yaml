@@ -26,7 +26,8 @@ datasets:
   - path: HuggingFaceH4/ultrafeedback_binarized  # MIT license
     split: train_prefs
     columns: [chosen, rejected]
-skip_invalid_rows: true  # such as those with an empty answer, or the same answer twice
+    skip_invalid_rows: true  # such as those with an empty answer, or the same answer twice
+    truncate_long_rows: true
 test_split_size: 0.01
 max_length: 2048
 

@@ -13,7 +13,7 @@ decent_opt: {algorithm: allreduce, host_size: 1}  # 4-bit gradients; each proces
 
 model_name_or_path: HuggingFaceTB/SmolLM2-135M-Instruct  # Apache 2.0 license
 dtype: float32
-use_cpu: true
+use_cpu: auto  # GPUs if each process has one
 bf16: false  # Most CPUs are much slower in bf16.
 gradient_checkpointing: false
 ddp_find_unused_parameters: false

@@ -34,7 +34,8 @@ datasets:
   - path: HuggingFaceH4/ultrachat_200k  # MIT license
     split: train_sft
     columns: [messages]
-skip_invalid_rows: true  # such as those with an empty message
+    skip_invalid_rows: true  # such as those with an empty message
+    truncate_long_rows: true
 test_split_size: 0.002
 assistant_only_loss: true
 packing: true

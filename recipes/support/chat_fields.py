@@ -10,7 +10,7 @@ from decent_opt.recipes.support.tables import cell_text
 
 TEXT_PARTS = ("text", "input_text", "output_text")
 # Keys under which other datasets store a part of the chat -> the key that is read.
-OTHER_NAMES = {"input_text": "input", "chat_history": "history"}
+OTHER_NAMES = {"input_text": "input", "chat_history": "history", "task": "instruction"}
 
 
 class Fields(dict[str, Any]):

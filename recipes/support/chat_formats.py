@@ -15,6 +15,13 @@ from decent_opt.recipes.support.chat_messages import ROLES, Message, is_messages
 CONVERSATIONS = ("messages", "conversations", "conversation")
 PROMPTS = ("prompt", "instruction", "question", "query", "problem")
 ANSWERS = ("response", "output", "completion", "solution", "answer")
+# Names that mean a prompt and its answer only together. Alone, `source` or `user` is usually metadata.
+PAIRS = (
+    *(("input", answer) for answer in (*ANSWERS, "target")),
+    *((user, answer) for user in ("user", "human") for answer in ("assistant", "gpt", "bot")),
+    ("inputs", "targets"),
+    ("source", "target"),
+)
 
 MEDIA = ("image", "images", "video", "videos", "audio", "audios")
 _SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant):")  # in the transcripts of HH-RLHF
@@ -74,17 +81,23 @@ def to_chat(row: dict[str, Any]) -> Chat:
         return assemble(fields, messages, None)
 
     prompt_key = fields.first_of(PROMPTS)
+    keys = Fields(dict.fromkeys(row, ""))  # These include nulls, so that a row with a gap keeps its table's format.
+    pair = None if keys.first_of(PROMPTS) else next((pair for pair in PAIRS if keys.keys() >= set(pair)), None)
     if "prompt" in fields and "completion" in fields:  # TRL prefers these to all other columns.
         prompt_key = "prompt"
         answer_key = "completion"
-    elif "instruction" in fields or (prompt_key is None and "output" in fields):
-        prompt_key = "instruction"
-    elif "text" in fields and answer_key is None:
+    elif "text" in fields and "instruction" not in fields and answer_key is None:
         return to_text(row, "text")
-    elif prompt_key is None and answer_key != "completion":
+    elif pair:
+        fields.check_spelling("instruction")
+        prompt_key, answer_key = pair
+    elif "instruction" in fields or (prompt_key is None and "instruction" in keys):
+        prompt_key = "instruction"
+    elif prompt_key is None and "prompt" not in keys:
         raise ValueError(
             "a row must have 'messages' (OpenAI), 'conversations' (ShareGPT), 'instruction' and 'output' (Alpaca), "
-            f"'prompt' and 'completion', 'question' and 'answer', or only 'text', got the keys {list(row)}"
+            f"'prompt' and 'completion', a similar pair, or only 'text', got the keys {list(row)}; name yours with "
+            "--map_columns prompt=NAME completion=NAME"
         )
     prompt_key = prompt_key or "prompt"
     answer_key = answer_key or {"prompt": "completion", "instruction": "output"}.get(prompt_key, "answer")

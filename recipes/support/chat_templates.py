@@ -16,7 +16,7 @@ _OPENING = re.compile(
 )
 # The words that announce the answer in ChatML, Mistral, Zephyr, Alpaca, Guanaco and Vicuna.
 _ENDINGS = ("<|im_start|>assistant", "[/INST]", "<|assistant|>", "### Response:", "### Assistant:", "ASSISTANT:")
-_ADVICE = "Change the data, or choose another template with --chat_template_path."
+_ADVICE = "choose another with --chat_template_path"
 
 
 class Template:
@@ -25,9 +25,8 @@ class Template:
     def __init__(self, tokenizer: Any) -> None:
         self._tokenizer = tokenizer
         self._opening = _opening_tokens(tokenizer)
-        self._shapes: set[Any] = set()
-        self._seen: set[str] = set()
-        self._rendered: set[str] = set()
+        self._parts: dict[Any, set[str]] = {}  # by the shape of a chat
+        self.rendered: set[str] = set()  # the parts that it has rendered in any checked chat
 
     def opens(self, text: str) -> bool:
         """Return whether a text begins with a template's control token. A mere mention of one does not count."""
@@ -37,14 +36,10 @@ class Template:
         """Return whether a prompt is already formatted, with control tokens or with the speakers' names."""
         return self.opens(prompt) or prompt.rstrip().endswith(_ENDINGS) or len(transcript_messages(prompt)) > 1
 
-    def dropped(self) -> list[str]:
-        """Return the parts of the checked chats that the template has never rendered."""
-        return sorted(self._seen - self._rendered)
-
-    def check(self, place: str, chat: Chat) -> None:
-        """Raise `ConfigError` if the template cannot render a chat, and record what it leaves out."""
+    def check(self, chat: Chat) -> set[str]:
+        """Return the names of a chat's parts. Raise `ValueError` if the template cannot render the chat."""
         if self._tokenizer is None:
-            return
+            return set()
         if self._tokenizer.chat_template is None:
             raise ConfigError(
                 f"--model must have a chat template, got {self._tokenizer.name_or_path!r}, which has none. Choose an "
@@ -52,26 +47,23 @@ class Template:
                 "or train on plain strings with --text_format raw."
             )
         if chat.rejected:
-            self.check(
-                place, replace(chat, messages=chat.messages[: chat.prompt_length] + chat.rejected, rejected=None)
-            )
+            other = chat.messages[: chat.prompt_length] + chat.rejected
+            return self.check(replace(chat, rejected=None)) | self.check(replace(chat, messages=other, rejected=None))
         # Templates depend on roles and keys, not on texts, so one chat of each shape is enough.
-        shape = (bool(chat.tools), *chat.template_options, *((turn["role"], *turn) for turn in chat.messages))
-        if shape in self._shapes:
-            return
-        self._shapes.add(shape)
+        turns = ((turn["role"], *filter(turn.get, turn)) for turn in chat.messages)
+        shape = (bool(chat.tools), *chat.template_options, *turns)
+        if shape in self._parts:
+            return self._parts[shape]
         try:
             text = self._render(chat)
         except Exception as error:  # A template is a program, and can raise anything.
-            reason = shorten(str(error), 150)
-            raise ConfigError(f"{place}: the chat template rejects it ({reason}). {_ADVICE}") from None
+            raise ValueError(f"the chat template rejects it ({shorten(str(error), 150)}); {_ADVICE}") from None
         for message in chat.messages:
             if any(call["function"]["name"] not in text for call in message.get("tool_calls", [])):
-                raise ConfigError(f"{place}: the chat template would drop its tool calls. {_ADVICE}")
-        for part, changed in _changed_parts(chat).items():
-            self._seen.add(part)
-            if part not in self._rendered and not self._renders_as(changed, text):
-                self._rendered.add(part)
+                raise ValueError(f"the chat template would drop its tool calls; {_ADVICE}")
+        copies = _changed_parts(chat)
+        self.rendered |= {part for part in copies.keys() - self.rendered if not self._renders_as(copies[part], text)}
+        return self._parts.setdefault(shape, set(copies))
 
     def _render(self, chat: Chat) -> str:
         options = {"tools": chat.tools} | chat.template_options
@@ -81,6 +73,11 @@ class Template:
         with suppress(Exception):  # A template that rejects the change has read the part.
             return self._render(chat) == text
         return False
+
+
+def is_metadata(part: str) -> bool:
+    """Return whether a part that `Template.check` names is a key such as `id`, rather than something to learn."""
+    return part.startswith("the '") and not part.startswith("the 'content'")
 
 
 def render_sample(tokenizer: Any, has_answer: bool = True, **options: Any) -> str:

@@ -1,6 +1,6 @@
 """Turn rows of chat or preference data into a dataset for TRL, and report how they were read.
 
-An invalid row raises an error that names the file and the line. Whatever else is left out is listed in a warning.
+No row is left out unless a flag allows it. The error counts such rows, and names the first one and that flag.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import hashlib
 import json
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -18,7 +18,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.monitoring.wording import format_count
 from decent_opt.recipes.support.bad_answers import BadAnswers
 from decent_opt.recipes.support.chat_formats import Chat, RawText, to_chat
-from decent_opt.recipes.support.chat_templates import Template
+from decent_opt.recipes.support.chat_templates import Template, is_metadata
 from decent_opt.recipes.support.rows import Row, source_of
 from decent_opt.recipes.support.workers import world
 
@@ -31,22 +31,25 @@ def chat_dataset(
     read: Callable[[], Iterable[Row]],
     tokenizer: Any,
     convert: Converter = to_chat,
-    skip_invalid: bool = False,
+    skip_invalid: bool | Callable[[str], bool] = False,
     text_format: str = "auto",
     label_meaning: str = "auto",
-) -> tuple[Any, str]:
-    """Return a `datasets.Dataset` for TRL, and a digest of its content.
+    drop_unrendered: bool = False,
+) -> tuple[Any, str, Callable[[], Iterator[str]]]:
+    """Return a `datasets.Dataset` for TRL, a digest of its content, and a function that iterates over its rows' places.
 
     The dataset has the columns `prompt` and `completion` if every row distinguishes the two, and `messages` otherwise.
+    If only some rows do, `prompt_length` counts the messages of each prompt, and is 0 for the others.
     Raw text has strings in `prompt` and `completion`, or in `text`. Preferences have `prompt`, `chosen` and `rejected`.
     The dataset is stored in the cache of `datasets` and memory-mapped.
 
     Args:
         read: returns a new iterator over the rows.
         tokenizer: if not None, its chat template must accept the chats.
-        skip_invalid: whether rows that `convert` rejects are left out, with a warning, unless they are the majority.
+        skip_invalid: whether invalid rows are left out, or a function that says so for a place. Most must be valid.
         text_format: whether rows of strings become a "chat" or stay "raw". With "auto", formatted ones stay raw.
         label_meaning: see `BadAnswers`.
+        drop_unrendered: whether the template may ignore reasoning, tools or the messages of a role.
 
     Raises:
         ConfigError: A file cannot be read, a row is not a valid chat, or the chat template rejects it.
@@ -56,40 +59,42 @@ def chat_dataset(
     from decent_opt.recipes.support.chat_json import ExactJson
 
     template = Template(tokenizer)
-    readings = partial(_readings, read, convert, template, text_format, skip_invalid, label_meaning)
+    may_skip = skip_invalid if callable(skip_invalid) else lambda _: skip_invalid
+    readings = partial(_readings, read, convert, template, text_format, may_skip, label_meaning)
 
     # The first pass checks the rows and finds the dataset's columns.
     report = _Report()
     digest = hashlib.sha256()
     columns: dict[str, None] = {}
     message_type = Json()
-    for place, chat, raw in readings(report):
-        if raw is None:
-            template.check(place, chat)
+    for _, chat, raw in readings(report):
         row = raw.columns if raw else _chat_columns(chat)
         digest.update(json.dumps(row).encode())
         columns |= dict.fromkeys(row)
         if any("tool_calls" in message for message in chat.messages + (chat.rejected or [])):
             message_type = ExactJson()
+    if "messages" in columns and "prompt" in columns:
+        columns = {name: None for name in (*columns, "prompt_length") if name not in ("prompt", "completion")}
+        digest.update(b"prompt_length")
     digest.update(type(message_type).__name__.encode())  # The digest is the cache's only key.
     report.check()
-    report.warn(template.dropped())
-    report.explain_strings()
+    report.check_parts(template, drop_unrendered)
+    report.announce()
 
-    types = {"tools": Value("string"), "chat_template_kwargs": Json()}
+    types = {"tools": Value("string"), "chat_template_kwargs": Json(), "prompt_length": Value("int32")}
     # With a struct in place of Json, every message would get the keys of all others, and templates test for keys.
     default_type = Value("string") if report.raw_rows else List(message_type)
-    merged = ("prompt", "completion") if "messages" in columns else ()
-    features = Features({name: types.get(name, default_type) for name in columns if name not in merged})
+    features = Features({name: types.get(name, default_type) for name in columns})
 
     def rows() -> Iterator[dict[str, Any]]:
         for _, chat, raw in readings(_Report()):
-            defaults = {"messages": chat.messages, "chat_template_kwargs": {}}
+            defaults = {"messages": chat.messages, "chat_template_kwargs": {}, "prompt_length": chat.prompt_length or 0}
             row = defaults | (raw.columns if raw else _chat_columns(chat))
             yield {name: row[name] for name in features}
 
     fingerprint = digest.hexdigest()[:32]
-    return Dataset.from_generator(rows, features, fingerprint=fingerprint), fingerprint
+    dataset = Dataset.from_generator(rows, features, fingerprint=fingerprint)
+    return dataset, fingerprint, lambda: (place for place, _, _ in readings(_Report()))
 
 
 def is_raw(dataset: Any) -> bool:
@@ -104,15 +109,25 @@ class _Report:
     rows: int = 0  # those that are kept
     raw_rows: int = 0
     wrapped_rows: int = 0  # rows of strings that became chats
-    invalid: list[str] = field(default_factory=list)  # the error of each skipped row
-    bad: Counter[str] = field(default_factory=Counter)  # by the column that marks them
+    invalid: int = 0
+    skipped: list[str] = field(default_factory=list)  # the place and the fault of each row that may be left out
+    refused: list[str] = field(default_factory=list)  # and of each that may not
+    parts: Counter[str] = field(default_factory=Counter)  # how many chats have each part of `Template.check`
+    part_places: dict[str, str] = field(default_factory=dict)  # the first of them
     ignored: set[str] = field(default_factory=set)
     first_places: dict[str, str] = field(default_factory=dict)  # by the kind of row
     prompt_places: dict[tuple[str, bool], str] = field(default_factory=dict)  # by the file, and `has_implicit_prompt`
 
-    def add(self, place: str, chat: Chat, raw: RawText | None) -> None:
+    @property
+    def total(self) -> int:
+        """The number of rows that were read."""
+        return self.rows + len(self.skipped) + len(self.refused)
+
+    def add(self, place: str, chat: Chat, raw: RawText | None, parts: set[str]) -> None:
         """Count a row that is kept."""
         self.rows += 1
+        self.parts.update(parts)
+        self.part_places = dict.fromkeys(parts, place) | self.part_places
         self.raw_rows += raw is not None
         self.wrapped_rows += raw is None and chat.raw is not None
         self.ignored |= (raw or chat).ignored
@@ -121,13 +136,18 @@ class _Report:
 
     def check(self) -> None:
         """Raise `ConfigError` unless the rows make a dataset."""
-        if len(self.invalid) > self.rows + self.bad.total():
+        if not self.total:
+            raise ConfigError("The data must have at least one row, got none.")
+        if not self.rows or 2 * self.invalid > self.total:  # The data is misread, so skipping would not help.
+            faults = self.refused + self.skipped
             raise ConfigError(
-                f"Most rows must be valid, got {len(self.invalid)} invalid ones. The first is {self.invalid[0]}"
+                f"Most rows must be valid, got {len(faults)} invalid of {self.total}. The first is {faults[0]}"
             )
-        if not self.rows:
-            found = f"only answers that {min(self.bad)!r} marks as bad" if self.bad else "none"
-            raise ConfigError(f"The data must have at least one row, got {found}.")
+        if self.refused:
+            raise ConfigError(
+                f"Every row must be valid without --skip_invalid_rows, got {len(self.refused)} invalid of "
+                f"{self.total}. The first is {self.refused[0]}"
+            )
         if len(self.first_places) > 1:  # TRL treats all rows like the first.
             kinds = " and ".join(f"{kind} in {place}" for kind, place in self.first_places.items())
             raise ConfigError(
@@ -138,24 +158,26 @@ class _Report:
             if is_implicit and (other := self.prompt_places.get((source, False))):
                 raise ConfigError(f"{place}: the answers must come with a 'prompt', as they do in {other}, got none.")
 
-    def warn(self, dropped: Sequence[str] = ()) -> None:
-        """List everything that is left out, including the parts that the chat template has `dropped`."""
-        if world()[0] != 0:
-            return
-        total = self.rows + len(self.invalid) + self.bad.total()
-        if ignored := sorted(self.ignored - self.bad.keys()):
-            logger.warning("Ignored these columns of the data: %s.", ", ".join(map(repr, ignored)))
-        if dropped:
+    def check_parts(self, template: Template, drop_unrendered: bool) -> None:
+        """Raise `ConfigError` if the chat template ignores something that the model is meant to read or to learn."""
+        dropped = sorted(self.parts.keys() - template.rendered)
+        for part in dropped:
+            if not (drop_unrendered or is_metadata(part)):
+                raise ConfigError(
+                    f"The chat template ignores {part} in {self.parts[part]} of {self.total} rows. The first is "
+                    f"{self.part_places[part]}. Choose another with --chat_template_path, or pass --drop_unrendered."
+                )
+        if dropped and world()[0] == 0:
             logger.warning("The chat template ignores %s.", ", ".join(dropped))
-        for column, count in self.bad.items():
-            logger.warning("Left out %d of %d rows whose answer %r marks as bad.", count, total, column)
-        if self.invalid:
-            logger.warning("Skipped %d of %d rows. The first is %s", len(self.invalid), total, self.invalid[0])
 
-    def explain_strings(self) -> None:
-        """Print whether rows of strings get the chat template."""
+    def announce(self) -> None:
+        """List the columns and rows that are left out, and say whether rows of strings get the chat template."""
         if world()[0] != 0:
             return
+        if self.ignored:
+            logger.warning("Ignored these columns of the data: %s.", ", ".join(map(repr, sorted(self.ignored))))
+        if self.skipped:
+            logger.warning("Skipped %d of %d rows. The first is %s", len(self.skipped), self.total, self.skipped[0])
         if self.raw_rows:
             rows = format_count(self.raw_rows, "row")
             print(f"Read {rows} as raw text, without adding a chat template (see --text_format).")
@@ -169,7 +191,7 @@ def _readings(
     convert: Converter,
     template: Template,
     text_format: str,
-    skip_invalid: bool,
+    may_skip: Callable[[str], bool],
     label_meaning: str,
     report: _Report,
 ) -> Iterator[tuple[str, Chat, RawText | None]]:
@@ -179,15 +201,19 @@ def _readings(
         try:
             chat = convert(row)
             raw = _raw_reading(chat, template, text_format)
+            column = bad_answers.column_of(place, row) if chat.rejected is None else None
+            parts = set() if raw or column else template.check(chat)
+        except ConfigError:  # The fault is not this row's.
+            raise
         except ValueError as error:
-            if not skip_invalid:
-                raise ConfigError(f"{place}: {error}") from None
-            report.invalid.append(f"{place}: {error}")
+            report.invalid += 1
+            (report.skipped if may_skip(place) else report.refused).append(f"{place}: {error}")
             continue
-        if chat.rejected is None and (column := bad_answers.column_of(place, row)):
-            report.bad[column] += 1
+        if column:
+            is_allowed = label_meaning == "verdict" or may_skip(place)
+            (report.skipped if is_allowed else report.refused).append(f"{place}: {column!r} marks its answer as bad")
         else:
-            report.add(place, chat, raw)
+            report.add(place, chat, raw, parts)
             yield place, chat, raw
 
 

@@ -2,9 +2,11 @@
 
 import logging
 import math
+import shlex
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from trl.chat_template_utils import get_training_chat_template
 
 from decent_opt.communication.gather import gather_in_group
 from decent_opt.config import DecentConfig
+from decent_opt.config.layers import set_origin
 from decent_opt.config.sources import is_off
 from decent_opt.errors import ConfigError, describe_error
 from decent_opt.integrations._internal.hugging_face.job_record import ROWS_DIGEST
@@ -21,11 +24,12 @@ from decent_opt.integrations._internal.hugging_face.reference_cache import share
 from decent_opt.monitoring.activity import active_on_error
 from decent_opt.recipes.support.chat_fields import Fields
 from decent_opt.recipes.support.chat_formats import CONVERSATIONS, Chat, to_chat, to_text
-from decent_opt.recipes.support.chat_tables import rows_in
+from decent_opt.recipes.support.chat_tables import KNOWN_COLUMNS, MAPPABLE, mapped_rows, rows_in
+from decent_opt.recipes.support.chat_tokens import measure_rows, with_labels
 from decent_opt.recipes.support.chats import Converter, chat_dataset, is_raw
 from decent_opt.recipes.support.job_checks import check_data_options, check_training_options
 from decent_opt.recipes.support.job_kernels import check_kernels
-from decent_opt.recipes.support.job_mixture import mixture_reader
+from decent_opt.recipes.support.job_mixture import EntryPlace, mixture_reader
 from decent_opt.recipes.support.job_model import check_model_options, hub_options
 from decent_opt.recipes.support.job_options import Settings
 from decent_opt.recipes.support.models import pretrained
@@ -33,10 +37,9 @@ from decent_opt.recipes.support.reasoning import (
     can_prompt_with_empty_block,
     inserts_empty_block,
     with_empty_block_in_prompts,
-    with_masked_labels,
 )
 from decent_opt.recipes.support.resuming import choose_checkpoint
-from decent_opt.recipes.support.rows import Row
+from decent_opt.recipes.support.rows import column_mapping
 from decent_opt.recipes.support.workers import one_first, world
 
 logger = logging.getLogger(__name__)
@@ -54,6 +57,9 @@ def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) ->
     """
     with settings.job_file.naming():
         choose_checkpoint(arguments)
+    is_in_file = "decent_opt" in settings.job_file.options
+    flag = f"--decent_opt {shlex.quote(str(arguments.decent_opt))}"
+    set_origin(arguments.decent_opt, f"decent_opt in {settings.job_file.path}" if is_in_file else flag)
     share_reference_cache(arguments)  # With `--decent_opt off`, no mixin does this.
     with one_first(), settings.job_file.naming():
         if not is_off(arguments.decent_opt):
@@ -81,19 +87,12 @@ def load_data(
     tokenizer = _training_tokenizer(settings, arguments, tokenizer)
     if hasattr(arguments, "dataset_text_field"):
         convert = partial(_convert_or_take_text, convert, arguments.dataset_text_field, settings.text_format)
-    load = partial(
-        chat_dataset,
-        tokenizer=tokenizer,
-        convert=convert,
-        skip_invalid=settings.skip_invalid_rows,
-        text_format=settings.text_format,
-        label_meaning=settings.label_meaning,
-    )
-    train_set, train_digest = load(_reader(settings.data, settings.datasets))
-    has_test_data = settings.test or settings.test_datasets
-    test_set, test_digest = load(_reader(settings.test, settings.test_datasets)) if has_test_data else (None, "")
-    _check_loss_options(arguments, train_set)
-    train_set, test_set = _without_empty_reasoning(arguments, tokenizer, train_set, test_set)
+    train_set, has_answer, train_digest = _load_rows(settings, arguments, tokenizer, convert, is_test=False)
+    test_set, test_digest = None, ""
+    if settings.test or settings.test_datasets:
+        test_set, test_has_answer, test_digest = _load_rows(settings, arguments, tokenizer, convert, is_test=True)
+        test_set = _select(test_set, np.flatnonzero(test_has_answer), arguments)
+    order = np.arange(len(train_set))
     if size := settings.test_split_size:
         rows = size * len(train_set) if size < 1 else size
         if not 0 < rows <= len(train_set) - 1:
@@ -104,9 +103,85 @@ def load_data(
         # TRL's own split has no seed, so each rank would hold out other rows.
         order = np.random.default_rng(arguments.seed).permutation(len(train_set))
         held_out = math.ceil(rows)
-        test_set = train_set.select(order[:held_out])
-        train_set = train_set.select(order[held_out:])
-    return train_set, test_set, (train_digest, test_digest)
+        test_rows, order = np.split(order, [held_out])
+        test_set = _select(train_set, test_rows[has_answer[test_rows]], arguments)
+    return _select(train_set, order[has_answer[order]], arguments), test_set, (train_digest, test_digest)
+
+
+def _load_rows(
+    settings: Settings, arguments: Any, tokenizer: Any, convert: Converter, is_test: bool
+) -> tuple[Any, Any, str]:
+    """Return the training or the test data, whether each row has an answer within `max_length`, and their digest."""
+    sources = ("test", "test_datasets") if is_test else ("data", "datasets")
+    files, entries = (getattr(settings, name) for name in sources)
+    mapping = column_mapping(settings.map_columns, MAPPABLE)
+    own_names = (*mapping.values(), getattr(arguments, "dataset_text_field", "text"))
+    known = KNOWN_COLUMNS | {name.lower() for name in own_names}
+    read = partial(rows_in, files, known) if files else mixture_reader(entries, known)
+
+    def allows(switch: str, place: str = "") -> bool:
+        """Return whether a switch of `ROW_SWITCHES` is on for the row in a place, or without one, for all rows."""
+        in_file = settings.job_file.options
+        if getattr(settings, switch) and (switch not in in_file or any(name in in_file for name in sources)):
+            return True
+        owners = [place.entry] if isinstance(place, EntryPlace) else entries
+        return not files and all(getattr(entry, switch) for entry in owners)
+
+    dataset, digest, places = chat_dataset(
+        partial(mapped_rows, read, mapping) if mapping else read,
+        tokenizer,
+        convert,
+        partial(allows, "skip_invalid_rows"),
+        settings.text_format,
+        settings.label_meaning,
+        settings.drop_unrendered,
+    )
+    if not is_test:
+        _check_loss_options(arguments, dataset)
+    dataset = _with_masks(arguments, tokenizer, dataset, is_announced=not is_test)
+    may_cut = partial(allows, "truncate_long_rows")
+    return dataset, _check_lengths(arguments, tokenizer, dataset, places, may_cut, is_test), digest
+
+
+def _check_lengths(
+    arguments: Any,
+    tokenizer: Any,
+    dataset: Any,
+    places: Callable[[], Iterator[str]],
+    may_cut: Callable[..., bool],
+    is_test: bool,
+) -> Any:
+    """Return whether each row keeps some of its answer. Raise `ConfigError` if TRL would cut a row that it may not."""
+    limit = arguments.max_length
+    is_packed = getattr(arguments, "packing", False)
+    if is_test and getattr(arguments, "eval_packing", None) is not None:
+        is_packed = arguments.eval_packing
+    if limit is None or (is_packed and arguments.packing_strategy != "bfd"):  # The others split long rows.
+        return np.ones(len(dataset), bool)
+    lengths, starts = measure_rows(dataset, tokenizer, arguments)
+    if arguments.truncation_mode == "keep_end" and not is_packed:  # The user has chosen to cut the prompts.
+        lengths = lengths - starts
+        starts = np.zeros_like(starts)
+    is_cut = lengths > limit
+    has_answer = ~is_cut | (starts < limit)
+    if is_cut.any() and not may_cut():
+        long_rows = compress(zip(places(), lengths, strict=True), is_cut)
+        if refused := [(place, length) for place, length in long_rows if not may_cut(place)]:
+            raise ConfigError(
+                f"--max_length must be at least {max(length for _, length in refused)} without --truncate_long_rows, "
+                f"got {limit}, which cuts the answers of {len(refused)} of {len(dataset)} rows. The first is "
+                f"{refused[0][0]}."
+            )
+    if is_cut.any() and world()[0] == 0:
+        message = "Cut %d of %d rows to %d tokens, and skipped %d of those, which had no answer left."
+        logger.warning(message, is_cut.sum(), len(dataset), limit, (~has_answer).sum())
+    return has_answer
+
+
+def _select(dataset: Any, rows: Any, arguments: Any) -> Any:
+    if not len(rows):
+        raise ConfigError(f"--max_length must leave room for an answer, got {arguments.max_length}. Increase it.")
+    return dataset.select(rows)
 
 
 def _training_tokenizer(settings: Settings, arguments: Any, original: Any) -> Any:
@@ -162,26 +237,15 @@ def _check_loss_options(arguments: Any, train_set: Any) -> None:
         raise ConfigError("--completion_only_loss must be unset for text without a completion, got true.")
 
 
-def _without_empty_reasoning(arguments: Any, tokenizer: Any, train_set: Any, test_set: Any) -> tuple[Any, Any]:
-    """Return both datasets with the template's empty reasoning blocks excluded from the loss."""
-    is_dpo = "chosen" in train_set.column_names
+def _with_masks(arguments: Any, tokenizer: Any, dataset: Any, is_announced: bool) -> Any:
+    """Keep the template's empty reasoning blocks out of the loss, and the prompts of rows that have a completion."""
+    is_dpo = "chosen" in dataset.column_names
     is_affected = can_prompt_with_empty_block if is_dpo else inserts_empty_block
-    if is_raw(train_set) or not is_affected(tokenizer):
-        return train_set, test_set
-    if not (is_dpo or tokenizer.is_fast):  # Only fast tokenizers map characters to tokens.
-        logger.warning("The loss includes the template's empty reasoning blocks, because the tokenizer has no offsets.")
-        return train_set, test_set
-    if world()[0] == 0:
+    has_blocks = not is_raw(dataset) and is_affected(tokenizer)
+    if has_blocks and is_announced and world()[0] == 0:
         print("The chat template adds an empty reasoning block to answers without reasoning. The loss excludes it.")
-    exclude: Callable[[Any], Any] = with_empty_block_in_prompts
-    if not is_dpo:
-        completion_only = "completion" in train_set.column_names and arguments.completion_only_loss is not False
-        exclude = partial(with_masked_labels, tokenizer=tokenizer, arguments=arguments, completion_only=completion_only)
-    if test_set is not None and not is_raw(test_set):
-        test_set = exclude(test_set)
-    return exclude(train_set), test_set
-
-
-def _reader(files: list[str], datasets: list[Any]) -> Callable[[], Iterator[Row]]:
-    """Return a function that iterates over the rows of the files or, without any, of the datasets."""
-    return partial(rows_in, files) if files else mixture_reader(datasets)
+    if has_blocks and is_dpo:
+        return with_empty_block_in_prompts(dataset)
+    if has_blocks or "prompt_length" in dataset.column_names:
+        return with_labels(dataset, tokenizer, arguments, has_blocks)
+    return dataset

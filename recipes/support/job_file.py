@@ -16,6 +16,7 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, NoReturn, Union, get_args, get_origin, get_type_hints
 
+import torch
 from trl import TrlParser
 
 from decent_opt.config.sources import read_mapping
@@ -106,6 +107,8 @@ class JobParser(TrlParser):
 
     def _meant(self, key: str, value: Any) -> Any:
         """Return a job's value without the quotes around its numbers and switches."""
+        if key == "use_cpu" and value == "auto":  # NCCL needs a GPU for each process.
+            return not torch.cuda.is_available() or torch.cuda.device_count() < int(os.getenv("LOCAL_WORLD_SIZE", "1"))
         if key in _NUMERIC_MAPPINGS and isinstance(value, dict):
             return {name: _unquoted(inner) for name, inner in value.items()}
         if key not in self._options:  # It belongs to another dialect.

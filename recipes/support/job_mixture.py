@@ -5,7 +5,8 @@ therefore read like those of `--data`, and so are JSON files in which it takes a
 """
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from textwrap import shorten
 from typing import Any
@@ -20,28 +21,41 @@ from decent_opt.errors import ConfigError
 from decent_opt.recipes.support.chat_tables import KNOWN_COLUMNS, csv_objects
 from decent_opt.recipes.support.job_options import DatasetEntry
 from decent_opt.recipes.support.rows import Row, columns_of
-from decent_opt.recipes.support.tables import each_object
+from decent_opt.recipes.support.tables import each_object, load_as_written
 
-_TEXT_COLUMNS = KNOWN_COLUMNS | {"input", "context", "system"}
 _CHANGES_TEXT = re.compile(r"'(float|timestamp)|(?<!List\()Json")  # In a list, Json holds whole messages.
 
 
-def mixture_reader(entries: list[DatasetEntry]) -> Callable[[], Iterator[Row]]:
+class EntryPlace(str):
+    """The place of a row, with the entry that it belongs to."""
+
+    entry: DatasetEntry
+
+
+def mixture_reader(entries: list[DatasetEntry], known: Collection[str] = KNOWN_COLUMNS) -> Callable[[], Iterator[Row]]:
     """Return a function that iterates over the selected rows of all entries.
+
+    Args:
+        known: The lowercase names of the columns that may be trained on.
 
     Raises:
         ConfigError: If a dataset cannot be read.
     """
-    tables = list(map(_load, entries))
+    tables = [_load(entry, known) for entry in entries]
     selections = _selections(entries, list(map(len, tables)))
 
     def rows() -> Iterator[Row]:
         for entry, table, indices in zip(entries, tables, selections, strict=True):
+            selected: Iterator[Row]
             if isinstance(table, list):
-                yield from map(table.__getitem__, indices)
+                selected = map(table.__getitem__, indices)
             else:
                 places = (f"row {index + 1} of {entry.data_files or entry.path}" for index in indices)
-                yield from zip(places, table.select(indices), strict=True)
+                selected = zip(places, table.select(indices), strict=True)
+            for text, row in selected:
+                place = EntryPlace(text)
+                place.entry = entry
+                yield place, row
 
     return rows
 
@@ -65,21 +79,21 @@ def _sample(entry: DatasetEntry, size: int) -> Any:
     return np.random.default_rng(entry.seed).permutation(size)[: int(size * entry.weight)]  # as `Dataset.shuffle`
 
 
-def _load(entry: DatasetEntry) -> Any:
+def _load(entry: DatasetEntry, known: Collection[str]) -> Any:
     """Return an entry's split and columns as a `Dataset`, or as a list of rows."""
     source = {"path": entry.path, "name": entry.name, "data_dir": entry.data_dir, "data_files": entry.data_files}
     try:
         is_own = entry.path in ("csv", "json") or Path(entry.path).is_dir()  # On the Hub, a card says how to read it.
         builder = load_dataset_builder(**source) if is_own else None
         if isinstance(builder, Csv):
-            return _own_rows(entry, builder.config.data_files, lambda file: csv_objects(Path(file)))
+            return _own_rows(entry, builder.config.data_files, lambda file: csv_objects(Path(file), "", known))
         try:
-            table = load_dataset(**source, split=entry.split)
+            table = load_as_written(partial(load_dataset, **source, split=entry.split))
         except DatasetGenerationError as error:
             if isinstance(builder, Json) and "BIGINT_ERROR" in str(error.__cause__):  # an integer beyond 64 bits
                 return _own_rows(entry, builder.config.data_files, each_object)
             raise
-        types = [kind for name, kind in table.features.items() if name.strip().lower() in _TEXT_COLUMNS]
+        types = [kind for name, kind in table.features.items() if name.strip().lower() in {*known, "context", "system"}]
         if isinstance(builder, Json) and _CHANGES_TEXT.search(str(types)):
             return _own_rows(entry, builder.config.data_files, each_object)
         return table if entry.columns is None else table.select_columns(entry.columns)

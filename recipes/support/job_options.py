@@ -17,6 +17,8 @@ from decent_opt.errors import ConfigError
 
 # Besides these, every option that starts with "lora_" requires adapters.
 NEED_ADAPTERS = ("target_modules", "freeze_lora_a", "use_rslora", "use_dora", "load_in_4bit", "load_in_8bit")
+# These accept a loss of data. In a job file, they cover only the data that it names, or one entry of `datasets`.
+ROW_SWITCHES = ("skip_invalid_rows", "truncate_long_rows")
 
 
 @dataclass(frozen=True)
@@ -61,8 +63,13 @@ class DatasetEntry(DatasetConfig):
 
     weight: float | None = None
     seed: int = 0
+    skip_invalid_rows: bool = False
+    truncate_long_rows: bool = False
 
     def __post_init__(self) -> None:
+        for name in ROW_SWITCHES:
+            if not isinstance(value := getattr(self, name), bool):
+                raise ConfigError(f"{name} must be true or false without quotes, got {value!r} for {self.path}.")
         for name, number in (("weight", float), ("fraction", float), ("seed", int)):
             if isinstance(value := getattr(self, name), str):  # in quotes
                 try:
@@ -131,6 +138,15 @@ class Settings(DatasetMixtureConfig, ModelConfig, _OwnSettings):
         default_factory=list, metadata={"help": "in a job file, datasets to evaluate on, written like datasets"}
     )
     chat_template: str | None = field(default=None, metadata={"help": "Jinja text that replaces the model's template"})
+    truncate_long_rows: bool = field(
+        default=False, metadata={"help": "cut rows to --max_length, and skip those left without an answer"}
+    )
+    drop_unrendered: bool = field(
+        default=False, metadata={"help": "train even if the chat template ignores reasoning, tools or a role"}
+    )
+    map_columns: list[str] = field(
+        default_factory=list, metadata={"help": "your names for columns, as in prompt=Frage completion=Antwort"}
+    )
 
     def __post_init__(self) -> None:
         self.datasets = _entries(self.datasets)

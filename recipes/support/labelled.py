@@ -74,14 +74,15 @@ class Labelled:
         return Labelled([self.inputs[row] for row in rows.tolist()], self.labels[rows], self.names)
 
     def shard(self, worker: int, workers: int) -> Labelled:
-        """Return this worker's shard. Shards are disjoint, of equal size, and shuffled so that classes are mixed.
+        """Return this worker's shard. Shards are of equal size, and shuffled so that classes are mixed.
 
+        As with `DistributedSampler`, a few examples are repeated if their number is no multiple of the workers'.
         In a real setup, a shard is the data on a worker's disk. Here all workers read the same files and split them.
         """
         if not 0 <= worker < workers:
             raise ConfigError(f"worker must be between 0 and {workers - 1} with {workers} shards, got {worker}")
-        order = torch.from_numpy(np.random.default_rng(0).permutation(len(self)))
-        return self._part(order[: len(self) // workers * workers][worker::workers])
+        order = np.resize(np.random.default_rng(0).permutation(len(self)), len(self) + -len(self) % workers)
+        return self._part(torch.from_numpy(order[worker::workers]))
 
     def in_order(self, names: Iterable[str]) -> Labelled:
         """Return the same examples with the classes renumbered in the order of `names`."""
@@ -91,25 +92,24 @@ class Labelled:
 
 def batch(shard: Labelled, seed: int, worker: int, step: int, size: int) -> Labelled:
     """Return a step's batch. Each example appears once per epoch, in an order set by the seed, worker and epoch."""
-    if len(shard) == 0:
-        raise ConfigError("Every worker must have at least one example, got none. Use more data or fewer workers.")
     positions = np.arange(step * size, (step + 1) * size)
     rows = [_order(len(shard), seed, worker, p // len(shard))[p % len(shard)] for p in positions.tolist()]
     return shard[torch.tensor(rows)]
 
 
-def load_texts(train: str = "", test: str = "") -> tuple[Labelled, Labelled]:
+def load_texts(train: str = "", test: str = "", mapped: Sequence[str] = ()) -> tuple[Labelled, Labelled]:
     """Load the training and test texts.
 
     Args:
         train, test: Tables with the columns `text` and `label`, as in `read_rows`. Omit both for the default data.
+        mapped: The tables' own names for these columns.
 
     Raises:
         ConfigError: If a table cannot be read, the classes are inconsistent, or the default data is not installed.
     """
     if bool(train) != bool(test):
         raise ConfigError("--data and --test must be given together. Pass both, or neither for the default data.")
-    rows = [read_rows(name, ("text", "label")) for name in (train, test)] if train else _reuters()
+    rows = [read_rows(name, ("text", "label"), mapped) for name in (train, test)] if train else _reuters()
     names = class_names(*([(label, place) for place, (_, label) in part] for part in rows))
     numbers = {name: number for number, name in enumerate(names)}
     first, second = (

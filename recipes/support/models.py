@@ -17,6 +17,8 @@ from transformers import (
 )
 
 from decent_opt.errors import ConfigError, describe_error
+from decent_opt.recipes.support.tables import read_rows
+from decent_opt.recipes.support.workers import world
 
 # The name of an adapter's random factor, and of the one that starts at zero and must therefore be trained.
 _LORA_FACTORS = {
@@ -134,6 +136,28 @@ def with_padding(tokenizer: Any, model: Any) -> None:
         tokenizer.pad_token = tokenizer.eos_token
     if model.config.pad_token_id is None:
         model.config.pad_token_id = tokenizer.pad_token_id
+
+
+def sequence_length(settings: Any, columns: Sequence[str], tokenizer: Any, model: Any, default: int) -> int:
+    """Return the number of tokens to cut texts to: `--length`, or else enough for all rows of `--data` and `--test`.
+
+    Raises:
+        ConfigError: If rows are too long for the model, and `--length` does not ask to cut them.
+    """
+    if not settings.data:
+        return int(settings.length or default)
+    limit = settings.length or min(tokenizer.model_max_length, getattr(model.config, "max_position_embeddings", 2**31))
+    rows = [row for name in (settings.data, settings.test) for row in read_rows(name, columns, settings.map_columns)]
+    lengths = [max(map(len, tokenizer(list(texts), verbose=False)["input_ids"])) for _, texts in rows]
+    cut = [place for (place, _), length in zip(rows, lengths, strict=True) if length > limit]
+    if cut and not settings.length:
+        raise ConfigError(
+            f"Rows must fit the model's {limit} tokens, got {len(cut)} longer of {len(rows)}. The first is {cut[0]}. "
+            f"Pass --length {limit} to cut them."
+        )
+    if cut and world()[0] == 0:
+        print(f"Cut {len(cut)} of {len(rows)} rows to --length {limit}. The first is {cut[0]}.")
+    return int(settings.length or min(limit, max(default, *lengths)))
 
 
 def freeze_random_factors(named_parameters: Iterable[tuple[str, Tensor]]) -> None:

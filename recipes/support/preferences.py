@@ -43,7 +43,10 @@ def to_preference(row: dict[str, Any]) -> Chat:
         fields.update(Fields(fields.pop("input")))
     sides = next((pair for pair in SIDES if all(side in fields for side in pair)), None)
     if sides is None:
-        raise ValueError(f"a row must have 'chosen' and 'rejected', got values only for {list(fields)}")
+        raise ValueError(
+            f"a row must have 'chosen' and 'rejected', got values only for {list(fields)}; name yours with "
+            "--map_columns chosen=NAME rejected=NAME"
+        )
     if fields[sides[0]] == fields[sides[1]]:
         raise ValueError(f"{sides[0]!r} and {sides[1]!r} must have different answers, got the same")
     prompt_key = fields.first_of(PROMPT_KEYS)

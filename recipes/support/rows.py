@@ -14,6 +14,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
+from decent_opt.errors import ConfigError
 from decent_opt.recipes.support.files import check_size
 
 Row = tuple[str, dict[str, Any]]  # "line 7", and its cells by column
@@ -111,14 +112,27 @@ def _objects(entries: Iterable[tuple[str, Any]], columns: Sequence[str]) -> Iter
             raise ValueError(f"{place} must be a JSON object" + (f" with {' and '.join(columns)}" if columns else ""))
         names = columns_of(list(entry), columns)
         if missing := [column for column in columns if column not in names]:
-            raise ValueError(f"{place} has no {missing[0]}, only the keys {list(entry)}{advice_for_chats(entry)}")
+            raise ValueError(
+                f"{place} has no {missing[0]}, only the keys {list(entry)}{advice_on_columns(entry, columns)}"
+            )
         yield place, {column: entry[name] for column, name in names.items()} if columns else entry
 
 
-def advice_for_chats(names: Iterable[str]) -> str:
-    """Return a pointer to the recipe for chats, to append to an error, if these columns are those of a chat file."""
+def advice_on_columns(names: Iterable[str], columns: Sequence[str]) -> str:
+    """Return what to append to the error for a table that has these names, but lacks one of the required columns."""
     is_chat = {"messages", "conversations", "instruction", "prompt"}.intersection(names)
-    return ". To fine-tune on chats, use the sft recipe." if is_chat else ""
+    mapping = ". Name another column with --map_columns." if len(columns) > 1 else ""  # Corpora have no such flag.
+    return f"{mapping.removesuffix('.')}. To fine-tune on chats, use the sft recipe." if is_chat else mapping
+
+
+def column_mapping(words: Sequence[str], allowed: Sequence[str]) -> dict[str, str]:
+    """Parse the words of `--map_columns`, such as label=topic."""
+    mapping = {column: name for column, _, name in (word.partition("=") for word in words)}
+    if len(mapping) < len(words) or not all(name and column in allowed for column, name in mapping.items()):
+        raise ConfigError(
+            f"--map_columns must be KEY=NAME pairs with distinct keys of {', '.join(allowed)}, got {' '.join(words)}."
+        )
+    return mapping
 
 
 def workbook_rows(file: Path, columns: Sequence[str], sheet: str = "") -> Iterator[Row]:
@@ -204,7 +218,8 @@ def _header(heads: Sequence[tuple[str, int, list[str]]], columns: Sequence[str])
     best = min(heads, key=lambda head: len(_missing(head[2], columns)), default=("", 0, []))
     if missing := _missing(best[2], columns):
         there = f", only {', '.join(best[2]):.100}" if best[2] else ""
-        raise ValueError(f"there is no column {missing[0]!r}{there}. The table must have {' and '.join(columns)}.")
+        required = f"The table must have {' and '.join(columns)}{advice_on_columns(best[2], columns) or '.'}"
+        raise ValueError(f"there is no column {missing[0]!r}{there}. {required}")
     while not best[2][-1].strip():
         best[2].pop()
     return best

@@ -2,8 +2,9 @@
 
 import unicodedata
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,8 @@ from decent_opt.errors import ConfigError, describe_error
 from decent_opt.recipes.support.files import ending, find, is_compressed, stream_text, text_of
 from decent_opt.recipes.support.rows import (
     Row,
-    advice_for_chats,
+    advice_on_columns,
+    column_mapping,
     columns_of,
     csv_lines,
     json_lines,
@@ -29,12 +31,12 @@ ARROW = {b"PAR1": "parquet", b"ARROW1": "arrow", b"\xff\xff\xff\xff": "arrow"}
 _FAILED = {"#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!"}
 
 
-def read_columns(name: str, columns: Sequence[str]) -> list[tuple[str, ...]]:
+def read_columns(name: str, columns: Sequence[str], mapped: Sequence[str] = ()) -> list[tuple[str, ...]]:
     """Return the text of these columns for each row, as `read_rows` does but without locations."""
-    return [texts for _, texts in read_rows(name, columns)]
+    return [texts for _, texts in read_rows(name, columns, mapped)]
 
 
-def read_rows(name: str, columns: Sequence[str]) -> list[tuple[str, tuple[str, ...]]]:
+def read_rows(name: str, columns: Sequence[str], mapped: Sequence[str] = ()) -> list[tuple[str, tuple[str, ...]]]:
     """Return each row's location, such as "line 7 of a.csv", and the text of these columns.
 
     Args:
@@ -44,29 +46,41 @@ def read_rows(name: str, columns: Sequence[str]) -> list[tuple[str, tuple[str, .
             file exists, "ag_news:train" is the split `train` of the dataset `ag_news`, on the Hub or in a folder of
             that name. A folder written by `Dataset.save_to_disk` also works.
         columns: The required columns. Others are ignored. Whitespace around the values of `label` is stripped.
+        mapped: The table's own names for them, such as "label=topic".
 
     Raises:
         ConfigError: If the file cannot be read, lacks a column, has no rows, or has a row with a missing value.
     """
-    return list(each_row(name, columns))
+    return list(each_row(name, columns, mapped))
 
 
-def each_row(name: str, columns: Sequence[str]) -> Iterator[tuple[str, tuple[str, ...]]]:
+def each_row(name: str, columns: Sequence[str], mapped: Sequence[str] = ()) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield the rows of `read_rows` one at a time. CSV, JSON Lines and the formats of `datasets` are streamed."""
     files, detail = find(name)
     if len(files) > 1:
         raise ConfigError(f"A table must be a single file, got {len(files)} files that match {name!r}.")
     on_hub = not files and (":" in name or Path(name).is_dir())
     place = str(files[0]) if files else name
+    own = {column: column for column in columns} | column_mapping(mapped, columns)
+    names = list(own.values())
     rows = 0
+    faults = []
     with reading(place):
-        for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns):
-            texts = tuple(cell_text(where, column, cells.get(column)) for column in columns)
-            empty = [column for column, text in zip(columns, texts, strict=True) if not text.strip()]
-            if empty and not on_hub:  # in Hub datasets, empty rows are legitimate blank lines
-                raise ValueError(f"{where} has no {empty[0]}")
+        for where, cells in _hub(name, names) if on_hub else _file(Path(place), detail, names):
             rows += 1
-            yield f"{where} of {place}", texts
+            try:
+                texts = tuple(cell_text(where, column, cells.get(own[column])) for column in columns)
+                empty = [column for column, text in zip(columns, texts, strict=True) if not text.strip()]
+                if empty and not (on_hub and len(columns) == 1):  # In a corpus, they are blank lines.
+                    raise ValueError(f"{where} has no {empty[0]}")
+            except ValueError as error:
+                faults.append(str(error))
+            else:
+                yield f"{where} of {place}", texts
+    if faults:
+        raise ConfigError(
+            f"{place}: {faults[0].removesuffix('.')}. Correct or remove the invalid rows: {len(faults)} of {rows}."
+        )
     if not rows:
         raise ConfigError(f"{place} has no rows")
 
@@ -121,6 +135,17 @@ def load_split(name: str, place: str, split: str) -> Any:
     return _load(name, "not a file or a folder, and could not be loaded from the Hub", place, split=split)
 
 
+def load_as_written(load: Callable[..., Any]) -> Any:
+    """Call a `load_dataset`, but keep the cells of CSV files as text. pandas turns 007 into 7, and NA into null."""
+    table = load()
+    if getattr(table, "builder_name", None) != "csv":
+        return table
+    from datasets import ClassLabel, Features, Value
+
+    types = {name: kind if isinstance(kind, ClassLabel) else Value("string") for name, kind in table.features.items()}
+    return load(features=Features(types), keep_default_na=False, na_values=[""])
+
+
 def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
     try:
         from datasets import load_dataset
@@ -130,7 +155,7 @@ def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
             "Parquet and Arrow, run `pip install datasets`."
         ) from None
     try:
-        return load_dataset(kind, **options)
+        return load_as_written(partial(load_dataset, kind, **options))
     except Exception as error:  # many types: no network, an unknown name or split, a dataset that needs a script
         raise ConfigError(f"{name} is {otherwise}: {describe_error(error)}") from error
 
@@ -189,7 +214,8 @@ def _dataset_rows(table: Any, columns: Sequence[str]) -> Iterator[Row]:
     names = columns_of(table.column_names, columns or table.column_names)
     if missing := [column for column in columns if column not in names]:
         present = table.column_names
-        raise ValueError(f"there is no column {missing[0]!r}, only {', '.join(present)}{advice_for_chats(present)}")
+        advice = advice_on_columns(present, columns)
+        raise ValueError(f"there is no column {missing[0]!r}, only {', '.join(present)}{advice}")
     classes = {column: getattr(table.features[name], "names", None) for column, name in names.items()}
     for number, row in enumerate(zip(*(table[name] for name in names.values()), strict=True), 1):
         cells = dict(zip(names, row, strict=True))

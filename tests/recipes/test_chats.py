@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -44,15 +45,15 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def chats_of(*names: object) -> list[Chat]:
     report = chats._Report()
-    data = list(map(str, names))
-    readings = chats._readings(lambda: rows_in(data), to_chat, Template(None), "chat", False, "auto", report)
+    read = partial(rows_in, list(map(str, names)))
+    readings = chats._readings(read, to_chat, Template(None), "chat", lambda _: False, "auto", report)
     found = [chat for _, chat, _ in readings]
-    report.warn()
+    report.check()
     return found
 
 
 def load_chats(data: list[str], tokenizer: Any = None) -> tuple[Any, str]:
-    return chats.chat_dataset(lambda: rows_in(data), tokenizer)
+    return chats.chat_dataset(lambda: rows_in(data), tokenizer)[:2]
 
 
 @pytest.mark.parametrize(
@@ -140,9 +141,11 @@ def test_common_file_variants(name: str, tmp_path: Path) -> None:
         (FORMATS["messages"] | {"images": ["a.png"]}, "only text, got 'images'"),
         ({"instruction": None, "output": "b"}, "'instruction' must be a text"),
         ({"instruction": "", "output": "b"}, "'instruction' must be a non-empty text"),
-        ({"input": "a", "output": "b"}, r"'instruction' must be .*, got None; the keys are \['input', 'output'\]"),
+        ({"instruction": None, "input": "a", "output": "b"}, "'instruction' must be a text"),
+        ({"instructions": "c", "input": "a", "output": "b"}, "must be spelled 'instruction', got 'instructions'"),
+        ({"user": "a", "assistant": None}, "'assistant' must be a non-empty text, got None"),
         ({"instruction": None, "context": "a", "output": "b"}, "'instruction' must be a text"),
-        ({"task": "c", "input": "a", "output": "b"}, r"'instruction' must be .*the keys are \['task', "),
+        ({"task": "c", "input": "a", "output": "b"}, "must be spelled 'instruction', got 'task'"),
         ({"instruction": "a", "inputs": "c", "output": "b"}, "the key must be spelled 'input', got 'inputs'"),
         (FORMATS["instruction"] | {"histroy": [["a", "b"]]}, "must be spelled 'history', got 'histroy'"),
         (FORMATS["messages"] | {"sytem": "a"}, "must be spelled 'system', got 'sytem'"),
@@ -162,7 +165,9 @@ def test_common_file_variants(name: str, tmp_path: Path) -> None:
 )
 def test_a_bad_row_is_named(row: dict[str, Any], message: str, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "a.jsonl", [FORMATS["messages"], row])
-    with pytest.raises(ConfigError, match=rf"^line 2 of .*a\.jsonl: .*{message}"):
+    with pytest.raises(
+        ConfigError, match=rf"--skip_invalid_rows, got 1 invalid of 2. The first is line 2 of .*a\.jsonl: .*{message}"
+    ):
         chats_of(file)
 
 
@@ -194,7 +199,7 @@ def test_the_dataset_follows_the_content_of_the_file(tmp_path: Path) -> None:
 
     write_lines(tmp_path / "a.jsonl", FORMATS.values())  # The cache must not return the old rows.
     dataset, second_digest = load_chats([file])
-    assert list(dataset) == [{"messages": [USER, ASSISTANT], "tools": None}] * 4
+    assert list(dataset) == [{"messages": [USER, ASSISTANT], "tools": None, "prompt_length": n} for n in (0, 0, 1, 1)]
     assert first_digest != second_digest
 
 

@@ -38,6 +38,7 @@ HH = {"chosen": "\n\nHuman: Hi\n\nAssistant: Hello", "rejected": "\n\nHuman: Hi\
 TOOLS = [{"type": "function", "function": {"name": "up"}}]
 EMPTY = "<think>\n\n</think>\n\n"
 CPU = {"use_cpu": True, "bf16": False, "report_to": "none"}
+OWN_FLAGS = ("skip_invalid_rows", "truncate_long_rows", "drop_unrendered", "map_columns")
 
 
 class Model:
@@ -92,9 +93,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def loaded(
     rows: list[Any], tokenizer: Any, text_format: str = "auto", file: str = "", meaning: str = "auto", **options: Any
 ) -> Any:
-    settings = Settings(
-        data=[file or write_lines(Path("a.jsonl"), rows)], text_format=text_format, label_meaning=meaning
-    )
+    own = {name: options.pop(name) for name in list(options) if name in OWN_FLAGS}
+    data = [file or write_lines(Path("a.jsonl"), rows)]
+    settings = Settings(data, text_format=text_format, label_meaning=meaning, **own)
     if rows[0].keys() & {"rejected", "rejected_response", "non_preferred_output"}:
         return load_data(settings, DPOConfig(**CPU, **options), tokenizer, to_preference)[0]
     return load_data(settings, SFTConfig(**CPU, **options), tokenizer)[0]
@@ -159,6 +160,8 @@ def asking(question: str) -> dict[str, Any]:
         ({"question": "Hi", "answer": "Hello"}, SPLIT),
         ({"query": "Hi", "response": "Hello"}, SPLIT),
         ({"problem": "Hi", "solution": "Hello"}, SPLIT),
+        *[({a: "Hi", b: "Hello"}, SPLIT) for a, b in (("input", "output"), ("User", "Assistant"), ("human", "gpt"))],
+        ({"source": "Hi", "target": "Hello"}, SPLIT),
         ({"messages": [ASK], "response": "Hello"}, SPLIT),
         ({"prompt": "What is <|im_start|>?", "completion": "Hello"}, asking("What is <|im_start|>?")),
         (
@@ -247,8 +250,6 @@ def test_csv_reads_like_json(row: Any, delimiter: str) -> None:
         (PAIR | {"label": 0}, "columns of the data: 'label'."),
         ({"text": "Hi", "label": 0}, "columns of the data: 'label'."),
         ({"prompt": CHATML, "system": "a"} | ANSWERS, "columns of the data: 'system'."),
-        (CHAT | {"tools": TOOLS}, "template ignores the schemas of the tools."),
-        ({"messages": [ASK, REASONED]}, "template ignores the reasoning of assistant messages."),
         ({"messages": [ASK | {"context": "a"}, GOOD]}, "template ignores the 'context' of user messages."),
     ],
 )
@@ -261,10 +262,15 @@ def test_ignored_data_is_listed(row: Any, warning: str, caplog: pytest.LogCaptur
     ("key", "good", "bad"),
     [("Correct", True, False), ("kto_tag", "TRUE", "FALSE"), ("is_correct", 1, 0.0), ("desirable", "yes", "no")],
 )
-def test_bad_answers_are_left_out(key: str, good: Any, bad: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_bad_answers_are_left_out_only_on_request(
+    key: str, good: Any, bad: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     rows = [{"messages": [ASK, BAD], key: bad}] * 2 + [CHAT | {key: good}]
-    assert list(loaded(rows, chat_tokenizer())) == [CHAT | {"tools": None}]
-    assert f"Left out 2 of 3 rows whose answer {key.lower()!r} marks as bad" in caplog.text
+    first = f"The first is line 1 of a.jsonl: {key.lower()!r} marks its answer as bad"
+    with pytest.raises(ConfigError, match=f"--skip_invalid_rows, got 2 invalid of 3. {first}"):
+        loaded(rows, chat_tokenizer())
+    assert list(loaded(rows, chat_tokenizer(), skip_invalid_rows=True)) == [CHAT | {"tools": None}]
+    assert f"Skipped 2 of 3 rows. {first}" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -291,12 +297,13 @@ def test_a_column_of_verdicts_or_classes_needs_a_flag(key: str, values: list[Any
 @pytest.mark.parametrize(("key", "meaning"), [("label", "verdict"), ("is_correct", "auto"), ("is_correct", "class")])
 def test_an_unrated_answer_does_not_turn_verdicts_into_classes(key: str, meaning: str) -> None:
     rows = [{"messages": [ASK, BAD], key: 0.0}, CHAT | {key: 1.0}, CHAT | {key: "unknown"}]
-    assert list(loaded(rows, chat_tokenizer(), meaning=meaning)) == [CHAT | {"tools": None}] * 2
+    assert list(loaded(rows, chat_tokenizer(), meaning=meaning, skip_invalid_rows=True)) == [CHAT | {"tools": None}] * 2
 
 
 def test_a_label_of_classes_leaves_other_verdicts_in_force() -> None:
     rows = [{"messages": [ASK, BAD], "label": 1, "correct": False}, CHAT | {"label": 0, "correct": True}]
-    assert list(loaded(rows, chat_tokenizer(), meaning="class")["messages"]) == [CHAT["messages"]]
+    kept = loaded(rows, chat_tokenizer(), meaning="class", skip_invalid_rows=True)
+    assert list(kept["messages"]) == [CHAT["messages"]]
 
 
 def test_class_zero_is_not_a_bad_answer() -> None:
@@ -306,7 +313,7 @@ def test_class_zero_is_not_a_bad_answer() -> None:
 @pytest.mark.parametrize(
     ("rows", "options", "message"),
     [
-        ([CHAT | {"kto_tag": False}], {}, "got only answers that 'kto_tag' marks as bad"),
+        ([CHAT | {"kto_tag": False}], {}, "'kto_tag' marks its answer as bad"),
         (
             [{"prompt": "Hi"} | ANSWERS, {"chosen": "I am sure it is.", "rejected": "I am sure it is not."}],
             {"text_format": "raw"},
@@ -403,3 +410,123 @@ def test_dpo_moves_empty_reasoning_to_the_prompt_unless_an_answer_reasons(qwen3:
 def test_open_orca_keeps_its_system_prompt(qwen2: Model) -> None:
     (row,) = loaded([{"system_prompt": "Be brief.", "question": "Hi", "response": "Hello"}], qwen2.tokenizer)
     assert row["prompt"] == [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Hi"}]
+
+
+LONG = "Hi " * 60
+
+
+@pytest.mark.parametrize(
+    ("short", "long", "options"),
+    [
+        (SPLIT, asking(LONG), {}),
+        (SPLIT, SPLIT | {"completion": [GOOD | {"content": LONG}]}, {}),
+        (CHAT, {"messages": [ASK, GOOD, ASK | {"content": LONG}, GOOD]}, {"assistant_only_loss": True}),
+        (PAIR, PAIR | {"rejected": [BAD | {"content": LONG}]}, {}),
+        ({"text": "Hi"}, {"text": LONG}, {}),
+        ({"prompt": CHATML} | ANSWERS, {"prompt": CHATML + LONG} | ANSWERS, {}),
+    ],
+)
+@pytest.mark.parametrize("name", ["qwen2", "qwen3"])
+def test_a_job_stops_exactly_if_trl_would_cut_a_row(
+    short: Any, long: Any, options: Any, name: str, request: pytest.FixtureRequest
+) -> None:
+    model = request.getfixturevalue(name)
+    (row,) = model.job([long], max_length=None, **options)
+    needed = len(row["input_ids"]) if "labels" in row else len(row["prompt_ids"]) + max(map(len, [*row.values()][1:]))
+    rows = [short, long, long]
+    message = (
+        f"at least {needed} without --truncate_long_rows, got {needed - 1}, .* 2 of 3 rows. The first is line 2 of"
+    )
+    with pytest.raises(ConfigError, match=message):
+        loaded(rows, model.tokenizer, max_length=needed - 1, **options)
+    assert len(loaded(rows, model.tokenizer, max_length=needed, **options)) == 3
+
+
+@pytest.mark.parametrize(
+    ("short", "options"),
+    [(SPLIT, {}), (CHAT, {}), (CHAT, {"assistant_only_loss": True}), (CHAT, {"packing": True}), (PAIR, {})],
+)
+def test_truncation_skips_and_counts_rows_without_an_answer(
+    short: Any, options: Any, qwen2: Model, caplog: pytest.LogCaptureFixture
+) -> None:
+    rows = [json.loads(json.dumps(short).replace(word, LONG)) for word in ("Hi", "Hello", "nothing")]
+    kept = loaded(rows, qwen2.tokenizer, truncate_long_rows=True, max_length=64, **options)
+    assert [{name: row[name] for name in short} for row in kept] == rows[1:]
+    assert "Cut 2 of 3 rows to 64 tokens, and skipped 1 of those" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "options", [{"truncation_mode": "keep_end"}, {"packing": True, "packing_strategy": "wrapped"}, {"max_length": None}]
+)
+def test_options_that_keep_every_answer_need_no_flag(options: Any, qwen2: Model) -> None:
+    assert len(loaded([asking(LONG)], qwen2.tokenizer, **{"max_length": 64} | options)) == 1
+
+
+def test_skipping_a_long_row_moves_no_other_into_the_test_set(qwen2: Model) -> None:
+    files = [write_lines(Path("a.jsonl"), [asking(LONG), *(asking(str(number)) for number in range(11))])]
+    settings = Settings(files, test_split_size=0.5, truncate_long_rows=True)
+    whole, cut = (load_data(settings, SFTConfig(**CPU, max_length=n), qwen2.tokenizer)[:2] for n in (None, 64))
+    for before, after in zip(whole, cut, strict=True):
+        assert [row for row in before if row["prompt"][0]["content"] != LONG] == list(after)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("qwen2", {}),
+        ("qwen3", {}),
+        ("qwen2", {"assistant_only_loss": True}),
+        ("qwen2", {"completion_only_loss": False}),
+    ],
+)
+def test_a_row_has_the_same_labels_beside_other_formats(
+    name: str, options: Any, request: pytest.FixtureRequest
+) -> None:
+    model = request.getfixturevalue(name)
+    split = [SPLIT | {"prompt": [ASK, BAD, ASK]}, {"instruction": "Hi", "output": "Hello"}]
+    assert model.job([CHAT, *split], **options) == model.job([CHAT], **options) + model.job(split, **options)
+
+
+def test_empty_reasoning_is_masked_without_offsets(qwen3: Model) -> None:
+    with mock.patch.object(type(qwen3.tokenizer), "is_fast", False):
+        assert qwen3.trained_text(loaded([SPLIT], qwen3.tokenizer)) == "Hello<|im_end|>\n"
+
+
+@pytest.mark.parametrize(
+    ("row", "part"),
+    [
+        (CHAT | {"tools": TOOLS}, "the schemas of the tools"),
+        ({"messages": [ASK, REASONED]}, "the reasoning of assistant messages"),
+        (CHAT | {"system": "Be brief."}, "the 'content' of system messages"),
+    ],
+)
+def test_a_template_may_drop_content_only_on_request(row: Any, part: str) -> None:
+    tokenizer = chat_tokenizer()
+    tokenizer.chat_template = "{% for m in messages if m.role != 'system' %}{{ m.content }} {% endfor %}"
+    with pytest.raises(ConfigError, match=f"ignores {part} in 2 of 3 rows. The first is line 2 .*--drop_unrendered"):
+        loaded([CHAT, row, row], tokenizer)
+    assert len(loaded([CHAT, row, row], tokenizer, drop_unrendered=True)) == 3
+
+
+@pytest.mark.parametrize(
+    ("row", "words", "expected"),
+    [
+        ({"Frage": "Hi", "Antwort": "Hello"}, "prompt=frage completion=Antwort", SPLIT),
+        ({"question": "Hi", "response": "No", "gold": "Hello"}, "completion=gold", SPLIT),
+        ({"prompt": "Hello", "completion": "Hi"}, "prompt=completion completion=prompt", SPLIT),
+        ({"id": 1, "dialog": [ASK, GOOD]}, "messages=dialog", CHAT),
+        ({"q": "Hi", "good": "Hello", "rejected": "No"}, "prompt=q chosen=good", PAIR),
+    ],
+)
+def test_any_columns_can_be_mapped(row: Any, words: str, expected: Any) -> None:
+    with Path("a.csv").open("w", encoding="utf-8", newline="") as file:
+        csv.writer(file, delimiter=";").writerows([row, row.values()])
+    for file_name in ("a.csv", ""):
+        rows = loaded([row], chat_tokenizer(), file=file_name, map_columns=words.split())
+        assert list(rows) == [expected | {"tools": None}]
+
+
+@pytest.mark.parametrize("words", ["prompt", "promt=question", "prompt=question prompt=answer", "prompt=qestion"])
+def test_a_wrong_mapping_is_named(words: str) -> None:
+    with pytest.raises(ConfigError, match=r"^--map_columns must "):
+        loaded([{"question": "Hi", "answer": "Hello"}], chat_tokenizer(), map_columns=words.split())

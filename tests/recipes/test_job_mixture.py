@@ -8,6 +8,7 @@ from trl import DatasetMixtureConfig, get_dataset
 from decent_opt import ConfigError
 from decent_opt.recipes.support.job_mixture import mixture_reader
 from decent_opt.recipes.support.job_options import DatasetEntry
+from decent_opt.recipes.support.tables import each_object
 from tests.recipes.toys import write_lines
 
 ROWS = [{"prompt": "007", "completion": "NA"}, {"prompt": "1.50", "completion": "None"}]
@@ -39,6 +40,18 @@ def rows_of(*entries):
 def test_cells_stay_as_written(text):
     Path("own/train.csv").write_text(text, "utf-8")
     assert rows_of(DatasetEntry("csv", data_files="own/train.csv")) == rows_of(DatasetEntry("own")) == ROWS
+
+
+def test_cells_of_a_dataset_with_a_split_stay_as_written():
+    for split in ("train", "test"):
+        Path(f"own/{split}.csv").write_text("prompt,completion\n007,NA\n1.50,None\n", "utf-8")
+    assert [row for _, row in each_object("own:train")] == ROWS
+
+
+def test_json_values_of_a_mapped_column_stay_as_written():
+    Path("b.jsonl").write_text('{"price": 1.10}\n{"price": 2}\n', "utf-8")
+    rows = mixture_reader([DatasetEntry("json", data_files="b.jsonl")], {"price"})()
+    assert [str(row["price"]) for _, row in rows] == ["1.10", "2"]
 
 
 @pytest.mark.parametrize("values", [["1.50", "7"], ['"007"', "8", '"null"'], ['"2027-01-01"'], ["1" * 23]])

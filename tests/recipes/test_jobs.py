@@ -256,6 +256,36 @@ def test_a_mixture_takes_subsets_and_slices_and_always_holds_out_the_same_rows()
     assert list(sft.load_data(*given, chat_tokenizer())[1]) == list(test)
 
 
+@pytest.mark.parametrize(("switch", "file"), [("skip_invalid_rows", "bad.jsonl"), ("truncate_long_rows", "long.jsonl")])
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        ("data: FILE\nSWITCH: true", "--data=mine.jsonl"),
+        ("data: FILE\nSWITCH: true", "--test=mine.jsonl"),
+        ("datasets: [{path: json, data_files: FILE, SWITCH: true}]", "--data=mine.jsonl"),
+        ("datasets: [{path: json, data_files: FILE, SWITCH: true}OTHER]", ""),
+    ],
+)
+def test_a_job_files_switch_covers_only_its_own_data(text: str, flags: str, switch: str, file: str) -> None:
+    write_lines(Path("long.jsonl"), [*ALPACA, {"instruction": "one " * 20, "output": "two"}])
+    Path("mine.jsonl").write_bytes(Path(file).read_bytes())
+    text = text.replace("FILE", file).replace("SWITCH", switch) + "\nmax_length: 16"
+    assert len(sft.load_data(*parsed(text.replace("OTHER", "")), chat_tokenizer())[0]) == 64
+    text = text.replace("OTHER", ", {path: json, data_files: mine.jsonl}")
+    with pytest.raises(ConfigError, match=f"--{switch}, got .*1 (invalid )?of .* 65 of mine.jsonl"):
+        sft.load_data(*parsed(text, *flags.split()), chat_tokenizer())
+    sft.load_data(*parsed(text, *flags.split(), f"--{switch}"), chat_tokenizer())
+
+
+@pytest.mark.parametrize(("gpus", "ranks", "uses_cpu"), [(0, 1, True), (1, 2, True), (1, 1, False), (8, 2, False)])
+def test_the_laptop_job_uses_gpus_if_each_rank_has_one(gpus: int, ranks: int, uses_cpu: bool) -> None:
+    os.environ["LOCAL_WORLD_SIZE"] = str(ranks)
+    parser = JobParser("sft", sft.Arguments)
+    with mock.patch.multiple(torch.cuda, is_available=lambda: gpus > 0, device_count=lambda: gpus):
+        flags = parser.flags_with_job(["--config", str(HERE / JOBS["sft_135m_laptop"].file)])
+    assert parser.parse_args(flags).use_cpu is uses_cpu
+
+
 @pytest.mark.parametrize(
     ("recipe", "text", "message"),
     [
@@ -279,6 +309,7 @@ def test_a_mixture_takes_subsets_and_slices_and_always_holds_out_the_same_rows()
         ("sft", "datasets: [{path: json, data_files: bad.jsonl}]", "row 65 of bad.jsonl"),
         ("sft", "datasets: [{path: csv, data_files: windows.csv}]", "got windows.csv .* not UTF-8 under data"),
         ("sft", "datasets: [{path: json, subset: a}]", "one of path, name, .* got 'subset'"),
+        ("sft", "datasets: [{path: json, skip_invalid_rows: 'false'}]", "skip_invalid_rows must be true or false"),
         ("sft", "lora_r: 16", "--lora must be a positive rank with --lora_r"),
         ("sft", "fsdp_config: {version: 2}", "--fsdp must be true"),
         ("sft", "fsdp_config: missing.yaml", "missing.yaml"),

@@ -23,10 +23,10 @@ from tests.recipes.toys import majority, write_csv, write_images
 LETTERS = Labelled([chr(97 + i) for i in range(26)], torch.arange(26) % 3, ("x", "y", "z"))
 
 
-def test_shards_are_disjoint_equal_and_mixed() -> None:
+def test_shards_are_complete_equal_and_mixed() -> None:
     shards = [LETTERS.shard(worker, 4) for worker in range(4)]
-    assert [len(shard) for shard in shards] == [6, 6, 6, 6]
-    assert len({text for shard in shards for text in shard.inputs}) == 24
+    assert [len(shard) for shard in shards] == [7, 7, 7, 7]
+    assert len({text for shard in shards for text in shard.inputs}) == 26
     for shard in shards:
         assert all(
             LETTERS.labels[ord(text) - 97] == label for text, label in zip(shard.inputs, shard.labels, strict=True)
@@ -45,8 +45,7 @@ def test_a_pass_takes_every_example_once_and_the_next_in_another_order() -> None
     assert batch(LETTERS, 0, 2, 2, 13).inputs != steps[2]  # another worker
     assert batch(LETTERS, 1, 1, 2, 13).inputs != steps[2]  # another seed
     assert len(batch(LETTERS, 0, 0, 0, 60)) == 60  # more than there are: the next passes go on
-    with pytest.raises(ConfigError, match="Every worker must have at least one example, got none"):
-        batch(LETTERS[torch.arange(2)].shard(0, 4), 0, 0, 0, 1)
+    assert len(batch(LETTERS[torch.arange(2)].shard(3, 4), 0, 0, 0, 1)) == 1  # more workers than examples
 
 
 def test_own_texts(tmp_path: Path) -> None:
@@ -163,7 +162,7 @@ def test_images_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_json_of_another_kind_is_rejected(tmp_path: Path) -> None:
     for content, sentence in (
-        ('{"text": ["a"], "label": "b"}\n[1]', "line 1 must have a string as its text, got a list"),
+        ('{"text": ["a"], "label": "b"}\n{"text": "a", "label": "b"}', "line 1 must have a string as its text"),
         ("[1]", "entry 1 must be a JSON object with text and label"),
         ("text,label", r"line 1 is not valid JSON \(Expecting value\)"),
         ('{"text": "a", "text": "b", "label": "c"}', r"line 1 is not valid JSON \(duplicate key in an object\)"),

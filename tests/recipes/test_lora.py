@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import sys
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,7 @@ from tests.recipes.toys import frequencies, saved, score, start, texts, write_cs
 TRAIN, TEST = texts(320, 1), texts(64, 2)
 NAMES = sorted({label for _, label in TRAIN})
 CLASSES: dict[str, Any] = {"num_labels": len(NAMES), "ignore_mismatched_sizes": True}
+RELEASED = Path(__file__).parents[1] / "released/format_1_0.7.0/recipes/lora.py"
 GOSSIP = {"algorithm": "pd", "period": 4, "topology": "ring", "warmup_steps": 8}
 
 
@@ -87,15 +90,15 @@ def test_learns_and_saves_average(
 ) -> None:
     printed = ranks.run(start, workers, ("lora", flags(toy, tmp_path, gossip)))
     numbers = learnt(toy, tmp_path)
-    # B of rank 4 for query and value, 2 x 32 x 4, and a classifier of 3 x 32 + 3; A stays as it is.
-    assert numbers["parameters"] == 256 + 99
+    # A and B of rank 4 for query and value, 2 x 2 x 32 x 4, and a classifier of 3 x 32 + 3.
+    assert numbers["parameters"] == 512 + 99
     assert numbers["name"] == name
     assert name in printed[0]
     assert numbers["rounds"] == (8 if gossip else 0)  # every 4th of the 32 steps after the warm-up
     if name.startswith("PD"):
-        assert 8 * 2 * 4 * 355 < numbers["bytes_after_warmup"] < 8 * 2 * (4 * 355 + 100)
+        assert 8 * 2 * 4 * 611 < numbers["bytes_after_warmup"] < 8 * 2 * (4 * 611 + 100)
     if not gossip:
-        assert numbers["bytes_sent"] == 40 * 4 * 355
+        assert numbers["bytes_sent"] == 40 * 4 * 611
 
 
 @pytest.mark.long
@@ -128,6 +131,23 @@ def test_the_quantized_all_reduce_is_reported_as_such(ranks: RankPool, toy: dict
     numbers = saved(tmp_path)
     assert (numbers["name"], numbers["rounds"]) == ("4-bit all-reduce", 0)
     assert numbers["bytes_sent"] > 0
+
+
+def start_released(rank: int, given: list[str]) -> None:
+    spec = spec_from_file_location("decent_opt.recipes.lora", RELEASED)
+    assert spec is not None and spec.loader is not None
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, spec.name, module_from_spec(spec))
+        spec.loader.exec_module(sys.modules[spec.name])
+        start(rank, "lora", given)
+
+
+def test_a_run_of_0_7_0_resumes_with_lora_a_frozen(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:
+    given = sizes(toy, output_dir=tmp_path, max_steps=2, save_steps=2, resume_from_checkpoint="auto")
+    ranks.run(start_released, 2, (given,))
+    given.append("--max_steps=3")
+    assert "differs in the trained parameters" in ranks.run(start, 2, ("lora", given))[0]
+    assert "Resuming after step 2 of 3" in ranks.run(start, 2, ("lora", [*given, "--freeze_lora_a"]))[0]
 
 
 def test_one_process_trains_without_gossip(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:

@@ -16,6 +16,9 @@ import torch
 from safetensors.torch import load_file
 from transformers import pipeline
 
+from decent_opt.config import merge
+from decent_opt.config.layers import INHERITED, Layer, Priority, export_layers
+from decent_opt.config.sources import VARIABLE
 from decent_opt.recipes.support.catalogue import HERE
 from decent_opt.testing import RankPool
 from tests.helpers.ports import reserve_port
@@ -236,7 +239,8 @@ def test_a_run_with_local_steps_resumes_with_its_method(layout: str, model: str,
         ({"data": "bad-RANK.jsonl"}, "line 65 of"),
         ({"data": "short-RANK.jsonl"}, "must contain the same chats on every host"),
         ({"decent_opt": "missing.yaml"}, "missing.yaml"),
-        ({"max_length": 2}, "--max_length must leave room for an answer, got 2"),
+        ({"max_length": 2}, "got 2, which cuts the answers of 64 of 64 rows"),
+        ({"max_length": 2, "truncate_long_rows": True}, "--max_length must leave room for an answer, got 2"),
         ({"target_modules": "q_proj"}, "--lora must be a positive rank"),
     ],
 )
@@ -251,6 +255,35 @@ def test_all_ranks_stop_with_the_cause(
     for answer in ranks.run(on_a_host, 2, ("ab", tmp_path, flags(model, tmp_path, **changes))):
         assert answer.startswith("sft: "), answer
         assert message in answer
+
+
+def with_sources(rank: int, command: str, variable: str, *args: Any) -> list[str]:
+    """Run the recipe with the options of the launcher or of the variable, and return the warnings about conflicts."""
+    with (
+        mock.patch.dict("os.environ", {INHERITED: "", VARIABLE: variable}),
+        mock.patch.object(merge, "warn_for_job") as warn,
+    ):
+        export_layers([Layer(Priority.COMMAND, f"--config {command}", command)] if command else [])
+        merge._warn.cache_clear()
+        assert "Saved the model" in on_a_host(rank, *args)
+    return [call.args[2] for call in warn.call_args_list]
+
+
+@pytest.mark.parametrize(
+    ("command", "variable", "changes", "warning"),
+    [
+        ("allreduce", "", {}, "algorithm='onebit' from decent_opt in JOB, in favor of --config allreduce"),
+        ("allreduce", "", {"decent_opt": "pd"}, "algorithm='pd' from --decent_opt pd, in favor of --config allreduce"),
+        ("", "pd", {}, "algorithm='pd' from DECENT_OPT_CONFIG='pd', in favor of decent_opt in JOB"),
+    ],
+)
+def test_a_conflict_is_reported_once_and_in_the_users_words(
+    command: str, variable: str, changes: Any, warning: str, ranks: RankPool, model: str, tmp_path: Path
+) -> None:
+    (job := tmp_path / "job.yaml").write_text("decent_opt: {algorithm: onebit}", "utf-8")
+    given = flags(model, tmp_path, config=job, max_steps=1, **changes)
+    (warnings,) = ranks.run(with_sources, 1, (command, variable, "a", tmp_path, given))
+    assert warnings == [f"Ignoring {warning.replace('JOB', str(job))}."]
 
 
 def test_a_base_model_needs_a_chat_template(ranks: RankPool, tmp_path: Path) -> None:
