@@ -102,7 +102,7 @@ class JobParser(TrlParser):
 
     def _is_text(self, key: str) -> bool:
         """Return whether an option takes only text, or a list of texts."""
-        takes_switch = key in ("decent_opt", "fsdp", "resume_from_checkpoint")
+        takes_switch = key in ("decent_opt", "fsdp")
         return self._options[key].type is str and self._types_of(key) <= {str, list, type(None)} and not takes_switch
 
     def _meant(self, key: str, value: Any) -> Any:
@@ -172,7 +172,8 @@ def parse_job(program: str, training: Any, arguments: Sequence[str] | None = Non
         raise ConfigError(parser.job_file.explain(error)) from None
     parsed[0].job_file = parser.job_file
     checkpoint = parsed[1].resume_from_checkpoint  # The plain Trainer would look for a folder named "true".
-    parsed[1].resume_from_checkpoint = {"true": True, "false": None}.get(str(checkpoint).lower(), checkpoint)
+    switches = dict.fromkeys(["true", "yes", "on"], True) | dict.fromkeys(["false", "no", "off", ""])
+    parsed[1].resume_from_checkpoint = switches.get(str(checkpoint).lower(), checkpoint)
     return parsed[0], parsed[1]
 
 

@@ -167,6 +167,11 @@ def test_unquoted_text_stays_as_written(word: str) -> None:
     assert (texts, arguments.learning_rate, settings.test_datasets[0].weight) == ({word}, 1.1, 0.5)
 
 
+@pytest.mark.parametrize(("word", "meant"), [("1.10", "1.10"), ("007", "007"), ("yes", True), ("No", None), ("", None)])
+def test_a_checkpoint_is_a_folder_or_a_switch(word: str, meant: object) -> None:
+    assert parsed(f"resume_from_checkpoint: {word}")[1].resume_from_checkpoint == meant
+
+
 def test_letter_case_and_quotes_do_not_change_a_value() -> None:
     clean = {
         "lr_scheduler_type": "cosine",
