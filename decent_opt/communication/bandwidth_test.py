@@ -51,17 +51,21 @@ def measure_bits_per_gpu(
     """Return the bits per second and GPU of `measure_bandwidth`, or None if no rank has a link. Collective."""
     if not max_over_ranks([len(links)])[0]:
         return None
-    return measure_bandwidth(links, device, max_over_ranks).bits_per_gpu
+    return measure_bandwidth(links, device, max_over_ranks, is_rough=True).bits_per_gpu
 
 
 def measure_bandwidth(
-    links: Sequence[Link], device: torch.device, max_over_ranks: Callable[[list[float]], list[float]]
+    links: Sequence[Link],
+    device: torch.device,
+    max_over_ranks: Callable[[list[float]], list[float]],
+    is_rough: bool = False,
 ) -> Bandwidth:
     """Return the bandwidth of the slowest link of any rank, without its latency. Collective.
 
     Args:
         max_over_ranks: Returns the elementwise maximum over all ranks that measure together. All of them therefore get
             the same result, and begin each round together, so that groups which share a network adapter compete.
+        is_rough: Whether to stop once the link is clearly slow. A rate limiter's burst then inflates the result.
     """
 
     def run_round(nbytes: int) -> list[float]:
@@ -73,7 +77,7 @@ def measure_bandwidth(
 
     def is_long_enough(seconds: float, seconds_per_bit: float) -> bool:
         is_slow = 1 / seconds_per_bit < UNCERTAIN_BITS_PER_GPU / 2
-        return seconds > _LATENCIES * latency + (_ROUGH_SECONDS if is_slow else _PRECISE_SECONDS)
+        return seconds > _LATENCIES * latency + (_ROUGH_SECONDS if is_slow and is_rough else _PRECISE_SECONDS)
 
     reached = 0.0
     for nbytes in _SIZES:

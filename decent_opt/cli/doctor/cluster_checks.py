@@ -34,7 +34,7 @@ from decent_opt.communication.rdma import nccl_may_use_rdma
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher.comparison import CLEAR_GAIN
 from decent_opt.theory.collectives import Group
-from decent_opt.theory.hardware import LINK_SHARE, Link
+from decent_opt.theory.hardware import Link
 from decent_opt.topology import make_topology
 
 # A rule of thumb: eight GPUs that share 10 Gbit/s are below it, and eight that share 25 Gbit/s are above.
@@ -94,7 +94,7 @@ def report(device: torch.device) -> bool:
             bandwidth, link_bits = _measure(transport, list(hosts.values()), device) if len(hosts) > 1 else (None, 0.0)
             text = verdict(bandwidth, has_nccl, any(unused_rdma.values()), different, link_bits)
             if bandwidth is not None:
-                text += f" {_planner_flag(bandwidth, max(map(len, hosts.values())))}"
+                text += f" {planner_flags(bandwidth, link_bits, max(map(len, hosts.values())), has_nccl)}"
             _print(transport, f"\nVerdict: {text}")
         transport.gather(None)  # torchrun would end rank 0 as soon as another one fails.
     return not problems
@@ -150,14 +150,18 @@ def verdict(
     return text
 
 
-def _planner_flag(bandwidth: Bandwidth, ranks_per_host: int) -> str:
-    """Return how to describe the network to the planner, which takes a host's nominal rate instead of its payload."""
-    rate = _rate(bandwidth.bits_per_gpu * ranks_per_host / LINK_SHARE).replace(" ", "").lower().removesuffix("/s")
-    return f"For this network, pass `--bandwidth {rate}`{' or more' * bandwidth.is_lower_bound} to `decent-opt plan`."
+def planner_flags(bandwidth: Bandwidth, link_bits: float, ranks_per_host: int, has_nccl: bool) -> str:
+    """Return how to describe the network to the planner: by the lowest rate that the job's backend has reached."""
+    # Send and receive use gloo, which says nothing about NCCL.
+    bits = min(bandwidth.bits_per_gpu, link_bits) if link_bits and not has_nccl else bandwidth.bits_per_gpu
+    flags = f"--bandwidth {_rate(bits * ranks_per_host).replace(' ', '').lower().removesuffix('/s')}"
+    if has_nccl and nccl_may_use_rdma():
+        flags = f"--network rdma {flags}"
+    return f"For this network, pass `{flags}`{' or more' * bandwidth.is_lower_bound} to `decent-opt plan`."
 
 
 def _measure(transport: Transport, hosts: list[list[int]], device: torch.device) -> tuple[Bandwidth, float]:
-    """Print the measurements, and return the bandwidth that the launcher would find and `verdict`'s `link_bits`."""
+    """Print the measurements, and return the all-gather's bandwidth and `verdict`'s `link_bits`."""
 
     def max_over_ranks(values: list[float]) -> list[float]:
         return [max(column) for column in zip(*transport.gather(values), strict=True)]
