@@ -36,6 +36,7 @@ def average_(
     remainders: Sequence[Tensor | None] | None = None,
     report: Callable[[list[int]], object] | None = None,
     shows_progress: bool = False,
+    what: str = "the replicas",
 ) -> Averaged:
     """Average tensors across workers in place: x_k <- (1/n) sum_j x_j.
 
@@ -47,6 +48,7 @@ def average_(
         report: called at the end with the indices of this rank's non-finite tensors. This requires a host sync.
         shows_progress: whether a long transfer prints its progress, and on a long link streams through host memory.
             Both may sync too, so regular steps do neither.
+        what: the tensors' name in the progress lines.
     """
     buckets = make_buckets(tensors, bucket_bytes, remainders)
     if not buckets:
@@ -57,7 +59,7 @@ def average_(
     used = torch.stack([flag.to(bad[0].device) for flag in left_out]).logical_not().float()
     sent = transport.average_([used])
     memory = _scratch(buckets, [bucket.compute_dtype for bucket in buckets])
-    progress = _progress("averaging the replicas", memory, shows_progress and transport.size > 1)
+    progress = _progress(f"averaging {what}", memory, shows_progress and transport.size > 1)
     means = _means(transport, _read(buckets, memory, left_out), may_stream=shows_progress)
     for bucket, flat, share, (mean, nbytes) in zip(buckets, memory, used, means, strict=True):
         sent += nbytes

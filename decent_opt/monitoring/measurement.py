@@ -82,6 +82,7 @@ class Measurement:
         """Count an exchange for the host, and return what it adds to a step. See `RunReport.add`."""
         self.timed_exchanges += self.steps >= UNTIMED_STEPS
         costs = costs.since(self._unrecorded)
+        process.without_record = process.without_record.since(self._unrecorded)
         self._unrecorded = Costs()
         self._count_for_host(costs)
         costs.sent_bytes *= self.network.turns
@@ -96,6 +97,7 @@ class Measurement:
         """Count the costs since the last record for the host, and return the part that was not counted before."""
         new = costs.since(self._unrecorded)
         self._count_for_host(new)
+        process.without_record.include(new)
         self._unrecorded = costs
         return new
 
@@ -134,14 +136,15 @@ class Measurement:
 
     def count_average(self, nbytes: int, seconds: float) -> None:
         """Count an average of the replicas, which belongs to no step."""
-        self.count_probe(nbytes)
+        self.count_traffic(nbytes)
         self.averages += 1
         self.average_bytes += nbytes * self.network.turns
         self.average_seconds += seconds
 
-    def count_probe(self, nbytes: int) -> None:
+    def count_traffic(self, nbytes: int) -> None:
         """Count bytes that are no part of a round, and leave the step in progress untimed."""
         self._count_for_host(Costs(sent_bytes=nbytes))
+        process.without_record.sent_bytes += nbytes
         self.total.sent_bytes += nbytes * self.network.turns
         self.skip_timing()
 

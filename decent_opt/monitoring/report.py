@@ -190,9 +190,9 @@ class RunReport:
         """Count an average of the replicas between two steps."""
         (self._leader or self)._measurement.count_average(nbytes, seconds)
 
-    def add_probe(self, nbytes: int) -> None:
-        """Count the messages with which the step in progress has measured the link."""
-        (self._leader or self)._measurement.count_probe(nbytes)
+    def add_traffic(self, nbytes: int) -> None:
+        """Count other messages that have no record, such as those that measure the link."""
+        (self._leader or self)._measurement.count_traffic(nbytes)
 
     def add_step_factor(self, factor: float | None) -> None:
         """Count the factor by which `scale_steps` has multiplied a step's learning rate, if it applies."""

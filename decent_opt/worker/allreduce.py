@@ -66,7 +66,7 @@ class AllReduceWorker(ReplicaSync):
     ) -> None:
         is_plain_module = ddp is None and isinstance(attachment.adapter, ModuleAdapter)
         layout = layout or Transports(attachment.allreduce.transport, attachment.allreduce.intra_node)
-        super().__init__(optimizer, attachment.config, layout, model, is_plain_module)
+        super().__init__(optimizer, attachment.config, layout, model, is_plain_module, attachment.monitor.report)
         self.attachment = attachment
         self.transports = [one for one in (layout.inter_node, layout.intra_node) if one is not None]
         self.steps = 0

@@ -169,7 +169,7 @@ class AutoPeriod:
         receivers, senders = list(peers.send), list(peers.receive)
         device = algorithm.replica.device if algorithm.config.message_path == "device" else torch.device("cpu")
         link = self._probe.measure(transport, receivers, senders, round(nbytes), step / 2, device, max_over_ranks)
-        algorithm.monitor.report.add_probe(self._probe.sent_bytes)
+        algorithm.monitor.report.add_traffic(self._probe.sent_bytes)
         return Times(step, link.latency, link.transfer, codec)
 
     def max_over_ranks(self, algorithm: Algorithm, values: list[float]) -> list[float]:

@@ -15,6 +15,7 @@ from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.buckets.host_copy import return_freed_memory
 from decent_opt.communication import Transport
 from decent_opt.communication.transport import world_of
+from decent_opt.monitoring.report import RunReport
 from decent_opt.state import outer_momentum
 from decent_opt.state.checksums import checksums
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
@@ -163,7 +164,9 @@ class Consensus:
         tensors = list(algorithm.replica.stepped().values())
         remainders = algorithm.own.remainders(tensors)
         with algorithm.finite_masks():
-            shard_distance = distance(algorithm.transport, tensors, remainders, algorithm.bucket_bytes)
+            shard_distance = distance(
+                algorithm.transport, tensors, remainders, algorithm.bucket_bytes, algorithm.monitor.report
+            )
         shards = algorithm.transports.shards
         if shards is None:
             return shard_distance
@@ -199,11 +202,14 @@ def _hint_terms(algorithm: Algorithm, parameter: Tensor) -> list[Tensor]:
 
 
 @contextmanager
-def averaged(transport: Transport, tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[None]:
-    """Hold the workers' average of these tensors inside the block, and restore the local values after. Collective."""
-    with restored(tensors):
+def averaged_moments(algorithm: Algorithm, moments: Sequence[Tensor]) -> Iterator[None]:
+    """Hold the workers' average of the optimizer's moments inside the block, and restore them after it. Collective."""
+    with restored(moments):
         with torch.no_grad():
-            average_(transport, tensors, bucket_bytes, shows_progress=True)
+            sent, _ = average_(
+                algorithm.transport, moments, algorithm.bucket_bytes, shows_progress=True, what="the optimizer's state"
+            )
+        algorithm.monitor.report.add_traffic(sent)
         yield
 
 
@@ -222,7 +228,9 @@ def restored(tensors: Sequence[Tensor]) -> Iterator[None]:
 
 
 @torch.no_grad()
-def distance(transport: Transport, tensors: Sequence[Tensor], remainders: Remainders, bucket_bytes: int) -> float:
+def distance(
+    transport: Transport, tensors: Sequence[Tensor], remainders: Remainders, bucket_bytes: int, report: RunReport
+) -> float:
     """Return the exact consensus distance of these tensors, sqrt((1/n) sum_k ||x_k - xbar||^2).
 
     This is collective, and costs one all-reduce of the tensors.
@@ -232,7 +240,7 @@ def distance(transport: Transport, tensors: Sequence[Tensor], remainders: Remain
         values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
         bucket.read(values)
         mean = values.clone()
-        transport.average_([mean])
+        report.add_traffic(transport.average_([mean]))
         square += float(torch.linalg.vector_norm(values.sub_(mean))) ** 2
     square = square.to(tensors[0].device if tensors else None)
     transport.average_([square])

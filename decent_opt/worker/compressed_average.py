@@ -51,6 +51,7 @@ class CompressedAverage:
         self._host = host
         self._peers = [peer for peer in range(transport.size) if peer != transport.rank]
         self._sent = 0
+        self._progress = Progress("averaging the replicas", None)  # The sizes of the later steps depend on the values.
         self._early: Pending | None = None  # receives the sizes of the next exchange
 
     def run_(self, model: Sequence[Hinted]) -> int:
@@ -79,8 +80,7 @@ class CompressedAverage:
         self._step(parts, GridAverage.survey, GridAverage.plan, GridAverage.apply_plan, may_end=True)
         if not all(part.is_finite for part in parts):
             return False
-        progress = Progress("averaging the replicas", sum(2 * (part.bucket.numel // 4) for part in parts))
-        self._step(parts, GridAverage.locate, GridAverage.combine, GridAverage.apply_result, progress)
+        self._step(parts, GridAverage.locate, GridAverage.combine, GridAverage.apply_result)
         for bits in REFINEMENTS:
             refine = partial(GridAverage.refine, bits=bits)
             self._step(parts, refine, partial(GridAverage.combine_refined, bits=bits), GridAverage.apply_result)
@@ -93,7 +93,6 @@ class CompressedAverage:
         ask: Callable[[GridAverage], object],
         answer: Callable[[GridAverage, list[Any]], Sequence[object]],
         apply: Callable[[GridAverage, Any], None],
-        progress: Progress | None = None,
         may_end: bool = False,
     ) -> None:
         """Send each bucket's question to its reducer, and its answers back."""
@@ -108,13 +107,9 @@ class CompressedAverage:
             answers.append(
                 dict(zip(self._peers, map(_encode, answer(part, received)), strict=True)) if received else {}
             )
-            if progress is not None:
-                progress.advance(part.bucket.numel // 4)
         for part, received in zip(parts, self._exchange(answers, may_end), strict=True):
             if received:
                 apply(part, received[0])
-            if progress is not None:
-                progress.advance(part.bucket.numel // 4)
 
     def _exchange(self, sends: list[dict[int, Tensor]], may_end: bool = False) -> Iterator[list[Any]]:
         """Send all buckets' messages at once, after their sizes. Yield what arrives for each bucket, in rank order."""
@@ -134,7 +129,9 @@ class CompressedAverage:
         sends.clear()  # Each message is freed once it has been handled.
         while posted:
             pending, buffers = posted.pop(0)
-            self._sent += sum(pending.wait().sent.values())
+            sent = sum(pending.wait().sent.values())
+            self._sent += sent
+            self._progress.advance(sent)
             yield [objects.decode(buffer.numpy().tobytes()) for buffer in buffers.values()]
 
 

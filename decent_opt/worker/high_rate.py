@@ -118,9 +118,12 @@ class HighRate:
         # A parameter has no state until its first gradient.
         keys = transport.gather({name: sorted(state) for name, state in states.items()})
         shared = [state for name, state in states.items() if all(one.get(name) == sorted(state) for one in keys)]
-        merge_adam_moments_(transport, shared, algorithm.bucket_bytes)
+        sent = merge_adam_moments_(transport, shared, algorithm.bucket_bytes)
         tensors = [part for state in shared for key in sorted(state) for part in _plain_tensors(state[key])]
         broadcast_(transport, tensors, algorithm.bucket_bytes)
+        if transport.rank == 0:
+            sent += sum(tensor.nbytes for tensor in tensors)
+        algorithm.monitor.report.add_traffic(sent)
 
     def _announce(self, is_high: bool, ratio: float | None) -> None:
         report = self.algorithm.monitor.report

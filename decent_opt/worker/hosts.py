@@ -274,17 +274,21 @@ class HostWorkers:
             )
 
 
-def merge_adam_moments_(transport: Transport, states: list[dict[str, Any]], bucket_bytes: int) -> None:
+def merge_adam_moments_(transport: Transport, states: list[dict[str, Any]], bucket_bytes: int) -> int:
     """Average the first moments, and shrink the second ones by as much as that has removed noise. Collective.
 
     Otherwise the steps on the mean gradient would be too short until Adam has forgotten the ranks' own.
+
+    Returns:
+        The bytes sent.
     """
     states = [one for one in states if all(type(one.get(key)) is torch.Tensor for key in ("exp_avg", "exp_avg_sq"))]
     moments = [one["exp_avg"] for one in states]
     own = fmean(transport.gather(float(get_total_norm(moments)) ** 2))
-    average_(transport, moments, bucket_bytes)
+    sent, _ = average_(transport, moments, bucket_bytes)
     if 0 < (mean := float(get_total_norm(moments)) ** 2) < own:
         torch._foreach_div_([one["exp_avg_sq"] for one in states], min(own / mean, transport.size))
+    return sent
 
 
 @cache  # Log only once, even if a script creates many optimizers.

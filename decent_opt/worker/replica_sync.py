@@ -18,6 +18,7 @@ from decent_opt.communication import Transport
 from decent_opt.communication.objects import sendable
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.monitoring.report import RunReport
 from decent_opt.state.buffer_rules import asked_rule, persistent_buffers
 from decent_opt.state.initial_sync import (
     COMPARE_EVERY,
@@ -49,6 +50,7 @@ class ReplicaSync:
         layout: Transports,
         model: nn.Module | None,
         is_plain_module: bool,
+        report: RunReport,
     ) -> None:
         self.optimizer = optimizer
         self.transport = layout.inter_node
@@ -61,6 +63,7 @@ class ReplicaSync:
         # DDP broadcasts buffers itself, so there only the option asks for more.
         self._syncs_buffers = not self.alone and (is_plain_module or config.buffers is not None)
         self._model = model
+        self._report = report
         self._has_warned = False
 
     @torch.no_grad()
@@ -82,7 +85,11 @@ class ReplicaSync:
     def consensus_distance(self) -> float:
         """Return the workers' distance from their average, which is 0 unless the script has set different weights."""
         parameters = self._differing_parameters()
-        return distance(self.transport, parameters, [None] * len(parameters), self.bucket_bytes) if parameters else 0.0
+        return (
+            distance(self.transport, parameters, [None] * len(parameters), self.bucket_bytes, self._report)
+            if parameters
+            else 0.0
+        )
 
     @torch.no_grad()
     def average_diverged_parameters(self, step: int) -> bool:
@@ -125,8 +132,10 @@ class ReplicaSync:
             broadcast_differing_(transport, tensors, self.bucket_bytes)
 
     def _average_(self, tensors: list[Tensor]) -> None:
-        for transport in reversed(self.replicas):
-            average_(transport, tensors, self.bucket_bytes, shows_progress=True)
+        if self.copies is not None:
+            average_(self.copies, tensors, self.bucket_bytes)
+        if sent := average_(self.transport, tensors, self.bucket_bytes, shows_progress=True).sent:
+            self._report.add_traffic(sent)
 
     def _differing_parameters(self) -> list[Tensor]:
         """Return the parameters of a plain module whose checksums differ between workers."""

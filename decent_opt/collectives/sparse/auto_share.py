@@ -157,7 +157,7 @@ class AutoShare:
         for _ in range(1 if self._times else 2):  # A probe's first messages may fit into a shaped link's burst.
             sizes = round(nbytes), compute / 2
             times = self._probe.measure(transport, receivers, senders, *sizes, self.device, self._max_over_ranks)
-            self.report.add_probe(self._probe.sent_bytes)
+            self.report.add_traffic(self._probe.sent_bytes)
         return compute, times.transfer
 
     def _max_over_ranks(self, values: list[float]) -> list[float]:

@@ -22,15 +22,14 @@ from decent_opt.checkpoint.disk_full import DiskFullError, write_together
 from decent_opt.checkpoint.disks import ranks_on_disk
 from decent_opt.communication import control
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
-from decent_opt.worker.averaging import averaged
+from decent_opt.worker.averaging import averaged_moments
 
 
 @contextmanager
 def average_of_all(decent: DecentEngine) -> Iterator[None]:
     """Temporarily replace each replica's model and moments with the workers' average."""
-    rounds = decent.rounds
     moments = _moments(decent)
-    with decent.averaged(), averaged(rounds.transport, moments, rounds.bucket_bytes):
+    with decent.averaged(), averaged_moments(decent.rounds.algorithm, moments):
         yield
 
 

@@ -10,6 +10,7 @@ from accelerate import Accelerator
 
 from decent_opt._compile import untraced
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.process import process
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.usage import Usage
 from decent_opt.optim import Decentralized
@@ -25,7 +26,8 @@ class RoundMetrics:
         decent/wait_share            the share of time spent waiting for the network, as in the run's report
         decent/host_share            the share of time in which collectives ran inside the host
 
-    With the all-reduce, each rank is a worker. The counters are saved in checkpoints for a resumed run.
+    With the all-reduce, each rank is a worker. The bytes include the traffic that has no record, such as averages and
+    a reference model's weights. The counters are saved in checkpoints for a resumed run.
 
     Attributes:
         report: The report of the monitor whose records these are.
@@ -33,11 +35,18 @@ class RoundMetrics:
 
     def __init__(self) -> None:
         self.report = RunReport()
-        self.bytes_sent = 0
-        self.allreduce_bytes = 0
-        self.step = 0
         self._of_other_ranks = 0
-        self._last: RoundRecord | None = None
+        self.load_state_dict({"bytes_sent": 0, "allreduce_bytes": 0, "step": 0})
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes that this rank has sent."""
+        return self._sent + process.without_record.sent_bytes
+
+    @property
+    def allreduce_bytes(self) -> int:
+        """The bytes that the plain engine would have sent."""
+        return self._plain + process.without_record.plain_bytes
 
     def follow(self, monitor: Monitor, usage: Usage) -> None:
         """Subscribe to a monitor's records, and adapt the advice in its report to the given `usage`."""
@@ -47,8 +56,8 @@ class RoundMetrics:
 
     def __call__(self, record: RoundRecord) -> None:
         """Add a record, which covers all steps since the previous one."""
-        self.bytes_sent += sum(record.bytes_sent.values())
-        self.allreduce_bytes += record.allreduce_bytes * (record.step - self.step)
+        self._sent += sum(record.bytes_sent.values())
+        self._plain += record.allreduce_bytes * (record.step - self.step)
         self.step = record.step
         if record.kind == "gossip":
             self._last = record
@@ -82,10 +91,11 @@ class RoundMetrics:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the counters from a checkpoint."""
-        self.bytes_sent = state["bytes_sent"]
-        self.allreduce_bytes = state["allreduce_bytes"]
-        self.step = state["step"]
-        self._last = None
+        # What the process has sent until now belongs to another run.
+        self._sent: int = state["bytes_sent"] - process.without_record.sent_bytes
+        self._plain: int = state["allreduce_bytes"] - process.without_record.plain_bytes
+        self.step: int = state["step"]
+        self._last: RoundRecord | None = None
 
 
 def report_rounds(accelerator: Accelerator, optimizer: Decentralized) -> RoundMetrics:
