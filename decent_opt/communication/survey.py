@@ -91,6 +91,7 @@ def _with_own_host(network: Network, local_workers: int) -> Network:
         network,
         interfaces=counted_interfaces(),
         ranks_on_host=max(launched, local_workers * network.ranks_per_worker),
+        ranks=max(world, network.workers * network.ranks_per_worker),
         remote_share=(network.workers - local_workers) / (network.workers - 1),
     )
 

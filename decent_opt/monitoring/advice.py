@@ -39,11 +39,17 @@ def advice_for_run(
     remedy = _remedy(method, usage, share, is_latency)
     if not hosts:
         return f"steps wait {share:.0%} of the time; unless another host is slower than this one, {remedy}"
-    sentence = f"every host waits at least {share:.0%} of the time; {remedy}"
-    if _CLEAR_GAIN * count * (costs.seconds - costs.wait_seconds - costs.codec_seconds) >= costs.seconds:
-        return sentence
-    subject = "If the model fits, this" if method.has_weights else "This"
-    return f"{sentence}. {subject} host alone, with {count} times the gradient accumulation, would probably be faster"
+    return f"every host waits at least {share:.0%} of the time; {remedy}"
+
+
+def one_host_advice(alone: float, step: float, network: Network, is_sharded: bool) -> str | None:
+    """Return the advice to use one host, if its steps of `alone` seconds would be clearly shorter than `step`."""
+    if _CLEAR_GAIN * alone >= step:
+        return None
+    advice = f"use one host, with {network.batch_factor:.3g} times the gradient accumulation"
+    # The workers of one stage of a pipeline are on only some of the job's hosts.
+    spans_hosts = is_sharded or network.batch_factor > network.hosts
+    return f"if the model fits, {advice}" if spans_hosts else advice
 
 
 def foreign_traffic_notice(replicas_option: str | None) -> str:

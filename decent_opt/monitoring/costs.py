@@ -34,6 +34,11 @@ class Costs:
         return Costs(*(max(0, getattr(self, field.name) - getattr(earlier, field.name)) for field in fields(self)))
 
     @property
+    def compute_seconds(self) -> float:
+        """The time that the steps would have taken without decent-opt's messages and their codec."""
+        return max(0.0, self.seconds - self.wait_seconds - self.codec_seconds)
+
+    @property
     def wait_share(self) -> float:
         """The share of the time that was spent waiting for messages."""
         return min(1.0, self.wait_seconds / self.seconds)

@@ -55,6 +55,7 @@ class Network:
         ranks_on_host: The job's ranks on this host, each of which sends about as much as this one.
         remote_share: The share of this rank's counted bytes that go to other hosts.
         machines: The number of real hosts, if `hosts` counts those of the option `host_size`.
+        ranks: All ranks of the job, or 0 if they are unknown or on one host.
     """
 
     workers: int
@@ -71,3 +72,9 @@ class Network:
     ranks_on_host: int = 1
     remote_share: float = 1.0
     machines: int | None = None
+    ranks: int = 0
+
+    @property
+    def batch_factor(self) -> float:
+        """The batch of the whole job relative to this host's part of it."""
+        return self.ranks / self.ranks_on_host if self.ranks else self.machines or self.hosts

@@ -185,6 +185,14 @@ class Measurement:
         """Whether most of the host's traffic was not decent-opt's, so that its own costs say little about the run."""
         return self.host is not None and self.host.seems_mostly_foreign
 
+    @property
+    def one_host_seconds(self) -> float | None:
+        """The step time of this host if it computed the whole batch, or None if that is unknown or what it does."""
+        factor = self.network.batch_factor
+        if factor <= 1 or not self.has_times or self.seems_mostly_foreign:  # Foreign waits would pass as compute.
+            return None
+        return factor * self.timed.compute_seconds / self.timed.steps
+
     def host_bytes(self) -> HostBytes | None:
         """Read the host's counters, and return what it has sent, or None if that is unknown."""
         return None if self.host is None else self.host.sent(self._progress())
@@ -207,7 +215,7 @@ class Measurement:
             process.host_bytes += round(costs.sent_bytes * self.network.ranks_on_host * self.network.remote_share)
 
     def _is_outlier(self, step: Costs) -> bool:
-        seconds = step.seconds - step.wait_seconds - step.codec_seconds
+        seconds = step.compute_seconds
         self.compute_seconds.append(seconds)
         return seconds > max(_MIN_OUTLIER_SECONDS, _OUTLIER_RATIO * median(self.compute_seconds))
 
@@ -219,6 +227,7 @@ class Summary:
     Attributes:
         sent_bytes, plain_bytes: What decent-opt has sent, and what ring collectives would have.
         step_seconds: The mean duration of the `timed_steps`.
+        one_host_seconds: The calculated duration of a step on this host alone, with the same batch.
         bits_per_second: The rate of this rank's messages, whose time includes latency and waits for slower hosts.
         host_bits_per_second: That rate for all ranks of this host, if several send to other hosts at once.
         hosts: The compute times from `by_host`.
@@ -232,6 +241,7 @@ class Summary:
     plain_bytes: int
     timed_steps: int
     step_seconds: float | None
+    one_host_seconds: float | None
     bits_per_second: float | None
     host_bits_per_second: float | None
     wait_share: float | None
@@ -257,6 +267,7 @@ def summarize(measurement: Measurement, has_times: bool, hosts: Sequence[HostTim
         plain_bytes=measurement.total.plain_bytes + measurement.pending_plain_bytes,
         timed_steps=timed.steps,
         step_seconds=timed.seconds / timed.steps if timed.steps else None,
+        one_host_seconds=measurement.one_host_seconds if has_times else None,
         bits_per_second=rate,
         host_bits_per_second=rate * senders if rate and senders > 1 else None,
         wait_share=timed.wait_share if has_times else None,

@@ -24,7 +24,7 @@ from decent_opt.config.method_rules import SHARDING_OPTIONS, is_active
 from decent_opt.config.presets import PRESETS
 from decent_opt.config.shares import FIXED_SHARES, most_slices
 from decent_opt.monitoring import announcements, job_sinks, job_times
-from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice
+from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice, one_host_advice
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.costs import Costs
 from decent_opt.monitoring.description import Method, Network
@@ -40,6 +40,7 @@ from decent_opt.monitoring.wording import (
     describe_run,
     describe_times,
     format_count,
+    format_seconds,
 )
 
 EARLY_STEPS = 50  # after which the first summary is printed
@@ -157,7 +158,7 @@ class RunReport:
     @property
     def compute_seconds(self) -> float:
         """The usual time of the latest steps without their waits and their codec, or 0 if none was timed."""
-        return max(0.0, median(self._measurement.compute_seconds or [0.0]))
+        return median(self._measurement.compute_seconds or [0.0])
 
     @property
     def is_new(self) -> bool:
@@ -291,6 +292,25 @@ class RunReport:
         if timed.host_seconds:
             found["decent/host_share"] = timed.host_share
         return found
+
+    def describe_one_host(self, step_seconds: float | None = None) -> list[str]:
+        """Return the line on a step of this host alone, and the advice to use it if it is faster, as far as known.
+
+        Args:
+            step_seconds: The step time to beat. By default, it is that of the steady steps.
+        """
+        if self._leader is not None:
+            return self._leader.describe_one_host(step_seconds)
+        measurement = self._measurement
+        alone = measurement.one_host_seconds
+        if alone is None or self._has_only_weights:
+            return []
+        line = f"this host alone would need about {format_seconds(alone)} per step, calculated from its compute time"
+        steady = measurement.steady
+        if not (steady.steps and self._has_final_share):  # Later steps will wait less.
+            return [line]
+        advice = one_host_advice(alone, step_seconds or steady.seconds / steady.steps, self._network, self.is_sharded)
+        return [line] if advice is None else [line, f"that is faster: {advice}"]
 
     def _count_step(self, is_steady: bool) -> None:
         job_times.note_step()
@@ -445,7 +465,7 @@ class RunReport:
             when += ", without the plain ones"
         total = Costs(sent_bytes=summary.sent_bytes, plain_bytes=summary.plain_bytes)
         traffic = f"{format_count(self._steps, 'step')} {when}: {self._describe_bytes(total)}"
-        times = describe_times(measurement, summary)
+        times = describe_times(measurement, summary) + self.describe_one_host()
         if self._emulates_hosts:
             times.append("the hosts are emulated on one machine, so no speedup is expected")
         self.note(with_details(traffic, *times, *describe_job(measurement, summary)))
@@ -481,7 +501,9 @@ class RunReport:
         if self._method is None or not self._has_times or self._emulates_hosts or measurement.seems_mostly_foreign:
             return
         if sentence := advice_for_run(measurement.steady, measurement.hosts, self._network, self._method, self.usage):
-            self.note(f"advice: {sentence}")
+            # The first summary may have come too early to compare with one host.
+            one_host = self.describe_one_host() if self._steps > self._summarized_at else []
+            self.note(with_details(f"advice: {sentence}", *one_host))
 
     @property
     def _emulates_hosts(self) -> bool:

@@ -6,7 +6,7 @@ The launcher also compares by itself where the bandwidth cannot tell which is fa
     2. time some optimizer steps
     3. change to the framework's own collectives, which is harmless because they are exact
     4. let those connect, and time as many steps
-    5. print both times, and compress again unless the plain steps were at least as fast
+    5. print both times and that of one host, and compress again unless the plain steps were at least as fast
 
 A step's time runs from the end of its first exchange of gradients to that of the next step, so nothing is left out.
 The median drops an occasional evaluation. Both kinds are timed eight steps apart, so that work which the script does in
@@ -249,6 +249,8 @@ class Comparison:
         self._say(f"{self._name}: with decent-opt, {_describe(compressed)}")
         self._say(f"{self._name}: with {baseline}, {_describe(plain)}")
         self._say(f"{self._name}: decent-opt is {speedup:.2f} times as fast{caveat}; continuing with {winner}")
+        for line in attachment.monitor.report.describe_one_host(min(median(plain), median(compressed))):
+            self._say(f"{self._name}: {line}")
         self._say_flag()
 
     def _say_flag(self) -> None:
