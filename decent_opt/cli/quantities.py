@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 
 from decent_opt.config.sources import short_repr
@@ -128,4 +128,5 @@ _COUNTS = {"": 1, "k": 1e3, "m": 1e6}
 TOKENS = Quantity("tokens", "a number from 1 to 10**10, such as 65536 or 1M", _COUNTS, 1, 1e10)
 MICRO_BATCH = Quantity("micro-batch", "a number of tokens from 1 to 10**8, such as 4096", _COUNTS, 1, 1e8)
 LORA = Quantity("lora", "a rank from 1 to 4096", {"": 1}, 1, 4096, whole=True)
+QLORA = replace(LORA, field="qlora")
 LATENCY = Quantity("latency", "a time from 0 to 60 seconds, such as 0.5ms", _SECONDS, 0, 60)

@@ -89,6 +89,8 @@ def measure_bandwidth(
         seconds, seconds_per_bit = min(rounds)
         reached = max(reached, 1 / seconds_per_bit)
         if is_long_enough(seconds, seconds_per_bit):
+            if not is_rough:  # The smaller messages may have passed in a burst.
+                reached = 1 / seconds_per_bit
             break
 
     corrected = seconds / seconds_per_bit / without_latency(seconds, latency)

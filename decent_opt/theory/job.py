@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 FLOAT32 = 4  # bytes
 BFLOAT16 = 2
+NF4 = 4 / 8 + FLOAT32 / 64  # with a scale for each block of 64 weights (QLoRA, arXiv 2305.14314)
 
 # DDP sends a bucket of 25 MiB as soon as it is full (`bucket_cap_mb`), so only the last one has to wait for the end of
 # the backward pass, which takes two thirds of a step (two multiplications by each weight; the forward pass has one).
@@ -46,6 +47,7 @@ class Job:
         active_parameters: The parameters that a token passes through in a mixture of experts; 0 for a dense model.
         micro_batch_tokens: The tokens per GPU and forward pass, or 0 if they are unknown.
         trl: "sft" or "dpo" if the script uses that trainer of TRL, or else None.
+        quantized: The frozen parameters that QLoRA stores in 4 bits. Such a model is not sharded.
     """
 
     workers: int
@@ -72,6 +74,7 @@ class Job:
     active_parameters: float = 0.0
     micro_batch_tokens: float = 0.0
     trl: str | None = None
+    quantized: float = 0.0
 
     @property
     def must_shard(self) -> bool:
@@ -123,7 +126,8 @@ class Job:
     @property
     def weight_bytes(self) -> float:
         """The bytes of all weights, including frozen ones."""
-        return (BFLOAT16 if self.precision == "bf16" else FLOAT32) * self.parameters + FLOAT32 * self.adapters
+        itemsize = BFLOAT16 if self.precision == "bf16" else FLOAT32
+        return itemsize * (self.parameters - self.quantized) + NF4 * self.quantized + FLOAT32 * self.adapters
 
     @property
     def gathered_bytes(self) -> float:

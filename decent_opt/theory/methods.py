@@ -77,11 +77,11 @@ class Method:
 def methods(job: Job) -> list[Method]:
     """Return the methods that can run a job. Those that change less of the training and the script come first."""
     layouts = [] if job.must_shard else [Layout.REPLICATED]
-    if job.workers > 1 or job.must_shard:
+    if (job.workers > 1 and not job.quantized) or job.must_shard:
         layouts.append(Layout.FULLY_SHARDED)
     if job.hosts == 1:
         return [Method("plain", layout) for layout in layouts]
-    if job.gpus_per_host > 1 or job.must_shard:
+    if (job.gpus_per_host > 1 and not job.quantized) or job.must_shard:
         layouts.append(Layout.HOST_SHARDS)
 
     found = [Method("plain", layout) for layout in layouts]
@@ -92,4 +92,4 @@ def methods(job: Job) -> list[Method]:
     found += [Method("sparse", layout) for layout in of_replicas]
     if not job.offload:  # FSDP2 does not support local steps with it, and their cost with ZeRO was not counted.
         found += [Method("cpd", layout) for layout in of_replicas]
-    return [*found, Method("sparse", Layout.FULLY_SHARDED)]
+    return [*found, *(Method("sparse", layout) for layout in layouts if layout is Layout.FULLY_SHARDED)]

@@ -7,7 +7,7 @@ Fewer hosts keep the batch by accumulating more, so they need the same steps. Th
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from decent_opt.theory import host_memory, memory, step_time
@@ -92,6 +92,11 @@ def on_hosts(job: Job, hosts: int) -> Job:
     """Return the job on this many hosts, with the same tokens per step and per micro-batch."""
     accumulation = math.ceil(job.accumulation * job.hosts / hosts)
     return replace(job, workers=hosts * job.gpus_per_host, step=job.step * job.hosts / hosts, accumulation=accumulation)
+
+
+def fastest(rows: Iterable[Row]) -> Row | None:
+    """Return the row that fits and finishes soonest, if there is one."""
+    return min((row for row in rows if row.fits), key=lambda row: row.seconds_to_loss, default=None)
 
 
 def _recommended(rows: Sequence[Row]) -> Row:

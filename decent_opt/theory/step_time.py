@@ -25,7 +25,7 @@ from decent_opt.config.values import LONGEST_AUTO_PERIOD, share_of_pace
 from decent_opt.theory import host_memory, memory, message_sizes
 from decent_opt.theory.collectives import Group, all_reduce
 from decent_opt.theory.hardware import CPU_COPIES, HEADROOM, Link, Processor
-from decent_opt.theory.job import BFLOAT16, BUCKET, FORWARD, Job
+from decent_opt.theory.job import BFLOAT16, BUCKET, FORWARD, NF4, Job
 from decent_opt.theory.methods import Layout, Method
 
 # The time to encode, decode and apply one exchange, in float32 copies of the parameters that a device handles. It was
@@ -96,6 +96,12 @@ def step(job: Job, link: Link, processor: Processor, method: Method) -> Step:
     elif sent and method.algorithm != "cpd":  # Gradients and weights share the link.
         seconds = max(seconds, sent / link.backend_rate(job))
     return Step(seconds + _wait_for_metrics(job, link, processor, method), sent)
+
+
+def dequantize_seconds(job: Job, processor: Processor) -> float:
+    """Return the time that QLoRA adds to a step, if each pass converts the weights at the speed of a copy."""
+    passes = job.accumulation * (2 + job.gradient_checkpointing + (job.trl == "dpo"))
+    return passes * job.quantized * (NF4 + BFLOAT16) / 2 / processor.copies  # A copy reads and writes.
 
 
 def _codec_seconds(job: Job, processor: Processor, method: Method) -> float:

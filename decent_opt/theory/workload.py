@@ -83,15 +83,21 @@ class ModelShape:
         # Four attention projections of d x d and three MLP projections of d x 8d/3.
         return cls(parameters, parameters, width, layers, TYPICAL_VOCABULARY, 19 * width * layers)
 
+    @property
+    def in_linear_layers(self) -> float:
+        """The parameters outside the input embedding and the output layer, which are taken to be untied if unknown."""
+        return max(0.0, self.parameters - (self.embeddings or 2 * self.vocabulary * self.width))
+
     def activation_bytes(self, tokens: float, gradient_checkpointing: bool = True) -> float:
         """Return the peak activation memory for a micro-batch of this many tokens."""
         per_hidden_unit = 2 * self.layers + 34 if gradient_checkpointing else 34 * self.layers
         return tokens * (per_hidden_unit * self.width + 10 * self.vocabulary)
 
     def step_seconds(self, gpu: Gpu, tokens: float, frozen: bool, dpo: bool = False) -> float:
-        """Return the time that one GPU computes on this many tokens.
+        """Return the time that one GPU computes on this many tokens."""
+        return flops_per_parameter(frozen, dpo) * self.active * tokens / (UTILIZATION * gpu.tflops * 1e12)
 
-        Frozen weights need no weight gradients, and DPO adds the reference's forward pass.
-        """
-        flops = ((4 if frozen else 6) + 2 * dpo) * self.active * tokens
-        return flops / (UTILIZATION * gpu.tflops * 1e12)
+
+def flops_per_parameter(frozen: bool, dpo: bool) -> int:
+    """Return the FLOPs per token and parameter. Frozen weights need no gradients, and DPO adds a forward pass."""
+    return (4 if frozen else 6) + 2 * dpo

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import Bucket, flatten, make_buckets
 from decent_opt.buckets.collectives import average_
-from decent_opt.communication import DistributedTransport, Pending, Transport, objects
+from decent_opt.communication import DistributedTransport, Pending, Traffic, Transport, objects
 from decent_opt.communication.transport import send_and_receive, senders_of, weights_of
 from decent_opt.compression.integer_codes import from_bytes
 from decent_opt.monitoring.progress import Progress
@@ -114,7 +114,7 @@ class CompressedAverage:
     def _exchange(self, sends: list[dict[int, Tensor]], may_end: bool = False) -> Iterator[list[Any]]:
         """Send all buckets' messages at once, after their sizes. Yield what arrives for each bucket, in rank order."""
         sizes = {peer: torch.tensor([len(one.get(peer, ())) for one in sends], device=_CPU) for peer in self._peers}
-        self._sent += sum(send_and_receive(self._transport, sizes, {} if self._early else self._sizes).sent.values())
+        self._count(send_and_receive(self._transport, sizes, {} if self._early else self._sizes))
         if self._early:
             self._early.wait()
         expected = {peer: buffer.view(torch.int64) for peer, buffer in self._sizes.items()}
@@ -129,10 +129,13 @@ class CompressedAverage:
         sends.clear()  # Each message is freed once it has been handled.
         while posted:
             pending, buffers = posted.pop(0)
-            sent = sum(pending.wait().sent.values())
-            self._sent += sent
-            self._progress.advance(sent)
+            self._count(pending.wait())
             yield [objects.decode(buffer.numpy().tobytes()) for buffer in buffers.values()]
+
+    def _count(self, traffic: Traffic) -> None:
+        sent = sum(traffic.sent.values())
+        self._sent += sent
+        self._progress.advance(sent)
 
 
 def _bucket_bytes(model_bytes: int, workers: int) -> int:

@@ -20,7 +20,6 @@ from decent_opt.cli.doctor import cluster_checks, host_checks
 from decent_opt.collectives.sharded import memory
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU, Bandwidth
 from decent_opt.testing import RankPool
-from decent_opt.theory.hardware import Link
 
 ROOT = Path(__file__).parents[2]
 
@@ -49,9 +48,8 @@ def test_rdma_comes_first_and_the_verdict_last(ranks: RankPool, nodes: str) -> N
         assert re.search(f"^{row}", output, re.MULTILINE)
     for row in ("send and receive", "latency"):
         assert re.search(f"^{row} +{'[0-9]' if nodes == '0011' else 'not measured, because'}", output, re.MULTILINE)
-    payload = quantities.BANDWIDTH.read(re.search(r"(\S+ \S+) per host", output)[1])
-    nominal = quantities.BANDWIDTH.read(re.search(r"`--bandwidth (\S+)`", output)[1])
-    assert Link.nominal(nominal, 0, rdma=True).all_reduce_rate == pytest.approx(payload / 8, rel=0.011)
+    measured = map(quantities.BANDWIDTH.read, re.findall(r"(\S+ \S+bit/s) per host", output))
+    assert quantities.BANDWIDTH.read(re.search(r"`--bandwidth (\S+)`", output)[1]) == min(measured)
     assert re.fullmatch(r"Verdict: .*--compare.* The hosts differ in torch; .*", output.splitlines()[-1])
 
 
@@ -77,6 +75,21 @@ def test_different_versions_of_this_package_fail(ranks: RankPool) -> None:
 )
 def test_verdict(bits: float | None, has_nccl: bool, has_unused_rdma: bool, expected: str) -> None:
     assert expected in cluster_checks.verdict(bits and Bandwidth(bits), has_nccl, has_unused_rdma, [])
+
+
+@pytest.mark.parametrize(
+    ("bits", "link_bits", "ranks", "backend", "flags"),
+    [
+        (238e6, 191e6, 1, "gloo", "--bandwidth 191mbit"),
+        (90e6, 96e6, 2, "gloo", "--bandwidth 180mbit"),
+        (90e6, 0.0, 2, "gloo", "--bandwidth 180mbit"),
+        (3e9, 1e9, 8, "sockets", "--bandwidth 24gbit"),
+        (11e9, 1e9, 8, "rdma", "--network rdma --bandwidth 88gbit"),  # The planner would assume TCP.
+    ],
+)
+def test_the_advised_bandwidth_was_reached(bits: float, link_bits: float, ranks: int, backend: str, flags: str) -> None:
+    with mock.patch.object(cluster_checks, "nccl_may_use_rdma", return_value=backend != "sockets"):
+        assert f"`{flags}`" in cluster_checks.planner_flags(Bandwidth(bits), link_bits, ranks, backend != "gloo")
 
 
 def test_a_lower_bound_does_not_make_a_network_slow() -> None:
@@ -132,6 +145,7 @@ def test_the_bandwidth_is_that_of_the_link(tmp_path: Path) -> None:
     rates = re.findall(r"([0-9.]+) Mbit/s per host", said)
     assert len(rates) == 2 and all(25 < float(rate) < 55 for rate in rates), said
     assert "Verdict: the network is slow" in said
+    assert float(re.search(r"--bandwidth ([0-9.]+)mbit", said)[1]) <= 50
 
 
 @pytest.mark.parametrize(

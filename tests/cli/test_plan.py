@@ -64,8 +64,10 @@ ANSWERS = {
     f"{LLAMA} --bandwidth local": "Use plain FSDP2: ",
     f"{LARGE} --hosts 4 --bandwidth 25gbit --trl sft --engine zero3": "Use `allreduce`: ",
     f"{LARGE} --hosts 4 --bandwidth 1gbit": "Use `sparse`: ",
-    f"{LARGE} --hosts 2 --bandwidth 25gbit --engine zero3 --offload": "Use `allreduce`: ",
-    f"{TWO_PCS} --parameters 8B": "Nothing fits: ",
+    f"{LARGE} --hosts 2 --bandwidth 25gbit --engine zero3 --offload": "Use `allreduce` only if you must keep ",
+    f"{TWO_PCS} --parameters 8B": "Cheaper settings fit one host, but yours do not fit: ",
+    f"{TWO_PCS} --parameters 400B --host-memory 64gb": "Nothing fits: ",
+    f"{TWO_PCS} --parameters 14B --qlora 16": "Use ",
     "--parameters 1B --lora 16 --gpu 4090 --tokens 512K --hosts 2 --bandwidth 1gbit": "Use plain DDP: ",
     "--parameters 1B --gpu a100 --tokens 64K --hosts 1": "Use one host: ",
     "--parameters 1B --step 1 --hosts 32 --bandwidth 100mbit --optimizer muon": "Use `cpd` on 16 hosts: ",
@@ -77,7 +79,8 @@ def test_every_answer_fits_a_screen_and_every_command_starts_its_row(line: str) 
     found = data_of(line)
     assert found["recommendation"].startswith(ANSWERS[line])
     short, everything = printed(line), printed(f"{line} --all --explain")
-    assert short.startswith(wrapped(found["recommendation"])) and len(short.splitlines()) <= 24
+    assert short.startswith(wrapped(found["recommendation"]))
+    assert len(short.splitlines()) <= 24 + 3 * len(found["cheaper_settings"])
     assert max(map(len, everything.splitlines())) <= 100 and "\N{HORIZONTAL ELLIPSIS}" not in everything
     assert found["command"] == (found["rows"][0]["command"] if found["rows"][0]["fits"] else None)
     for place, row in enumerate(found["rows"], 1):
@@ -108,7 +111,9 @@ def test_the_answer_names_its_costs() -> None:
     assert "Multiply your gradient accumulation by 2" in text_of(f"{LLAMA} --bandwidth 1mbit")
     assert "of the time. More tokens per step reduce that." in text_of(f"{LARGE} --hosts 3 --bandwidth 100mbit")
     assert "Larger micro-batches reduce that." in text_of(f"{LARGE} --hosts 4 --bandwidth 25gbit --host-memory 150gb")
-    assert "every micro-batch, of which this assumes 15." in text_of(f"{LARGE} --hosts 4 --bandwidth 25gbit")
+    assert "every micro-batch, of which this assumes 15." in text_of(
+        f"{LARGE} --hosts 4 --bandwidth 25gbit --trainer --engine zero3 --host-memory 500gb"
+    )
     assert "TCP's window limits" in text_of(f"{LLAMA} --bandwidth 10gbit --latency 50ms --explain")
 
 
@@ -154,14 +159,14 @@ def test_decimal_and_binary_sizes_give_the_same_micro_batches(tokens: str, micro
 @pytest.mark.parametrize(
     ("job", "hosts", "changes"),
     [
-        ("--parameters 8B --gpu 4090 --step 1", 2, {"--offload", "--precision bf16 --lora 16"}),
+        ("--parameters 8B --gpu 4090 --step 1", 2, {"--offload"}),
         ("--parameters 8B --gpu 4090 --step 1 --offload --host-memory 32gb", 2, {"--host-memory 64gb"}),
         ("--parameters 70B --trainer --gpu h100 --tokens 1M --gpus-per-host 8", 4, {"--engine zero3"}),
     ],
 )
 def test_each_way_to_fit_does(job: str, hosts: int, changes: set[str]) -> None:
     line = f"{job} --bandwidth 10gbit --hosts"
-    ways = re.search(r"It would fit with (.+?)\. #", text_of(f"{line} {hosts}"))[1].split(", or with ")
+    ways = re.search(r"It would fit with (.+?)\. (?:#|Cheaper)", text_of(f"{line} {hosts}"))[1].split(", or with ")
     assert changes <= set(ways)
     for way in ways:
         if more := re.match(r"(\d+) hosts", way):
@@ -187,13 +192,58 @@ def test_each_way_to_fit_does(job: str, hosts: int, changes: set[str]) -> None:
 )
 def test_a_far_faster_row_that_nearly_fits_is_named(job: str, method: str, way: str, full: str) -> None:
     line = f"{job} --pretrained --tokens 64K --hosts 2 --bandwidth 1gbit"
-    advice = rf"Row (\d+), `{method}`, could be (\S+) times as fast, but needs more {full}[^.]*\. It would fit with "
-    place, speedup = re.search(advice + way, text_of(line)).groups()
+    advice = rf"Row (\d+), `{method}`, could take (\S+) hours, but needs more {full}[^.]*\. It would fit with "
+    place, hours = re.search(advice + way, text_of(line)).groups()
     assert re.search(rf"^{place} +{method} .* {full} full ", printed(line), re.MULTILINE)
     assert f"That does not fit the {full}." in text_of(f"{line} --row {place}")
-    before, after = (data_of(each)["rows"][0] for each in (line, changed_by(way, line)))
+    after = data_of(changed_by(way, line))["rows"][0]
     assert after["method"] == method and after["fits"]
-    assert before["seconds_to_loss"] / after["seconds_to_loss"] == pytest.approx(float(speedup), rel=0.05)
+    assert after["seconds_to_loss"] / 3600 == pytest.approx(float(hours.replace(",", "")), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("job", "named"),
+    [
+        ("--parameters 8B --pretrained --gpu h100", ["--optimizer adamw8bit --precision bf16", "--lora 16"]),
+        ("--parameters 8B --gpu h100 --trl sft", ["--optimizer adamw8bit --precision bf16"]),  # from scratch
+        ("--parameters 5B --gpu h100", ["--optimizer adamw8bit"]),
+        ("--parameters 14B --pretrained --gpu 4090 --engine zero3", ["--qlora 16 without --engine"]),
+        ("--parameters 32B --lora 16 --gpu 4090", ["--qlora 16 --micro-batch 500"]),
+    ],
+)
+def test_a_cheaper_setting_that_finishes_sooner_on_one_host_is_named(job: str, named: list[str]) -> None:
+    line = f"{job} --tokens 64K --host-memory 32gb"
+    found, text = (read(f"{line} --hosts 2 --bandwidth 1gbit") for read in (data_of, text_of))
+    assert "Nothing fits" not in text and "times as fast" not in text
+    for setting, flags in zip(found["cheaper_settings"], named, strict=True):
+        assert setting["flags"].endswith(flags) and f"`{setting['flags']}`" in text and setting["risk"] in text
+        assert not found["answer"] or setting["seconds"] < found["rows"][0]["seconds_to_loss"]
+        followed = re.sub(r"--(lora|engine) \w+", "", line) + " " + setting["flags"].removesuffix("without --engine")
+        row = data_of(f"{followed} --hosts 1")["rows"][0]
+        assert row["fits"] and row["seconds_to_loss"] == pytest.approx(setting["seconds"], rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("line", "baseline"),
+    [
+        (f"{LLAMA} --bandwidth 1gbit", "times as fast as one host, the best"),
+        (f"{LARGE} --hosts 4 --bandwidth 1gbit", "times as fast as one host with `--"),
+        ("--parameters 32B --lora 16 --gpu a6000 --tokens 64K --hosts 2 --bandwidth 1gbit", "--qlora 16`, the best"),
+        (f"{LARGE} --hosts 4 --bandwidth 1gbit --trainer --engine zero3 --host-memory 500gb", "would mostly wait"),
+    ],
+)
+def test_a_gain_is_never_relative_to_gpus_that_mostly_wait(line: str, baseline: str) -> None:
+    sentence = data_of(line)["recommendation"]
+    assert baseline in sentence and "as fast as plain" not in sentence
+
+
+def test_qlora_stores_the_linear_layers_in_4_bits_and_is_not_sharded() -> None:
+    lora, qlora = (data_of(f"{LLAMA} --bandwidth 1gbit --{kind} 16") for kind in ("lora", "qlora"))
+    memory = [next(row["gpu_memory_bytes"] for row in each["rows"] if row["method"] == "DDP") for each in (lora, qlora)]
+    assert qlora["job"]["quantized"] == pytest.approx(6.98e9, rel=0.03)  # Llama 3 8B without its two embeddings
+    assert memory[0] - memory[1] == pytest.approx((16 - 4.5) / 8 * qlora["job"]["quantized"])
+    assert 1 < qlora["job"]["step"] / lora["job"]["step"] < 1.2
+    assert {row["layout"] for row in qlora["rows"]} == {"replicated"}
 
 
 @pytest.mark.parametrize(
@@ -299,6 +349,9 @@ def test_a_value_in_the_wrong_unit_gets_a_warning(changed: dict[str, str], warni
         ({"gpu": "h100", "device": "cpu"}, "--device must be gpu with --gpu"),
         ({"tokens": "0"}, "--tokens must be a number from 1"),
         ({"lora": "0"}, "--lora must be a rank from 1"),
+        ({"qlora": "0"}, "--qlora must be a rank from 1"),
+        ({"qlora": "8", "lora": "8"}, "only one of --lora and --qlora may be given, got both"),
+        ({"qlora": "8", "engine": "zero3"}, "--qlora is planned only with DDP, got --engine"),
         ({"bandwidth": "100"}, "--bandwidth must be local or a rate from 1kbit to 10000gbit"),
         ({"bandwidth": "1e99gbit"}, "--bandwidth must be local or a rate"),
         ({"bandwidth": "10GBps"}, "--bandwidth must be in bits, got '10GBps'; write 80gbit, or 10gbit if you"),

@@ -12,7 +12,7 @@ from decent_opt.communication import bandwidth_test
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU
 
 
-def measure(bits_per_gpu, gpus, round_trip, delayed_round=None, combine=operator.add):
+def measure(bits_per_gpu, gpus, round_trip, delayed_round=None, combine=operator.add, is_rough=True):
     """Return the result and the seconds that it took."""
     times = []
 
@@ -22,7 +22,7 @@ def measure(bits_per_gpu, gpus, round_trip, delayed_round=None, combine=operator
         return times[-1], times[-1] / bits
 
     with mock.patch.object(bandwidth_test, "_time_all_gather", timed):
-        return bandwidth_test.measure_bandwidth([None], torch.device("cpu"), list), sum(times)
+        return bandwidth_test.measure_bandwidth([None], torch.device("cpu"), list, is_rough), sum(times)
 
 
 @pytest.mark.parametrize("round_trip", [1e-4, 0.012, 0.04])
@@ -37,6 +37,14 @@ def test_latency_is_not_reported_as_bandwidth(bits, gpus, round_trip):
 def test_one_delay_changes_nothing(bits):
     for delayed_round in range(12):
         assert measure(bits, 4, 1e-5, delayed_round)[0].bits_per_gpu == pytest.approx(bits, rel=0.01)
+
+
+@pytest.mark.parametrize("bits", [5e7, 2e8, 1e9, 2e9])
+def test_a_rate_limiters_burst_does_not_inflate_a_precise_result(bits):
+    def with_burst(round_trip, transfer):
+        return round_trip + max(0, transfer - 0.004)
+
+    assert measure(bits, 1, 1e-3, combine=with_burst, is_rough=False)[0].bits_per_gpu < 1.02 * bits
 
 
 def test_a_result_that_latency_dominates_is_a_lower_bound():

@@ -85,7 +85,7 @@ def compared(rank, driver, plain_seconds):
 def test_compare_times_both_kinds_of_steps_and_changes_no_result(own_ranks, driver):
     (is_compressed, printed), *others = own_ranks.run(compared, 4, (driver, 3.0))
     assert is_compressed == RESUMES
-    assert re.findall("--compare: (.*)", printed) == [
+    assert re.findall("--compare: (.*)", printed)[:4] == [
         f"steps 7 to 10 will use plain {driver.name}, and may be slow",
         "with decent-opt, 1 s per step (median of 2, from 1 to 1)",
         f"with plain {driver.name}, 3 s per step (median of 2, from 3 to 3)",

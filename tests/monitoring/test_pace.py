@@ -148,7 +148,7 @@ def test_the_command_names_the_host_of_a_sleeping_rank(method, engine, hosts, sl
     named = re.findall(r"\n  (.*) \[ranks? (\d).*\] sets the pace\n  compute per step: ", output)
     assert named == [(name, str(ranks[0]))] * 2, output  # The script destroys its process group before the second.
     assert f"advice: check the GPUs, the data loading and other programs on {name}" in output
-    assert "accumulation" not in output
+    assert "more gradient accumulation" not in output
 
     events = map(json.loads, (tmp_path / "metrics").read_text("utf-8").splitlines())
     slowest, *others = next(event["hosts"] for event in events if event["event"] == "summary")

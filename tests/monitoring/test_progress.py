@@ -15,7 +15,9 @@ from decent_opt.communication import connect
 from decent_opt.config import DecentConfig
 from decent_opt.monitoring import progress
 from decent_opt.monitoring.progress import Progress
+from decent_opt.monitoring.wording import format_bytes
 from decent_opt.testing import run_ranks
+from decent_opt.worker.compressed_average import CompressedAverage, Hinted
 from tests.collectives.sharded.passes import NUMEL, Layers
 from tests.helpers.reports import fresh_reports
 from tests.monitoring.simulated import lines
@@ -76,6 +78,24 @@ def test_collectives_show_progress_on_request(capsys, monkeypatch: pytest.Monkey
     assert not lines(capsys)
     collective(transport, tensors, 2000, shows_progress=True)
     assert f"{size} of {size}" in lines(capsys)[-1]
+
+
+@pytest.mark.parametrize(("workers", "spread"), [(2, 1.0), (2, 1e-4), (3, 1.0), (3, 1e-4)])
+def test_a_compressed_average_shows_all_its_steps(capsys, monkeypatch, workers: int, spread: float) -> None:
+    """Replicas that are close to each other send most in the steps after the first."""
+    for name in ("_QUIET_BYTES", "_QUIET_SECONDS", "_LINE_SECONDS"):
+        monkeypatch.setattr(progress, name, 0)
+
+    def average(rank: int) -> int:
+        values = 1 + spread * torch.randn(2**15, generator=torch.Generator().manual_seed(rank))
+        run = CompressedAverage(connect())
+        run._progress._prints = rank == 0
+        return run.run_([Hinted(values, None, [torch.zeros_like(values)])])
+
+    sent, *_ = run_ranks(average, workers, backend="loopback")
+    printed = lines(capsys)
+    assert not any("done" in line for line in printed)
+    assert printed[-1].startswith(f"averaging the replicas: {format_bytes(sent)} after")
 
 
 def test_only_the_first_forward_pass_counts_as_filling_the_cache() -> None:

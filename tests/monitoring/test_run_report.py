@@ -6,6 +6,7 @@ import io
 import json
 import os
 import pickle
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import redirect_stderr
@@ -33,6 +34,7 @@ from decent_opt.monitoring.pace import HostTime
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.usage import Usage
 from decent_opt.testing import RankPool, run_ranks
+from decent_opt.worker.averaging import averaged_moments
 from tests.helpers.reports import fresh_reports, messages
 from tests.monitoring.simulated import ALLREDUCE, NETWORK, ONEBIT, Simulated, lines
 
@@ -75,6 +77,7 @@ def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest
         "  only decent-opt's own messages are counted\n"
         "  400 ms per step; waited for the network 25% of the time\n"
         "  messages moved at 80 Mbit/s per rank, including their latency\n"
+        "  this host alone would need about 600 ms per step, calculated from its compute time\n"
     )
     assert report_text.startswith("advice: every host waits at least 25% of the time; use more gradient accumulation")
     assert end.startswith("100 steps in total: sent 100 MB where plain DDP sends 800 MB, per rank\n")
@@ -523,7 +526,7 @@ def test_the_waiting_share_agrees_with_the_clock_at_100_mbit(algorithm: str, tmp
         (Method("blocks", 8), Usage.KEYWORDS, 0.3, 'try algorithm="allreduce" instead'),
         (Method("pd", 4), Usage.KEYWORDS, 0.3, 'try algorithm="cpd", period="auto",'),
         (ONEBIT, Usage.KEYWORDS, 0.7, 'try algorithm="cpd", period="auto",'),
-        (Method("cpd", None), Usage.KEYWORDS, 0.7, "use more gradient accumulation. This host alone"),
+        (Method("cpd", None), Usage.KEYWORDS, 0.7, "of the time; use more gradient accumulation"),
     ],
 )
 def test_advice_matches_entry_point(method: Method, usage: Usage, wait: float, expected: str | None) -> None:
@@ -544,11 +547,77 @@ def test_sending_less_is_not_advised_against_latency() -> None:
 
 
 @pytest.mark.parametrize(
-    ("hosts", "wait", "is_advised"), [(2, 0.48, False), (2, 0.55, True), (4, 0.7, False), (4, 0.8, True)]
+    ("changes", "is_sharded", "wait", "alone", "advice"),
+    [
+        ({}, False, 0.52, "960 ms", None),  # too close
+        ({}, False, 0.55, "900 ms", "use one host, with 2"),
+        ({}, True, 0.55, "900 ms", "if the model fits, use one host, with 2"),
+        ({"hosts": 4}, False, 0.7, "1.2 s", None),
+        ({"hosts": 4}, False, 0.8, "800 ms", "use one host, with 4"),
+        ({"ranks": 6, "ranks_on_host": 4}, False, 0.4, "900 ms", "use one host, with 1.5"),
+        ({"ranks": 8, "ranks_on_host": 2}, False, 0.8, "800 ms", "if the model fits, use one host, with 4"),  # pipeline
+        ({"hosts": 1}, False, 0.8, None, None),
+        ({"is_timed": False}, False, 0.8, None, None),
+    ],
+    ids=str,
 )
-def test_one_host_is_advised_if_it_would_compute_all_batches_sooner(hosts: int, wait: float, is_advised: bool) -> None:
-    network = replace(NETWORK, hosts=hosts)
-    sentence = advice_on_equal_hosts(wait, network)
-    assert (f"This host alone, with {hosts} times the gradient accumulation" in sentence) == is_advised
-    sharded = advice_on_equal_hosts(wait, network, replace(ALLREDUCE, has_weights=True))
-    assert ("If the model fits, this host alone" in sharded) == is_advised
+def test_even_a_short_run_is_compared_with_one_host(changes, is_sharded, wait, alone, advice, capsys) -> None:
+    run = Simulated(network=replace(NETWORK, **changes))
+    run.report.is_sharded = is_sharded
+    run.train(10, compute=1 - wait, wait=wait)
+    run.report.finish()
+    summary = lines(capsys)[-1]
+    assert re.findall("this host alone would need about (.*) per step", summary) == ([alone] if alone else [])
+    assert re.findall("that is faster: (.*) times the gradient accumulation", summary) == ([advice] if advice else [])
+    assert len(run.report.describe_one_host(0.5)) == bool(alone)  # `--compare` has found a faster way.
+
+
+def test_one_host_is_not_advised_from_steps_that_will_later_overlap(capsys) -> None:
+    run = Simulated(ONEBIT)
+    run.train(64, compute=0.1, wait=0.5, is_steady=False)
+    assert "use one host" not in lines(capsys)[-1]
+    run.train(40, compute=0.1, wait=0.4)
+    assert "use one host" in lines(capsys)[-1]
+
+
+def test_the_metrics_count_all_that_the_report_does(capsys) -> None:
+    Simulated().report.add_average(10**9, 1.0)  # of an earlier run
+    run = Simulated()
+    reference = Simulated().report
+    metrics = RoundMetrics()
+    metrics.follow(run.monitor, Usage.TRAINER)
+    run.report.add_unrecorded(Costs(sent_bytes=10**5))  # The first record includes this forward pass.
+    reference.add_unrecorded(Costs(sent_bytes=2 * 10**6, plain_bytes=10**7))
+    run.train(4, compute=0.1, wait=0.1)
+    run.report.add_average(10**7, 1.0)
+    run.report.add_traffic(3 * 10**6)
+    run.report.finish()
+    assert "sent 19 MB" in lines(capsys)[-1] and metrics.values()["decent/bytes_sent"] == 19 * 10**6
+    resumed = RoundMetrics()
+    resumed.load_state_dict(metrics.state_dict())
+    assert resumed.state_dict() == {"bytes_sent": 19 * 10**6, "allreduce_bytes": 10**7, "step": 0}
+
+
+def sent_outside_rounds(rank: int, algorithm: str, kind: str) -> float:
+    """Return what an operation on different replicas adds to the metric, in models."""
+    model = nn.Linear(256, 256, bias=False)
+    with fresh_reports():
+        optimizer = decentralize(model, torch.optim.AdamW(model.parameters()), algorithm=algorithm, report=False)
+        metrics = RoundMetrics()
+        metrics.follow(optimizer.monitor, Usage.CONFIG)
+        model.weight.data += rank
+        if kind == "moments":
+            with averaged_moments(optimizer.rounds.algorithm, [model.weight.data]):
+                pass
+        else:
+            getattr(optimizer, kind)()
+        optimizer.close()
+        return metrics.values()["decent/bytes_sent"] / model.weight.nbytes
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "kind"),
+    [("cpd", "consensus_"), ("cpd", "consensus_distance"), ("cpd", "moments"), ("allreduce", "consensus_")],
+)
+def test_averages_count_as_bytes_sent(ranks: RankPool, algorithm: str, kind: str) -> None:
+    assert ranks.run(sent_outside_rounds, 2, (algorithm, kind)) == pytest.approx([1, 1], rel=0.01)

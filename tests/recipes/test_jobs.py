@@ -59,6 +59,47 @@ def parsed(text: str, *flags: str) -> tuple[Any, Any]:
     return parse_job("sft", sft.Arguments, [*job_flags(text), *flags])
 
 
+def plan_of(*flags: str) -> dict[str, Any]:
+    result = CliRunner().invoke(app, ["plan", *flags, "--json"], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+@pytest.mark.parametrize("name", [name for name in JOBS if "laptop" not in name])
+def test_the_planner_reads_a_job_file_as_its_header_describes_it(name: str) -> None:
+    line = JOBS[name].commands[-1]
+    cluster = re.findall(r"--(?:parameters|hosts|gpus-per-host|gpu|host-memory|bandwidth) \S+", line)
+    from_file = plan_of("--job", str(HERE / JOBS[name].file), *" ".join(cluster).split())
+    typed = plan_of(*shlex.split(line)[2:])
+    assert f" {name[:3]}.py --config " in from_file["command"]
+    for key in ("method", "layout", "hosts", "seconds_to_loss", "gpu_memory_bytes"):
+        assert from_file["rows"][0][key] == typed["rows"][0][key]
+
+
+@pytest.mark.parametrize(
+    ("text", "flags", "expected"),
+    [
+        ("use_peft: true\nlora_r: 8\nmax_seq_length: 512", "", {"lora_rank": 8, "micro_batch_tokens": 4096}),
+        ("optim: paged_adamw_8bit\nmax_steps: 50", "", {"eight_bit": True, "steps": 50, "precision": "bf16-mixed"}),
+        ("optim: paged_adamw_8bit\nlora: 4", "--optimizer adamw --qlora 8", {"eight_bit": False, "lora_rank": 8}),
+        ("beta: 0.1\ngradient_checkpointing: false", "", {"trl": "dpo", "gradient_checkpointing": False}),
+        (f"deepspeed: {HERE}/configs/adamw_zero3_offload.json", "", {"engine": "zero3", "offload": True}),
+        ("lora: 16\nload_in_4bit: true", "--parameters 8B", {"quantized": pytest.approx(7e9, rel=0.03)}),
+        ("learning_rat: 1", "", "job.yaml: every key must be a flag of --help, got 'learning_rat'"),
+        ("optim: adafactor", "", "--optimizer must be one of adamw, adamw8bit, sgd, muon, got 'adafactor'. job.yaml"),
+        ("max_length: null", "", "--tokens must be given, because job.yaml sets no max_length"),
+    ],
+)
+def test_the_planner_follows_a_job_file_unless_a_flag_overrides_it(text: str, flags: str, expected: Any) -> None:
+    Path("job.yaml").write_text(f"model_name_or_path: model\n{text}\n", "utf-8")
+    words = f"--job job.yaml --gpu h100 --hosts 1 {flags}".split()
+    if isinstance(expected, str):
+        assert expected in " ".join(CliRunner().invoke(app, ["plan", *words]).stderr.split())
+    else:
+        job = plan_of(*words)["job"]
+        assert {key: job[key] for key in expected} == expected
+
+
 @pytest.mark.parametrize("name", JOBS)
 def test_the_header_plans_this_job_and_it_fits_and_beats_fewer_hosts(name: str) -> None:
     header = JOBS[name]

@@ -54,8 +54,8 @@ def plan(*args: Any, **kwargs: Any) -> None:
     \b
     decent-opt plan --parameters 8B --gpu h100 --tokens 1M \\
         --hosts 2 --gpus-per-host 8 --bandwidth 10gbit
-    decent-opt plan --model ./my-model --lora 16 --step 2.5 \\
-        --hosts 2 --memory 24gb --bandwidth 1gbit
+    decent-opt plan --job jobs/sft_8b_lora.yaml --gpu rtx4090 \\
+        --hosts 2 --bandwidth 1gbit
     """  # noqa: D301 (\b keeps the examples' line breaks)
     # These import torch, which `--help` does not need.
     from decent_opt.cli.plan.advice import unit_warnings

@@ -7,8 +7,10 @@ import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from decimal import Decimal
 from typing import Any
 
+from decent_opt.cli.plan.cheaper import Setting, settings, with_smaller_micro_batches
 from decent_opt.cli.plan.job import Scenario
 from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.config.shares import HIGHEST_RATE_OF_REPLICAS
@@ -17,8 +19,7 @@ from decent_opt.theory.host_memory import SLAB, cache_budget
 from decent_opt.theory.job import Job
 from decent_opt.theory.message_sizes import learning_rate, relative_rate
 from decent_opt.theory.methods import Layout
-from decent_opt.theory.plan import ERROR, WORTH_IT, Row, cache_per_gpu, on_hosts, plan, row_of, rows_of
-from decent_opt.theory.workload import ModelShape
+from decent_opt.theory.plan import ERROR, WORTH_IT, Row, cache_per_gpu, fastest, on_hosts, plan, row_of, rows_of
 
 ENGINES = {None: "FSDP2", "fsdp2": "FSDP2", "zero3": "ZeRO-3", "zero2": "ZeRO-2", "megatron": "Megatron"}
 MOSTLY_IDLE = 0.5  # of a step
@@ -44,16 +45,23 @@ def spoken(row: Row, job: Job) -> str:
     return method if row.job.hosts == job.hosts else f"{method} on {row.job.hosts} hosts"
 
 
-def fastest(rows: Iterator[Row]) -> Row | None:
-    """Return the row that fits and finishes soonest, if there is one."""
-    return min((row for row in rows if row.fits), key=lambda row: row.seconds_to_loss, default=None)
+def hours(row: Row) -> str:
+    """Return a row's hours to plain training's loss, with three digits."""
+    return f"{Decimal(rounded(row.seconds_to_loss / 3600, 3)):,f}"
 
 
-def answer(rows: Sequence[Row], job: Job) -> str:
-    """Return the recommendation and its reason."""
+def answer(rows: Sequence[Row], scenario: Scenario, cheaper: Sequence[Setting]) -> str:
+    """Return the recommendation and its reason, given the settings with which one host would finish sooner."""
+    job = scenario.job
     best = rows[0]
     if not best.fits:
-        return f"Nothing fits: {spoken(best, job)} needs an estimated {memory_needs(best)}."
+        verdict = "Cheaper settings fit one host, but yours do not fit" if cheaper else "Nothing fits"
+        return f"{verdict}: {spoken(best, job)} needs an estimated {memory_needs(best)}."
+    if cheaper and best.job.hosts > 1:
+        return (
+            f"Use {spoken(best, job)} only if you must keep your settings: it takes an estimated {hours(best)} hours, "
+            "and one host would finish sooner with cheaper ones."
+        )
     if best.method.is_plain:
         gain = f"{WORTH_IT - 1:.0%} sooner"
         if job.hosts == 1:
@@ -65,12 +73,29 @@ def answer(rows: Sequence[Row], job: Job) -> str:
         return f"Use {spoken(best, job)}: {reason}."
     plain = fastest(row for row in rows if row.method.is_plain)
     assert plain is not None  # It needs no more memory than the answer.
-    speedup = f"{_times_as_fast(best, plain)} as {spoken(plain, job)}"
-    text = f"Use {spoken(best, job)}: an estimated {speedup}, the best plain choice."
+    text = f"Use {spoken(best, job)}: an estimated"
+    alone = min(settings(scenario, 1, with_adapters=False), key=lambda one: one.row.seconds_to_loss, default=None)
+    if alone is not None and WORTH_IT * alone.row.seconds_to_loss < plain.seconds_to_loss:
+        return f"{text} {_times_as_fast(best, alone.row)} as one host with `{alone.flags}`, the best plain choice."
+    if plain.job.hosts > 1 and _idle_share(plain) > MOSTLY_IDLE:  # A ratio to a run that nobody would start misleads.
+        text += f" {hours(best)} hours. With {spoken(plain, job)}, the GPUs would mostly wait for the network."
+    else:
+        text += f" {_times_as_fast(best, plain)} as {spoken(plain, job)}, the best plain choice."
     is_per_micro_batch = plain.method.layout is Layout.FULLY_SHARDED and not job.uses_megatron
     if is_per_micro_batch and plain.job.hosts > 1:
         text += f" That engine repeats its traffic in every micro-batch, of which this assumes {job.accumulation}."
     return text
+
+
+def describe(setting: Setting) -> str:
+    """Return a cheaper setting with its estimates and its risk."""
+    row = setting.row
+    engine = f" in {name(row)}" if row.method.is_sharded else ""
+    return f"`{setting.flags}`: {hours(row)} hours, with {memory_needs(row)}{engine}. {setting.risk}"
+
+
+def _idle_share(row: Row) -> float:
+    return 1 - row.job.step / row.seconds
 
 
 def _times_as_fast(row: Row, other: Row) -> str:
@@ -80,7 +105,7 @@ def _times_as_fast(row: Row, other: Row) -> str:
 
 def passed_over(rows: Sequence[Row], shown: Sequence[Row]) -> str:
     """Return why the answer is not the fastest of the rows that are shown, or nothing if it is."""
-    rival = fastest(iter(shown))
+    rival = fastest(shown)
     if rival is None or (gain := 1 - rival.seconds_to_loss / rows[0].seconds_to_loss) < 0.01:
         return ""
     return (
@@ -105,13 +130,16 @@ def options(row: Row) -> dict[str, Any]:
     return found
 
 
-def command(row: Row, rows: Sequence[Row]) -> str:
-    """Return the shell command that starts `train.py`. It also times plain steps if the gain is within the error."""
+def command(row: Row, rows: Sequence[Row], scenario: Scenario) -> str:
+    """Return the shell command that starts the script. It also times plain steps if the gain is within the error."""
     job = row.job
+    script = scenario.script
+    if scenario.source and row.method.is_plain:  # A job file may name a method.
+        script += " --decent_opt off"
     if job.hosts == 1:
-        return f"torchrun --standalone --nproc-per-node {job.workers} train.py"
+        return f"torchrun --standalone --nproc-per-node {job.workers} {script}"
     torchrun = f"torchrun --nnodes {job.hosts} --nproc-per-node {job.gpus_per_host}"
-    rest = "\\\n    --node-rank $NODE_RANK --master-addr $MASTER_ADDR train.py"
+    rest = f"\\\n    --node-rank $NODE_RANK --master-addr $MASTER_ADDR {script}"
     if row.method.is_plain:
         return f"{torchrun} {rest}"
     config = row.method.algorithm if len(options(row)) == 1 else f"'{json.dumps(options(row))}'"
@@ -126,7 +154,7 @@ def notes(row: Row, scenario: Scenario) -> Iterator[str]:
     job, method = scenario.job, row.method
     if method.is_sharded:
         yield _sharding(row)
-    if method.algorithm == "cpd":
+    if method.algorithm == "cpd" and not job.trainer:
         yield "Unless it uses the Trainer, your script must ask for local steps (docs/local-steps.md)."
     if row.job.hosts < job.hosts:
         what = "tokens per GPU and step" if job.hosts % row.job.hosts else "gradient accumulation"
@@ -135,7 +163,7 @@ def notes(row: Row, scenario: Scenario) -> Iterator[str]:
         yield _cache(row, scenario.processor.host_memory)
     if method.changes_training:
         yield _extra_steps(row)
-    if (idle := 1 - row.job.step / row.seconds) > MOSTLY_IDLE:
+    if (idle := _idle_share(row)) > MOSTLY_IDLE:
         doubled = replace(row.job, step=2 * row.job.step, accumulation=2 * row.job.accumulation)
         is_per_step = WORTH_IT * row_of(doubled, scenario.link, scenario.processor, method).seconds < 2 * row.seconds
         remedy = "More tokens per step" if is_per_step else "Larger micro-batches"
@@ -192,7 +220,7 @@ def full_memories(row: Row, processor: Processor) -> list[str]:
     return [memory for memory in is_full if is_full[memory]]
 
 
-def ways_to_fit(rows: Sequence[Row], scenario: Scenario) -> str:
+def ways_to_fit(rows: Sequence[Row], scenario: Scenario, cheaper: Sequence[Setting]) -> str:
     """Return the changes to a job that does not fit, with each of which it would."""
     job = scenario.job
 
@@ -202,10 +230,8 @@ def ways_to_fit(rows: Sequence[Row], scenario: Scenario) -> str:
     hosts = next((hosts for hosts in range(job.hosts + 1, MOST_HOSTS + 1) if fits(on_hosts(job, hosts))), None)
     ways = [] if hosts is None else [f"{hosts} hosts at the same micro-batch size"]
     ways += [way for way, changed, processor in _ways_to_make_room(rows, scenario) if fits(changed, processor)]
-    if not (job.adapters or job.active_parameters):  # The adapters of experts cannot be derived from their size.
-        adapters = 16 * ModelShape.typical(job.parameters).lora_per_rank
-        if fits(replace(job, precision="bf16", adapters=adapters)):
-            ways.append("--precision bf16 --lora 16")
+    if not cheaper:  # No setting fits one host, but adapters may fit all of them.
+        ways += [one.flags for one in settings(scenario, job.hosts, with_adapters=True) if "lora" in one.flags][:1]
     return _it_would_fit(ways) if ways else ""
 
 
@@ -224,9 +250,9 @@ def near_misses(rows: Sequence[Row], scenario: Scenario) -> dict[Row, str]:
 
     advice = {}
     for row, by_way in answers.items():
-        speedup = _times_as_fast(max(by_way.values(), key=lambda best: best.seconds_to_loss), rows[0])
+        time = f"{hours(max(by_way.values(), key=lambda best: best.seconds_to_loss))} hours"
         lacks = " and ".join(full_memories(row, scenario.processor)).replace("GPU", "GPU memory")
-        text = f"Row {rows.index(row) + 1}, {spoken(row, scenario.job)}, could be {speedup}, but needs more {lacks}."
+        text = f"Row {rows.index(row) + 1}, {spoken(row, scenario.job)}, could take {time}, but needs more {lacks}."
         advice[row] = f"{text} {_it_would_fit(list(by_way))}"
     return advice
 
@@ -238,8 +264,9 @@ def _label(row: Row) -> tuple[str, Layout, int]:
 def _ways_to_make_room(too_big: Sequence[Row], scenario: Scenario) -> Iterator[tuple[str, Job, Processor]]:
     """Yield the changes that may let one of these rows fit, and still train the same parameters on the same GPUs."""
     job, processor = scenario.job, scenario.processor
-    halved = replace(job, accumulation=2 * job.accumulation, activations=job.activations / 2)
-    yield "half the micro-batch", halved, processor
+    yield "half the micro-batch", with_smaller_micro_batches(job, 2), processor
+    if job.quantized:  # It is neither sharded nor offloaded.
+        return
     if job.optimizer != "muon":
         yield "--engine zero3", replace(job, engine="zero3"), processor
     if not (job.eight_bit or job.offload or job.uses_megatron):

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from decent_opt.cli import quantities as ask
+from decent_opt.cli.plan.job_file import with_job_file
 from decent_opt.cli.plan.model_shape import has_peft, read_shape
 from decent_opt.cli.plan.options import Optimizer, Options, normalized, read_choice, read_gpu
 from decent_opt.cli.quantities import Quantity
@@ -14,6 +17,7 @@ from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.theory.hardware import CPU_COPIES, GPU_COPIES, LINK_SHARE, Link, Processor
 from decent_opt.theory.job import Job
+from decent_opt.theory.step_time import dequantize_seconds
 from decent_opt.theory.workload import UTILIZATION, Gpu, ModelShape
 
 # Bytes per second of an all-reduce inside a host. Eight A100 with NVLink 3: github.com/stas00/ml-engineering, network.
@@ -23,49 +27,80 @@ INSIDE = {"nvlink": 235e9, "pcie": LINK_SHARE * 126e9 / 8}
 # Clusters of this speed most often have InfiniBand, RoCE or EFA. Half a millisecond is a network of a building.
 RDMA_FROM = 100e9
 LATENCIES = {"rdma": 1e-5, "tcp": 5e-4}
+DEFAULT_STEPS = "10000"
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """A job on a cluster, with the assumptions that complete its description."""
+    """A job on a cluster, with the assumptions that complete its description.
+
+    Attributes:
+        script: What torchrun starts.
+        source: A sentence on what was read from a job file.
+    """
 
     job: Job
     link: Link
     processor: Processor
     assumptions: tuple[str, ...] = ()
+    shape: ModelShape | None = None
+    script: str = "train.py"
+    source: str = ""
 
 
 def read_scenario(options: Options) -> Scenario:
     """Return the scenario that the options describe, or raise `ConfigError` for the first invalid one."""
-    on_gpu = read_choice("device", options.device) == "gpu"
+    if options.job is not None:
+        return _read_with_job_file(options, options.job)
+    on_gpu = read_choice("device", _given(options.device, "gpu")) == "gpu"
     card = _card(options.gpu, on_gpu)
     ranks, per_host, bits = _cluster(options)
-    job = _job(options, card, ranks, per_host, on_gpu)
+    shape = _shape(options.model, options.parameters, options.active_parameters, options.has_adapters)
+    job = _job(options, shape, card, ranks, per_host, on_gpu)
     inside = options.inside or (card.interconnect if card else "nvlink")
     link = _link(bits, options.latency, inside, _has_rdma(options.network, bits) and on_gpu, on_gpu)
     processor = _processor(card, options.memory, on_gpu)
     if options.host_memory is not None:
         processor = replace(processor, host_memory=ask.HOST_MEMORY.read(options.host_memory))
-    return Scenario(job, link, processor, tuple(_assumptions(options, job)))
+    if options.step is None:
+        job = replace(job, step=job.step + dequantize_seconds(job, processor))
+    return Scenario(job, link, processor, tuple(_assumptions(options, job)), shape)
 
 
-def _job(options: Options, card: Gpu | None, ranks: int, per_host: int, on_gpu: bool) -> Job:
+def _read_with_job_file(options: Options, path: Path) -> Scenario:
+    options, flags = with_job_file(options, path, ranks=_cluster(options)[0])
+    source = f"{path} was read as `{flags}`."
+    try:
+        scenario = read_scenario(replace(options, job=None))
+    except ConfigError as error:  # It may name a flag that the user has not typed.
+        raise ConfigError(f"{str(error).rstrip('.')}. {source}") from None
+    source += " That assumes sequences of max_length" + f", and --steps {DEFAULT_STEPS}" * (options.steps is None)
+    return replace(scenario, script=f"{scenario.job.trl}.py --config {shlex.quote(str(path))}", source=f"{source}.")
+
+
+def _given(value: str | None, default: str) -> str:
+    return default if value is None else value
+
+
+def _job(options: Options, shape: ModelShape, card: Gpu | None, ranks: int, per_host: int, on_gpu: bool) -> Job:
     tokens_per_gpu = None if options.tokens is None else ask.TOKENS.read(options.tokens) / ranks
-    micro_limit = ask.MICRO_BATCH.read(options.micro_batch)
+    micro_limit = ask.MICRO_BATCH.read(_given(options.micro_batch, "2048"))
     accumulation, micro_tokens = _micro_batches(tokens_per_gpu or micro_limit, micro_limit)
     sharding = None if options.engine is None else read_choice("engine", options.engine)
     has_bf16 = card is not None or sharding == "megatron"
-    dtypes = _precision(options.precision, has_bf16, frozen=options.lora is not None)
-    shape = _shape(options.model, options.parameters, options.active_parameters, with_lora=options.lora is not None)
+    dtypes = _precision(options.precision, has_bf16, frozen=options.has_adapters)
     lora_rank = 0 if options.lora is None else int(ask.LORA.read(options.lora))
+    if options.qlora is not None:
+        _check_qlora(options, shape)
+        lora_rank = int(ask.QLORA.read(options.qlora))
     trl = None if options.trl is None else read_choice("trl", options.trl)
     job = Job(
         workers=ranks,
         parameters=shape.parameters,
         step=_step(options, shape, card, tokens_per_gpu, dtypes, trl),
         gpus_per_host=per_host,
-        steps=int(ask.STEPS.read(options.steps)),
-        pretrained=options.pretrained or options.lora is not None,
+        steps=int(ask.STEPS.read(_given(options.steps, DEFAULT_STEPS))),
+        pretrained=options.pretrained or options.has_adapters,
         trainer=options.trainer or options.trl is not None,
         trl=trl,
         precision=dtypes,
@@ -81,8 +116,9 @@ def _job(options: Options, card: Gpu | None, ranks: int, per_host: int, on_gpu: 
         gradient_checkpointing=not options.no_recompute,
         active_parameters=shape.active if shape.active < shape.parameters else 0.0,
         micro_batch_tokens=micro_tokens,
+        quantized=0.0 if options.qlora is None else shape.in_linear_layers,
     )
-    job = Optimizer(read_choice("optimizer", options.optimizer)).applied_to(job)
+    job = Optimizer(read_choice("optimizer", _given(options.optimizer, "adamw"))).applied_to(job)
     _check_combination(job, on_gpu)
     if options.activations is not None:
         job = replace(job, activations=ask.ACTIVATIONS.read(options.activations))
@@ -102,11 +138,20 @@ def _micro_batches(tokens_per_gpu: float, limit: float) -> tuple[int, float]:
 def _assumptions(options: Options, job: Job) -> Iterator[str]:
     if options.step is None:
         yield f"Compute runs at {UTILIZATION:.0%} of the GPU's peak FLOP/s."
-    if options.lora is not None and not (options.model is not None and has_peft()):
+    if options.has_adapters and not (options.model is not None and has_peft()):
         yield "The adapters' size is estimated; --model counts it if PEFT is installed."
     if options.activations is None and job.activations:
         checkpointing = "gradient checkpointing" if job.gradient_checkpointing else "no gradient checkpointing"
         yield f"Activations assume {checkpointing} and {job.micro_batch_tokens:.0f} tokens per pass."
+
+
+def _check_qlora(options: Options, shape: ModelShape) -> None:
+    if options.lora is not None:
+        raise ConfigError("only one of --lora and --qlora may be given, got both.")
+    if options.engine is not None or options.offload:
+        raise ConfigError(f"--qlora is planned only with DDP, got --{'offload' if options.offload else 'engine'}.")
+    if shape.active < shape.parameters:
+        raise ConfigError("--qlora is planned only for dense models, got a mixture of experts.")
 
 
 def _check_combination(job: Job, on_gpu: bool) -> None:
@@ -188,7 +233,8 @@ def _shape(model: str | None, parameters: str | None, active: str | None, with_l
         return replace(shape, active=count)
     if with_lora and count < shape.parameters:
         raise ConfigError("--model must be given with --lora on a mixture of experts, got --parameters.")
-    return replace(ModelShape.typical(count), parameters=shape.parameters)
+    adapters = shape.lora_per_rank if count == shape.parameters else 0.0  # Those of experts are unknown.
+    return replace(ModelShape.typical(count), parameters=shape.parameters, lora_per_rank=adapters)
 
 
 def _step(
@@ -201,7 +247,7 @@ def _step(
         raise ConfigError("either --step or both --gpu and --tokens must be given")
     if precision == "fp32":
         raise ConfigError("--step must be given with --precision fp32, because --gpu assumes bf16 compute")
-    return shape.step_seconds(card, tokens, frozen=options.lora is not None, dpo=trl == "dpo")
+    return shape.step_seconds(card, tokens, frozen=options.has_adapters, dpo=trl == "dpo")
 
 
 def _processor(card: Gpu | None, memory: str | None, on_gpu: bool) -> Processor:

@@ -40,6 +40,9 @@ def _option(panel: str, metavar: str | None, text: str, *names: str) -> Any:
 class Options:
     """The command line as it was typed. Typer reads the annotations, so they must not be postponed."""
 
+    job: Annotated[
+        Path | None, _option(MODEL, "FILE", "A job file of the sft or dpo recipe. Other flags override its values.")
+    ] = None
     model: Annotated[
         str | None, _option(MODEL, "NAME", "A Hugging Face model name or folder. Only its config.json is read.")
     ] = None
@@ -52,20 +55,23 @@ class Options:
         ),
     ] = None
     micro_batch: Annotated[
-        str, _option(MODEL, "N", "Tokens, not sequences, per GPU and forward pass. Larger steps accumulate gradients.")
-    ] = "2048"
+        str | None, _option(MODEL, "N", "Tokens, not sequences, per GPU and forward pass. Default: 2048.")
+    ] = None
     precision: Annotated[
         str | None,
         _option(
             MODEL, "NAME", "fp32, bf16-mixed (float32 weights; default with --gpu) or bf16 (default with --gpu --lora)."
         ),
     ] = None
-    optimizer: Annotated[str, _option(MODEL, "NAME", "adamw, adamw8bit, sgd with momentum, or torch's muon.")] = "adamw"
+    optimizer: Annotated[
+        str | None, _option(MODEL, "NAME", "adamw (default), adamw8bit, sgd with momentum, or muon.")
+    ] = None
     lora: Annotated[str | None, _option(MODEL, "RANK", "Train LoRA adapters on all linear layers.")] = None
+    qlora: Annotated[str | None, _option(MODEL, "RANK", "Like --lora, with the frozen weights in 4 bits.")] = None
     activations: Annotated[
         str | None, _option(MODEL, "SIZE", "Activations per GPU: 20gb. Estimated with --model or --gpu, otherwise 0.")
     ] = None
-    steps: Annotated[str, _option(MODEL, "N", "Optimizer steps in the whole run.")] = "10000"
+    steps: Annotated[str | None, _option(MODEL, "N", "Optimizer steps in the whole run. Default: 10000.")] = None
     pretrained: Annotated[
         bool, _option(MODEL, None, "The run fine-tunes a model. Implied by --lora.", "--pretrained")
     ] = False
@@ -90,7 +96,7 @@ class Options:
     latency: Annotated[str | None, _option(CLUSTER, "TIME", "One-way latency. Default: 0.5ms, or 10us with rdma.")] = (
         None
     )
-    device: Annotated[str, _option(CLUSTER, "NAME", "The device that trains: gpu or cpu.")] = "gpu"
+    device: Annotated[str | None, _option(CLUSTER, "NAME", "The device that trains: gpu (default) or cpu.")] = None
     show_all: Annotated[
         bool, _option(OUTPUT, None, "List all rows, also those that do not fit or use fewer hosts.", "--all")
     ] = False
@@ -128,6 +134,11 @@ class Options:
     ] = False
     trl: Annotated[str | None, _option(MODEL, "NAME", "The script uses TRL: sft or dpo. Implies --trainer.")] = None
 
+    @property
+    def has_adapters(self) -> bool:
+        """Whether only LoRA adapters are trained."""
+        return self.lora is not None or self.qlora is not None
+
 
 # -- spellings ---------------------------------------------------------------------------------------------------------
 
@@ -142,8 +153,8 @@ _SYNONYMS = {
     },
     "precision": {"fp32": "float32", "bf16-mixed": "mixed amp mixedbf16 bfloat16mixed", "bf16": "bfloat16 bf16true"},
     "optimizer": {
-        "adamw": "adam adamwtorch adamwtorchfused",
-        "adamw8bit": "adam8bit adamwbnb8bit",
+        "adamw": "adam adamwtorch adamwtorchfused adamw32bit pagedadamw32bit",
+        "adamw8bit": "adam8bit adamwbnb8bit adamwtorch8bit pagedadamw8bit",
         "sgd": "",
         "muon": "",
     },

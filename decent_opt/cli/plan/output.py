@@ -7,7 +7,6 @@ import math
 import shlex
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +17,9 @@ from rich.table import Table
 from decent_opt.cli.plan.advice import (
     answer,
     command,
-    fastest,
+    describe,
     full_memories,
+    hours,
     memory_needs,
     name,
     near_misses,
@@ -29,13 +29,14 @@ from decent_opt.cli.plan.advice import (
     spoken,
     ways_to_fit,
 )
+from decent_opt.cli.plan.cheaper import sooner_on_one_host
 from decent_opt.cli.plan.job import Scenario
 from decent_opt.cli.tables import in_bytes, parameter_count, rounded
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.theory.job import Job
 from decent_opt.theory.message_sizes import learning_rate
-from decent_opt.theory.plan import ERROR, Row
+from decent_opt.theory.plan import ERROR, Row, fastest
 
 WIDTH = 100  # columns of everything that `decent-opt plan` prints
 
@@ -43,14 +44,18 @@ WIDTH = 100  # columns of everything that `decent-opt plan` prints
 def show(rows: Sequence[Row], scenario: Scenario, show_all: bool = False, explain: bool = False) -> None:
     """Print the recommendation, its command and a table of the estimates."""
     job = scenario.job
-    _say(answer(rows, job))
+    cheaper = sooner_on_one_host(rows, scenario)
+    _say(answer(rows, scenario, cheaper))
     if rows[0].fits:
         _show_command(rows[0], rows, scenario)
     else:
-        _say(ways_to_fit(rows, scenario))
+        _say(ways_to_fit(rows, scenario, cheaper))
     missed = near_misses(rows, scenario) if rows[0].fits else {}
     for advice in missed.values():
         _say(advice)
+    if cheaper:
+        typer.echo("\nCheaper settings for one host, with the same batch and steps:")
+        _list(map(describe, cheaper))
 
     shown = rows if show_all else _shortlist(rows, job, missed)
     cells = (_cells(row, scenario) for row in shown)
@@ -58,15 +63,15 @@ def show(rows: Sequence[Row], scenario: Scenario, show_all: bool = False, explai
     _show_table(rows, shown, ["s/step", "steps", "hours", "GPU memory", "host RAM", "sent/step"], cells)
     typer.echo()
     _say(
-        f"No GPU cluster was timed, and step times can be off by {ERROR:.0%} or more.",
+        f"All figures are calculated. No GPU cluster was timed, and step times can be off by {ERROR:.0%} or more.",
         "" if job.activations else "Memory excludes activations (--activations).",
     )
+    _say(scenario.source)
     _say(passed_over(rows, shown))
     if not explain:
         _say("--row N prints a row's command, --all lists all rows, and --explain adds the assumptions.")
         return
-    for sentence in _assumptions(scenario):
-        typer.echo(textwrap.fill(f"* {sentence}", WIDTH, subsequent_indent="  ", break_on_hyphens=False))
+    _list(_assumptions(scenario))
     if job.hosts > 1:
         typer.echo("\nMinutes on the network for a start and for each save, with local disks and with shared storage:")
         minutes = ([f"{seconds / 60:.1f}" for seconds in vars(row.outside_steps).values()] for row in shown)
@@ -85,7 +90,7 @@ def show_row(row: Row, rows: Sequence[Row], scenario: Scenario) -> None:
 
 
 def _show_command(row: Row, rows: Sequence[Row], scenario: Scenario) -> None:
-    typer.echo(textwrap.indent(command(row, rows), "  "))
+    typer.echo(textwrap.indent(command(row, rows, scenario), "  "))
     for note in notes(row, scenario):
         _say(note)
 
@@ -106,13 +111,13 @@ def _shortlist(rows: Sequence[Row], job: Job, missed: Iterable[Row]) -> list[Row
 
 def _cells(row: Row, scenario: Scenario) -> list[str]:
     extra_steps = f"+{row.steps_factor - 1:.0%}" if row.method.changes_training else ""
-    hours = f"{Decimal(rounded(row.seconds_to_loss / 3600, 3)):,f}"
+    total = hours(row)
     if math.isinf(row.steps_factor):
-        extra_steps = hours = "?"
+        extra_steps = total = "?"
     if full := full_memories(row, scenario.processor):
-        hours = f"{'both' if len(full) > 1 else full[0]} full"
+        total = f"{'both' if len(full) > 1 else full[0]} full"
     sizes = (in_bytes(nbytes) if nbytes else "" for nbytes in (row.gpu_bytes, row.host_bytes, row.sent))
-    return [rounded(row.seconds, 3), extra_steps, hours, *sizes]
+    return [rounded(row.seconds, 3), extra_steps, total, *sizes]
 
 
 def _show_table(rows: Sequence[Row], shown: Sequence[Row], columns: Sequence[str], cells: Iterable[list[str]]) -> None:
@@ -143,6 +148,11 @@ def wrapped(text: str) -> str:
     return textwrap.fill(text, WIDTH, break_on_hyphens=False)
 
 
+def _list(items: Iterable[str]) -> None:
+    for item in items:
+        typer.echo(textwrap.fill(f"* {item}", WIDTH, subsequent_indent="  ", break_on_hyphens=False))
+
+
 def _say(*sentences: str) -> None:
     """Print the sentences that are not empty as one paragraph."""
     if text := " ".join(filter(None, sentences)):
@@ -152,10 +162,14 @@ def _say(*sentences: str) -> None:
 def as_data(rows: Sequence[Row], scenario: Scenario) -> dict[str, Any]:
     """Return the plan for `--json`, with times in seconds and sizes in bytes. The first row is the answer."""
     best = rows[0]
+    cheaper = sooner_on_one_host(rows, scenario)
     return {
         "answer": name(best) if best.fits else None,
-        "recommendation": answer(rows, scenario.job),
-        "command": command(best, rows) if best.fits else None,
+        "recommendation": answer(rows, scenario, cheaper),
+        "command": command(best, rows, scenario) if best.fits else None,
+        "cheaper_settings": [
+            {"flags": one.flags, "risk": one.risk, "seconds": one.row.seconds_to_loss} for one in cheaper
+        ],
         "job": vars(scenario.job),
         "rows": [
             {
@@ -172,7 +186,7 @@ def as_data(rows: Sequence[Row], scenario: Scenario) -> dict[str, Any]:
                 "host_memory_bytes": round(row.host_bytes),
                 "fits": row.fits,
                 "config": options(row) or None,
-                "command": command(row, rows),
+                "command": command(row, rows, scenario),
             }
             for row in rows
         ],
