@@ -252,6 +252,10 @@ class RunReport:
         self._measurement.resume()
         announcements.note_pause_ended(self)
 
+    def skip_timing(self) -> None:
+        """Leave the next step that ends out of the timed steps."""
+        (self._leader or self)._measurement.skip_timing()
+
     def finish(self) -> None:
         """Print the summary at the end of training, unless there was no step since the last one."""
         measurement = self._measurement
@@ -307,9 +311,11 @@ class RunReport:
             return []
         line = f"this host alone would need about {format_seconds(alone)} per step, calculated from its compute time"
         steady = measurement.steady
-        if not (steady.steps and self._has_final_share):  # Later steps will wait less.
+        if step_seconds is None and steady.steps:
+            step_seconds = steady.seconds / steady.steps
+        if step_seconds is None or not self._has_final_share:  # Later steps will wait less.
             return [line]
-        advice = one_host_advice(alone, step_seconds or steady.seconds / steady.steps, self._network, self.is_sharded)
+        advice = one_host_advice(alone, step_seconds, self._network, self.is_sharded)
         return [line] if advice is None else [line, f"that is faster: {advice}"]
 
     def _count_step(self, is_steady: bool) -> None:

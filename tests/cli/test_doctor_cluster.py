@@ -48,8 +48,8 @@ def test_rdma_comes_first_and_the_verdict_last(ranks: RankPool, nodes: str) -> N
         assert re.search(f"^{row}", output, re.MULTILINE)
     for row in ("send and receive", "latency"):
         assert re.search(f"^{row} +{'[0-9]' if nodes == '0011' else 'not measured, because'}", output, re.MULTILINE)
-    measured = map(quantities.BANDWIDTH.read, re.findall(r"(\S+ \S+bit/s) per host", output))
-    assert quantities.BANDWIDTH.read(re.search(r"`--bandwidth (\S+)`", output)[1]) == min(measured)
+    *_, measured = map(quantities.BANDWIDTH.read, re.findall(r"(\S+ \S+bit/s) per host", output))
+    assert quantities.BANDWIDTH.read(re.search(r"`--bandwidth (\S+)`", output)[1]) == measured
     assert re.fullmatch(r"Verdict: .*--compare.* The hosts differ in torch; .*", output.splitlines()[-1])
 
 
@@ -81,7 +81,7 @@ def test_verdict(bits: float | None, has_nccl: bool, has_unused_rdma: bool, expe
     ("bits", "link_bits", "ranks", "backend", "flags"),
     [
         (238e6, 191e6, 1, "gloo", "--bandwidth 191mbit"),
-        (90e6, 96e6, 2, "gloo", "--bandwidth 180mbit"),
+        (55e6, 96e6, 2, "gloo", "--bandwidth 192mbit"),
         (90e6, 0.0, 2, "gloo", "--bandwidth 180mbit"),
         (3e9, 1e9, 8, "sockets", "--bandwidth 24gbit"),
         (11e9, 1e9, 8, "rdma", "--network rdma --bandwidth 88gbit"),  # The planner would assume TCP.

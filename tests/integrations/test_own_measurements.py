@@ -17,6 +17,7 @@ from decent_opt.communication import bandwidth_test
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.launcher import comparison, decision
+from decent_opt.monitoring.measurement import Measurement
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import each_once, quick
 from tests.integrations import engine_scripts as scripts
@@ -85,13 +86,25 @@ def compared(rank, driver, plain_seconds):
 def test_compare_times_both_kinds_of_steps_and_changes_no_result(own_ranks, driver):
     (is_compressed, printed), *others = own_ranks.run(compared, 4, (driver, 3.0))
     assert is_compressed == RESUMES
-    assert re.findall("--compare: (.*)", printed)[:4] == [
+    assert re.findall("--compare: (?!this host|that is)(.*)", printed) == [
         f"steps 7 to 10 will use plain {driver.name}, and may be slow",
         "with decent-opt, 1 s per step (median of 2, from 1 to 1)",
         f"with plain {driver.name}, 3 s per step (median of 2, from 3 to 3)",
         "decent-opt is 3.00 times as fast; continuing with decent-opt",
     ]
     assert all(other == is_compressed and "--compare" not in text for other, text in others)
+
+
+def compared_with_one_host(rank, plain_seconds, alone):
+    with mock.patch.object(Measurement, "one_host_seconds", alone):
+        return compared(rank, Ddp(), plain_seconds)[1]
+
+
+@pytest.mark.parametrize(("plain_seconds", "alone", "is_advised"), [(3.0, 0.8, True), (0.5, 0.8, False)])
+def test_compare_advises_one_host_if_that_beats_both(own_ranks, plain_seconds, alone, is_advised):
+    printed, *_ = own_ranks.run(compared_with_one_host, 4, (plain_seconds, alone))
+    assert "--compare: this host alone would need about 800 ms per step" in printed
+    assert ("--compare: that is faster: use one host" in printed) == is_advised
 
 
 def test_compare_stays_plain_if_that_is_as_fast(own_ranks):

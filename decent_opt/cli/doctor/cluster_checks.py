@@ -139,6 +139,8 @@ def verdict(
             f"and keeps compression only for a gain of at least {CLEAR_GAIN - 1:.0%}."
         )
     elif bits_per_gpu < SLOW_BITS_PER_GPU and not is_lower_bound:
+        if link_bits and not has_nccl:
+            measured = f"{_rate(link_bits)} per rank"
         text = (
             f"the network is slow ({measured}), so decent-opt is likely to help. {compresses} One host alone may "
             "still beat the default method: `decent-opt plan` tells whether your job needs cpd or sparse."
@@ -151,13 +153,13 @@ def verdict(
 
 
 def planner_flags(bandwidth: Bandwidth, link_bits: float, ranks_per_host: int, has_nccl: bool) -> str:
-    """Return how to describe the network to the planner: by the lowest rate that the job's backend has reached."""
-    # Send and receive use gloo, which says nothing about NCCL.
-    bits = min(bandwidth.bits_per_gpu, link_bits) if link_bits and not has_nccl else bandwidth.bits_per_gpu
+    """Return how to describe the network to the planner: by a rate that the job's backend has reached."""
+    # Send and receive use gloo, and say nothing about NCCL. gloo's all-gather may not use both directions at once.
+    bits, is_lower_bound = Bandwidth(link_bits) if link_bits and not has_nccl else bandwidth
     flags = f"--bandwidth {_rate(bits * ranks_per_host).replace(' ', '').lower().removesuffix('/s')}"
     if has_nccl and nccl_may_use_rdma():
         flags = f"--network rdma {flags}"
-    return f"For this network, pass `{flags}`{' or more' * bandwidth.is_lower_bound} to `decent-opt plan`."
+    return f"For this network, pass `{flags}`{' or more' * is_lower_bound} to `decent-opt plan`."
 
 
 def _measure(transport: Transport, hosts: list[list[int]], device: torch.device) -> tuple[Bandwidth, float]:

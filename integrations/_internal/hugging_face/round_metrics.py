@@ -36,6 +36,7 @@ class RoundMetrics:
     def __init__(self) -> None:
         self.report = RunReport()
         self._of_other_ranks = 0
+        self._other_ranks = 0
         self.load_state_dict({"bytes_sent": 0, "allreduce_bytes": 0, "step": 0})
 
     @property
@@ -73,11 +74,16 @@ class RoundMetrics:
         if optimizer.decent_step and (host := optimizer.rounds.copies) is not None:
             mean = torch.tensor([self.bytes_sent], dtype=torch.float64)
             host.average_([mean])
-            self._of_other_ranks = round(float(mean) * host.size) - self.bytes_sent
+            self._other_ranks = host.size - 1
+            # An average may follow before the next sum, and all ranks count an equal share of it.
+            self._of_other_ranks = round(float(mean) * host.size) - self.bytes_sent - self._shares_of_other_ranks()
+
+    def _shares_of_other_ranks(self) -> int:
+        return self._other_ranks * process.without_record.sent_bytes
 
     def values(self) -> dict[str, float]:
         """Return the metrics that are available so far. Reading the distance synchronizes with the device."""
-        sent = self.bytes_sent + self._of_other_ranks
+        sent = self.bytes_sent + self._of_other_ranks + self._shares_of_other_ranks()
         known: dict[str, float] = {"decent/bytes_sent": sent}
         if sent:
             known["decent/compression_ratio"] = self.allreduce_bytes / sent

@@ -210,6 +210,7 @@ class Comparison:
         return 8 * plain_bytes / self._bits_per_gpu / seconds
 
     def _conclude(self, attachment: Attachment) -> None:
+        attachment.monitor.report.skip_timing()  # The wait for this step's plain gradients would pass as compute.
         (has_changed,), _ = self._maximum("change", attachment)
         if has_changed:
             self.give_up("the trained parameters changed during the measurement")

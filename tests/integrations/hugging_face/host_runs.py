@@ -136,5 +136,6 @@ def trained(rank: int, config: Any = None, save: Path | None = None, load: Path 
     trainer.add_callback(ChangesLast())
     trainer.train(load and str(load / "checkpoint-4"))
     result = {"model": flat(trainer.model), "sent": trainer.decent.metrics.values()["decent/bytes_sent"]}
+    result["averages"] = trainer.decent.metrics.report._measurement.average_bytes
     report = run_of_trainer(trainer, "")
     return {**result, "workers": report.workers, "reported": report.bytes_sent}

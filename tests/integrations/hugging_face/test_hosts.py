@@ -157,6 +157,7 @@ def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
     with mock.patch.object(trainer, "training_step", wraps=trainer.training_step) as steps:
         trainer.train()
     log = {name: value for entry in trainer.state.log_history for name, value in entry.items()}
+    log["averages"] = trainer.decent.metrics.report._measurement.average_bytes
     assert log["eval_loss"] == pytest.approx(trainer.evaluate()["eval_loss"])
 
     hosts = host_groups()
@@ -185,7 +186,8 @@ def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
 def test_trainer_equals_manual_loop(ranks: RankPool, tmp_path: Path, finds_unused: bool) -> None:
     found = run(ranks, "aabb", trainer_and_loop, folder=tmp_path, finds_unused=finds_unused)
     assert all(torch.equal(one["model"], one["by hand"]) and one["workers"] == 2 for one in found)
-    assert found[0]["logged"]["decent/bytes_sent"] == found[0]["sent"] + found[1]["sent"]
+    log = found[0]["logged"]  # The third average comes after the last log.
+    assert log["decent/bytes_sent"] - found[0]["sent"] - found[1]["sent"] == pytest.approx(2 / 3 * log["averages"], 0.1)
 
 
 def with_own_checkpoint(rank: int, **options: Any) -> Result:
@@ -213,7 +215,7 @@ def test_resume_bit_exact_with_saved_worker_layout(
     if train is trained:
         assert same(whole, whole[:1] * 4)
         # A host adds up its ranks' bytes after each step, when the last of the eight rounds is still in flight.
-        assert (7 if workers == 2 else 8) * whole[0]["reported"] == 8 * whole[0]["sent"]
+        assert (7 if workers == 2 else 8) * whole[0]["reported"] == 8 * (whole[0]["sent"] - whole[0]["averages"])
 
 
 @pytest.mark.long

@@ -187,12 +187,13 @@ def test_evaluation_and_saving_see_the_average_and_leave_no_trace(ranks: RankPoo
     logs = results[0]["logs"]
     model_bytes = sum(p.nbytes for p in gpt2().parameters())
     assert [entry["step"] for entry in logs] == [2, 4, 6, 8, 10, 12]
-    models_sent = [round(entry["decent/bytes_sent"] / model_bytes) for entry in logs]
-    assert models_sent == [0, 2, 4, 4, 6, 8]  # two neighbours
+    # A round sends the model to two neighbors. An average sends 1.5 models, and one precedes and follows each save.
+    models_sent = [entry["decent/bytes_sent"] / model_bytes for entry in logs]
+    assert models_sent == pytest.approx([0, 2 + 1.5, 4 + 3, 4 + 4.5, 6 + 6, 8 + 7.5], rel=0.02)
     assert "decent/consensus_distance" not in logs[0]  # no round yet
     assert logs[-1]["decent/consensus_distance"] > 0
-    # Of four workers a ring all-reduce sends 1.5 models a step, and a round two once in three.
-    assert logs[-1]["decent/compression_ratio"] == pytest.approx(1.5 * PERIOD / 2, rel=0.02)
+    # Of four workers a ring all-reduce sends 1.5 models a step.
+    assert logs[-1]["decent/compression_ratio"] == pytest.approx(1.5 * 12 / models_sent[-1], rel=0.02)
 
 
 def shown(rank: int, folder: str) -> str:
