@@ -192,8 +192,8 @@ def test_a_command_exists_and_takes_these_flags(
     elif program == "decent-opt":
         monkeypatch.chdir(written(tmp_path))
         (tmp_path / "run.yaml").unlink() if "--write" in rest else None
-        # These need a running job, minutes, a checkpoint and a GPU.
-        if rest[0] in ("status", "reproduce", "checkpoint") or rest == ["doctor", "--gpu"]:
+        # These need a running job, minutes, a checkpoint, a GPU and the Hub.
+        if rest[0] in ("status", "reproduce", "checkpoint") or rest == ["doctor", "--gpu"] or "--job" in rest:
             parse_command(rest)
             return
         # The doctor's imports take seconds, and tests/packaging runs them.

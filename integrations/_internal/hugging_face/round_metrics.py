@@ -35,9 +35,13 @@ class RoundMetrics:
 
     def __init__(self) -> None:
         self.report = RunReport()
+        self.step = 0
+        self._last: RoundRecord | None = None
         self._of_other_ranks = 0
         self._other_ranks = 0
-        self.load_state_dict({"bytes_sent": 0, "allreduce_bytes": 0, "step": 0})
+        # What the process has sent until now belongs to another run.
+        self._sent = -process.without_record.sent_bytes
+        self._plain = -process.without_record.plain_bytes
 
     @property
     def bytes_sent(self) -> int:
@@ -97,11 +101,10 @@ class RoundMetrics:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the counters from a checkpoint."""
-        # What the process has sent until now belongs to another run.
-        self._sent: int = state["bytes_sent"] - process.without_record.sent_bytes
-        self._plain: int = state["allreduce_bytes"] - process.without_record.plain_bytes
-        self.step: int = state["step"]
-        self._last: RoundRecord | None = None
+        self._sent = state["bytes_sent"] - process.without_record.sent_bytes
+        self._plain = state["allreduce_bytes"] - process.without_record.plain_bytes
+        self.step = state["step"]
+        self._last = None
 
 
 def report_rounds(accelerator: Accelerator, optimizer: Decentralized) -> RoundMetrics:
