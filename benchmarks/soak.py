@@ -82,7 +82,7 @@ def soak(rank: int, steps: int, folder: str) -> tuple[Held, Held, int, bool]:
             optimizer.consensus_()
             checkpoint.async_save(f"{folder}/{step}", model=model, optimizer=optimizer).result()
             shutil.rmtree(f"{folder}/{step}/rank-{rank}-of-{dist.get_world_size()}")
-        if step == max(steps // 5, 200):  # after the first checkpoint, which starts a permanent thread
+        if step == max(steps // 5, 200):  # after the first checkpoint, which connects the ranks
             early = Held.now()
     late = Held.now()
     optimizer.consensus_()

@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
+import transformers.trainer
 from transformers import Trainer, TrainingArguments
 from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from decent_opt._patching import replaced
 from decent_opt._private_api import TRANSFORMERS
 from decent_opt.checkpoint.disk_full import DiskFullError
 from decent_opt.checkpoint.manifest import MANIFEST
@@ -35,6 +35,7 @@ from decent_opt.integrations._internal.hugging_face.recovery import recovery_for
 from decent_opt.integrations._internal.hugging_face.reference_cache import share_reference_cache
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
 from decent_opt.integrations._internal.hugging_face.same_job import same_job
+from decent_opt.integrations._internal.hugging_face.saving import fsdp_files_as_steps
 from decent_opt.integrations._internal.hugging_face.sharding import (
     engines_by_host,
     options_before_agreement,
@@ -44,7 +45,6 @@ from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAnd
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
 from decent_opt.integrations._internal.hugging_face.trl_metrics import metrics_in_background
 from decent_opt.monitoring.activity import active_on_error
-from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.job_times import timed_save
 
 __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrainingArguments"]
@@ -190,24 +190,24 @@ class DecentTrainerMixin(_Base):
         During training, this saves the average of all workers and must be called on all ranks. After training, it saves
         the model as it is.
         """
-        with self.consensus_model(), self.decent.writing(), self.decent.weights_on_each_node():
+        with self.consensus_model(), self.decent.saving.step(), self.decent.weights_on_each_node():
             super().save_model(*args, **kwargs)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
-        notify = replaced(self.decent, may_skip_save=False)(self.callback_handler.call_event)  # Callbacks may save too.
-        with (
-            self.decent.after_step(),
-            replaced(self.decent, may_skip_save=True),
-            replaced(self.callback_handler, call_event=notify),
-        ):
+        recovery = self.decent.recovery
+        with self.decent.after_step(), recovery.skipping_periodic_save() if recovery else nullcontext():
             super()._maybe_log_save_evaluate(*args, **kwargs)
+        if recovery and recovery.skipped and self.control.should_training_stop:  # The run must not end without a save.
+            recovery.skipped = None
+            self.control.should_save = True
+            self._maybe_log_save_evaluate(*args, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        with self.decent.saving_optimizer(output_dir):
+        with self.decent.saving_optimizer(output_dir), fsdp_files_as_steps(transformers.trainer, self.decent.saving):
             super()._save_optimizer_and_scheduler(output_dir)
 
     def _save_rng_state(self, output_dir: str) -> None:
-        with self.decent.writing():
+        with self.decent.saving.step():
             super()._save_rng_state(output_dir)
 
     @timed_save()
@@ -224,15 +224,11 @@ class DecentTrainerMixin(_Base):
             if self.decent.recovery is None or not self.decent.recovery.save(folder, save):
                 (folder / MANIFEST).unlink(missing_ok=True)  # It would describe the checkpoint that is overwritten.
                 save()
-        except DiskFullError as error:
+        except DiskFullError:
             self.state.best_model_checkpoint = best
-            if not (self.decent.may_skip_save and self.control.should_save):
-                raise  # The script has called this, and may delete earlier checkpoints next.
-            if self.args.process_index == 0:
-                say(
-                    f"{folder} was not saved because a disk is full: {error.strerror}. Training continues, and "
-                    "earlier checkpoints are kept."
-                )
+            raise
+        if self.decent.recovery is not None:
+            self.decent.recovery.skipped = None
 
     def _load_from_checkpoint(self, resume_from_checkpoint: str, *args: Any, **kwargs: Any) -> None:
         load = partial(super()._load_from_checkpoint, resume_from_checkpoint, *args, **kwargs)

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from decent_opt._patching import replaced
 from decent_opt.buckets.bucket import MIXABLE
 from decent_opt.checkpoint.files import as_bytes, check_extra, emptied, filled, is_complete, part_of
 from decent_opt.checkpoint.layout import PartMetadata, RankLayout, bare
@@ -25,10 +26,12 @@ from decent_opt.checkpoint.origin import run_ids
 from decent_opt.checkpoint.rank_local import OF_ONE_WORKER, without
 from decent_opt.checkpoint.sharing import Held, Kind, averages, deal_out, kinds, stop_marking, who_sees, with_averages
 from decent_opt.communication import Transport, agreement, connect, control, place, time_limit
+from decent_opt.communication.groups import patience
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.optimizer_state import HasState
+from decent_opt.worker.peer_loss import PeerLossRecovery
 
 
 class SaveRequest(NamedTuple):
@@ -109,13 +112,11 @@ def base_of(optimizer: torch.optim.Optimizer | None) -> str:
 
 
 def collect(
-    folder: str | os.PathLike[str], given: SaveRequest, process_group: dist.ProcessGroup | None
+    folder: str | os.PathLike[str], given: SaveRequest, process_group: dist.ProcessGroup | None, transport: Transport
 ) -> tuple[Path, dict[str, Tensor]]:
-    """Return the path and the tensors of a part that holds this rank's own state.
-
-    This needs no communication, except with `hosts=`, where it is collective over the ranks of the host.
-    """
-    path, rank, ranks = given.part(folder, process_group)
+    """Return the path and the tensors of a part that holds this rank's own state. Collective."""
+    with agreement(transport):
+        path, rank, ranks = given.part(folder, process_group)
     here = RankLayout.of(given.bare, given.optimizer, rank, ranks)
     rest, tensors = emptied(given.state())
     about = given.about(here, tensors)
@@ -127,7 +128,11 @@ def collect(
 
 
 def collect_together(
-    folder: str | os.PathLike[str], given: SaveRequest, process_group: dist.ProcessGroup | None, exact: bool
+    folder: str | os.PathLike[str],
+    given: SaveRequest,
+    process_group: dist.ProcessGroup | None,
+    transport: Transport,
+    exact: bool,
 ) -> tuple[Path, dict[str, Tensor]]:
     """Return the path and the tensors of this rank's part, deduplicated across ranks. This is a collective operation.
 
@@ -137,27 +142,26 @@ def collect_together(
         exact: Whether to save each worker's own state. If False, the workers' average is saved without any
             worker-specific entries.
     """
-    with saving_ranks(given.optimizer, process_group, cpu_only=exact) as transport:
-        with agreement(transport):
-            path, rank, ranks = given.part(folder, process_group)
-        sees = who_sees(path.parent, rank, transport)
-        here = RankLayout.of(given.bare, given.optimizer, rank, ranks)
-        with nullcontext() if exact else _averaged_parameters(given.optimizer):
-            rest, tensors = emptied(given.state() if exact else without(given.state(), OF_ONE_WORKER))
-            about = given.about(here, tensors)
-            shard = here.place if here.cuts or about.shard_state else 0
-            held = Held(rank, socket.gethostname(), sees, shard, kinds(tensors, transport))
-            everyone = transport.gather(held)
-            stop_marking(path.parent, rank)
-            about.exact = exact
-            about.machines = {other.rank: other.machine for other in everyone}
-            if len(here.replica) > 1 and not (here.cuts or here.unequal):
-                replicas = transport.gather(here.replica)
-                about.hosts = [list(ranks) for ranks in sorted(set(map(tuple, replicas)))]
-            if exact:
-                entries = _share_to_write(about, held, everyone, tensors)
-            else:
-                entries = _averaged_share(given, about, held, everyone, tensors, transport)
+    with agreement(transport):
+        path, rank, ranks = given.part(folder, process_group)
+    sees = who_sees(path.parent, rank, transport)
+    here = RankLayout.of(given.bare, given.optimizer, rank, ranks)
+    with nullcontext() if exact else _averaged_parameters(given.optimizer):
+        rest, tensors = emptied(given.state() if exact else without(given.state(), OF_ONE_WORKER))
+        about = given.about(here, tensors)
+        shard = here.place if here.cuts or about.shard_state else 0
+        held = Held(rank, socket.gethostname(), sees, shard, kinds(tensors, transport))
+        everyone = transport.gather(held)
+        stop_marking(path.parent, rank)
+        about.exact = exact
+        about.machines = {other.rank: other.machine for other in everyone}
+        if len(here.replica) > 1 and not (here.cuts or here.unequal):
+            replicas = transport.gather(here.replica)
+            about.hosts = [list(ranks) for ranks in sorted(set(map(tuple, replicas)))]
+        if exact:
+            entries = _share_to_write(about, held, everyone, tensors)
+        else:
+            entries = _averaged_share(given, about, held, everyone, tensors, transport)
     return path, {**entries, **_non_tensors(given, rest, about, ranks)}
 
 
@@ -185,7 +189,8 @@ def to_all(process_group: dist.ProcessGroup | None, *, cpu_only: bool = False) -
     """
     if process_group is None and cpu_only:
         return control()
-    return connect(process_group, time_limit(process_group) if dist.is_initialized() else None, cpu_only=cpu_only)
+    seconds = time_limit(process_group) if dist.is_initialized() else None
+    return connect(process_group, patience(seconds or 0), cpu_only=cpu_only)
 
 
 def _non_tensors(given: SaveRequest, rest: dict[str, Any], about: PartMetadata, ranks: int) -> dict[str, Tensor]:
@@ -247,9 +252,20 @@ def _averaged_parameters(optimizer: torch.optim.Optimizer | None) -> AbstractCon
 def saving_ranks(
     optimizer: torch.optim.Optimizer | None, process_group: dist.ProcessGroup | None, cpu_only: bool
 ) -> Iterator[Transport]:
-    """Yield a transport to all ranks that save, or to the surviving ranks after a peer loss."""
-    if isinstance(optimizer, Decentralized) and optimizer.place_among_survivors is not None:
-        yield optimizer.rounds.transport
+    """Yield a transport to all ranks that save. If they may lose peers, it leads to the survivors. Collective."""
+    if not may_lose_peers(optimizer):
+        with closing(to_all(process_group, cpu_only=cpu_only)) as transport:
+            yield transport
         return
-    with closing(to_all(process_group, cpu_only=cpu_only)) as transport:
-        yield transport
+    rounds: Any = cast(Decentralized, optimizer).rounds
+    while True:  # A peer may have died since the last round.
+        with rounds.elastic.surviving():
+            rounds.transport.gather("will save")
+            break
+    with replaced(rounds.transport, timeout=patience(rounds.transport.timeout)):  # A slow disk is no lost peer.
+        yield rounds.transport
+
+
+def may_lose_peers(optimizer: torch.optim.Optimizer | None) -> bool:
+    """Return whether a run continues without the ranks that die."""
+    return isinstance(optimizer, Decentralized) and isinstance(optimizer.rounds.elastic, PeerLossRecovery)

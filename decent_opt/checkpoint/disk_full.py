@@ -7,7 +7,10 @@ import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from decent_opt.communication import Transport, gather_results
+from torch.distributed.checkpoint.api import CheckpointException
+
+from decent_opt.checkpoint.storage import reason
+from decent_opt.communication import Transport
 
 # torch does not always report why a write failed, so a disk with less room than this counts as full.
 _MIN_FREE_BYTES = 2**20
@@ -22,26 +25,28 @@ def write_together[Item](transport: Transport, folder: Path, write: Callable[[],
     """Return each rank's result of a function that writes to `folder` without communication. Collective.
 
     Raises:
-        DiskFullError: On every rank, if any disk is full. Other errors reach all ranks as in `gather_results`.
+        DiskFullError: On every rank, if any disk is full. After another error, the other ranks raise `OSError`.
     """
-
-    def attempt() -> list[Item]:
-        try:
-            return [write()]
-        except Exception as error:
-            if not is_full(error, folder):
-                raise
-            return []
-
-    results = gather_results(transport, attempt)
-    raise_if_full([not result for result in results], folder)
-    return [result for (result,) in results]
+    try:
+        result = write()
+    except (Exception, CheckpointException) as error:  # The latter does not derive from Exception.
+        share_outcome(transport, folder, error, None)
+        raise
+    return share_outcome(transport, folder, None, result)
 
 
-def raise_if_full(is_full_by_rank: list[bool], folder: Path) -> None:
-    """Raise `DiskFullError` for the first rank whose disk is full, if there is one."""
-    if any(is_full_by_rank):
-        raise DiskFullError(errno.ENOSPC, f"No space left on device (rank {is_full_by_rank.index(True)})", str(folder))
+def share_outcome[Item](transport: Transport, folder: Path, failure: BaseException | None, result: Item) -> list[Item]:
+    """Return each rank's result, or raise as `write_together` does if any has a failure. Collective."""
+    own = None if failure is None else (is_full(failure, folder), reason(failure))
+    answers = transport.gather((own, result))
+    failures = {rank: report for rank, (report, _) in enumerate(answers) if report is not None}
+    if full := [rank for rank, (lacks_room, _) in failures.items() if lacks_room]:
+        raise DiskFullError(errno.ENOSPC, f"No space left on device (rank {full[0]})", str(folder)) from failure
+    if isinstance(failure, Exception):
+        raise failure
+    for rank, (_, why) in failures.items():
+        raise OSError(f"{folder} was not saved, because rank {rank} has failed: {why}") from failure
+    return [result for _, result in answers]
 
 
 def is_full(error: BaseException, folder: Path) -> bool:

@@ -12,7 +12,7 @@ import io
 import logging
 import os
 import re
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,7 @@ from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
+ALL_SAVED = ".decent_all_saved"  # marks a finished save of which other disks have parts
 _REST = "the rest"
 _TENSOR = "\0tensor:"
 _NAME = re.compile(r"rank-(\d+)-of-(\d+)")
@@ -63,11 +64,12 @@ def latest(folder: str | os.PathLike[str]) -> Path | None:
 
     A checkpoint with a missing or truncated file, or with parts of different saves, is skipped with a warning, so that
     a restarted run finds the one before it. The checksums of the tensors are verified only when they are read.
+    This needs no communication: parts on other hosts' disks count as present if all ranks have finished the save.
     """
     candidates = [path for path in Path(folder).iterdir() if parts_in(path)] if Path(folder).is_dir() else []
     for path in sorted(candidates, key=lambda path: (_saved_at(path), path), reverse=True):
         try:
-            check_complete(path)
+            check_complete(path, only_local=(path / ALL_SAVED).exists())
         except ConfigError as error:
             logger.warning("Skipping %s, which is incomplete on this machine: %s", path, error)
         else:
@@ -80,15 +82,16 @@ def _saved_at(folder: Path) -> float:
     return max((file.stat().st_mtime for file in folder.glob(f"rank-*/{METADATA}")), default=folder.stat().st_mtime)
 
 
-def check_complete(folder: Path) -> None:
+def check_complete(folder: Path, only_local: bool = False) -> None:
     """Verify that a checkpoint has all of its files at their full size, and that they belong to one save.
 
     Raises:
         ConfigError: If a part or a file is missing or truncated.
         Disagreement: If the parts are from different steps or runs.
     """
-    ranks = saved_ranks(folder)
-    check_same_save({part_of(folder, rank, ranks): Part(folder, rank, ranks).origin for rank in range(ranks)})
+    found = parts_in(folder)
+    ranks = the_one_number(folder, found) if only_local else saved_ranks(folder)
+    check_same_save({part_of(folder, rank, ranks): Part(folder, rank, ranks).origin for rank in found[ranks]})
 
 
 def saved_ranks(folder: str | os.PathLike[str]) -> int:
@@ -161,18 +164,14 @@ class Part:
 
     def read(self, names: Iterable[str]) -> dict[str, Tensor]:
         """Read tensors by name, from this part or from the parts that it refers to."""
-        found, there = dict[str, Tensor](), defaultdict[int, dict[str, str]](dict)
+        found = {}
         for name in names:
             if (zeros := self.about.zeros.get(name)) is not None:
                 found[name] = torch.zeros(zeros.shape, dtype=zeros.dtype)
-            else:
-                rank, key = self.about.elsewhere.get(name, (self.rank, name))
-                there[rank][name] = key
-        for rank, keys in there.items():
+                continue
+            rank, key = self.about.elsewhere.get(name, (self.rank, name))
             with readable(part_of(self.folder, rank, self.ranks)):
-                tensors = {key: self._storage_of(rank).read(key) for key in sorted(set(keys.values()))}
-            used = Counter(keys.values())  # entries must not share memory, since they are updated in place
-            found.update({name: tensors[key].clone() if used[key] > 1 else tensors[key] for name, key in keys.items()})
+                found[name] = self._storage_of(rank).read(key)
         return found
 
     def sizes(self) -> dict[str, Tensor]:

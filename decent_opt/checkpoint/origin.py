@@ -1,8 +1,8 @@
 """The step and the run that a part was saved by, so that parts of different saves are never combined.
 
-A rank may save without communicating, so the run id must be known beforehand. It is the `session` of the optimizer's
-transport: random, agreed on when the optimizer is constructed, and not part of the optimizer's state. A resumed run
-therefore has a new id, which also distinguishes two runs that were resumed from the same checkpoint.
+The run id is the `session` of the optimizer's transport: random, agreed on when the optimizer is constructed, and not
+part of the optimizer's state. A resumed run therefore has a new id, which also distinguishes two runs that were resumed
+from the same checkpoint.
 
 With hosts or pipeline stages, the ranks form several groups with a transport each. A part stores one id per group that
 its rank belongs to, and ids are compared within each group.

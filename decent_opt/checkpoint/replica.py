@@ -13,6 +13,7 @@ from torch import Tensor
 from decent_opt.checkpoint.files import Part, filled, names_in
 from decent_opt.checkpoint.layout import RankLayout, ShardSpec
 from decent_opt.errors import ConfigError
+from decent_opt.state.checksums import inner_tensors
 from decent_opt.state.param_groups import KEEPERS, SHARD
 
 
@@ -73,7 +74,7 @@ class Replica:
         for part in self._parts if any(name in self.home.about.cuts for name in cuts) else [self.home]:
             spans = {name: span for name, cut in cuts.items() if (span := _span(part.about.cuts.get(name), cut))}
             for name, tensor in (self._read_whole(spans) if part is self.home else part.read(spans)).items():
-                pieces[name].append(tensor.narrow(cuts[name].dimension, *spans[name]))
+                pieces[name].append(dequantized(tensor).narrow(cuts[name].dimension, *spans[name]))
         sizes = self.sizes() if not all(pieces.values()) else {}  # a shard may be empty
         for name, cut in cuts.items():
             found[name] = (
@@ -128,6 +129,13 @@ class Replica:
                     "earlier releases. Shard the model over as many ranks as the saved run."
                 )
         return found
+
+
+def dequantized(tensor: Tensor) -> Tensor:
+    """Return an ordinary tensor with the values of one that may be quantized, and so cannot be sliced or summed."""
+    if not inner_tensors(tensor):
+        return tensor
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
 
 
 def _span(saved: Sequence[int] | None, wanted: ShardSpec) -> tuple[int, int] | None:

@@ -28,7 +28,7 @@ from torch import Tensor, nn
 
 from decent_opt.checkpoint.files import emptied, filled, names_in
 from decent_opt.checkpoint.rank_local import OF_ONE_RUN, without
-from decent_opt.checkpoint.replica import Replica
+from decent_opt.checkpoint.replica import Replica, dequantized
 from decent_opt.checkpoint.sharing import batches
 from decent_opt.communication import Transport, agreement
 from decent_opt.errors import ConfigError
@@ -69,7 +69,7 @@ def resized(
         try:
             for replica in own:
                 for name, value in replica.read(replica.names & sums.keys()).items():
-                    sums[name].add_(value.reshape(-1), alpha=replica.home.about.weight)
+                    sums[name].add_(dequantized(value).reshape(-1), alpha=replica.home.about.weight)
         except ConfigError as error:
             failure = failure or error
         across.average_([total])

@@ -35,6 +35,7 @@ from torch.utils.serialization import config as serialization
 from decent_opt._private_api import CHECKPOINTS
 from decent_opt.checkpoint.unpickling import METADATA, parse_metadata
 from decent_opt.errors import ConfigError
+from decent_opt.state.checksums import inner_tensors
 
 MANIFEST = "manifest.json"
 _DATA = "__0_0.distcp"
@@ -72,12 +73,14 @@ class Storage:
         return {name: entry.like for name, entry in self._entries.items()}
 
     def read(self, name: str) -> Tensor:
-        """Return one tensor, after verifying its checksum."""
+        """Return one tensor, after verifying its checksum. Only an optimizer's quantized state stays quantized."""
         data = self._verified(name)
         entry = self._entries[name]
         with readable(entry.file):
             tensor = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
             del data  # so that at most two copies of a tensor exist at a time
+            if name.startswith("/optimizer/") and inner_tensors(tensor):
+                return cast(Tensor, tensor)
             return torch.empty_like(entry.like, device="cpu").copy_(tensor)
 
     def verify(self) -> None:

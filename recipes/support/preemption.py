@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -70,6 +69,7 @@ class _SaveOnNotice(TrainerCallback):
             self._vote = lambda: wait().tolist()
         if has_notice:
             control.should_save = True
+            control.should_training_stop = True  # `recovery` never skips such a save.
             control.should_evaluate = False
 
     def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
@@ -77,9 +77,7 @@ class _SaveOnNotice(TrainerCallback):
         self._vote()
         if any(self._transport.gather(self._has_notice)):
             if args.local_process_index == 0:
-                is_saved = Path(args.output_dir, f"checkpoint-{state.global_step}").exists()  # A disk may be full.
-                outcome = "Saved" if is_saved else "Failed to save"
-                print(f"{outcome} step {state.global_step} and stopped, because a rank received SIGTERM.", flush=True)
+                print(f"Saved step {state.global_step} and stopped, because a rank received SIGTERM.", flush=True)
             raise SystemExit(128 + signal.SIGTERM)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import ConfigError, Decentralized, LocalAdamW, checkpoint
 from decent_opt.errors import Disagreement
-from decent_opt.integrations.ddp import GossipState, decentralize
+from decent_opt.integrations.ddp import GossipState
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
 from decent_opt.sparsification import BlockMean
@@ -382,20 +382,3 @@ def with_gossip_state(rank: int, folder: str) -> bool:
 
 def test_a_gossip_state_resumes_exactly(tmp_path: Path) -> None:
     assert all(run_ranks(with_gossip_state, 2, "loopback", (str(tmp_path),)))
-
-
-def alone(rank: int, folder: str) -> bool:
-    """Rank 0 saves while the others go on; what it saved is what it was."""
-    model = DistributedDataParallel(net())
-    optimizer = decentralize(model, SGD(model.parameters()), algorithm="pd", period=3, topology="ring", overlap_steps=2)
-    run = Run.__new__(Run)
-    run.rank, run.hook, run.model, run.optimizer = rank, None, model, optimizer
-    run.go(0, 7)
-    if rank == 0:
-        checkpoint.save(folder, **run.parts)
-    run.go(7, 12)
-    return Path(folder, "rank-0-of-3", ".metadata").exists() or rank > 0
-
-
-def test_one_rank_may_save_alone(ranks: RankPool, tmp_path: Path) -> None:
-    assert all(ranks.run(alone, 3, (str(tmp_path),)))

@@ -113,6 +113,23 @@ def interrupted(rank: int, folder: str) -> None:
     Path(folder, f"{rank}.json").write_text(json.dumps((averages, place, model.weight.tolist())))
 
 
+def save_after_unnoticed_death(rank: int, folder: str) -> None:
+    model = nn.Linear(8, 2)
+    optimizer = LocalAdamW(model.parameters(), model=model, warmup_steps=2, timeout=TIMEOUT, on_peer_loss="continue")
+    optimizer.consensus_()
+    if rank == 0:
+        os.kill(os.getpid(), signal.SIGKILL)
+    checkpoint.save(folder, model=model, optimizer=optimizer)
+
+
+@pytest.mark.long
+def test_the_survivors_of_an_unnoticed_loss_save_a_complete_checkpoint(tmp_path: Path) -> None:
+    with pytest.raises(RankFailed) as error:
+        run_ranks(save_after_unnoticed_death, 3, args=(str(tmp_path),), timeout=60, patience=60)
+    assert sorted(error.value.reports) == [0], error.value
+    assert saved_ranks(tmp_path) == 2
+
+
 @pytest.mark.long
 def test_peer_loss_in_different_phases(tmp_path: Path) -> None:
     with pytest.raises(RankFailed) as error:

@@ -18,6 +18,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.hugging_face.allreduce import AttachedModel, attach_allreduce, takes_local_steps
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host
+from decent_opt.integrations._internal.hugging_face.layout import is_sharded
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.other_models import compress_other_models
 from decent_opt.integrations._internal.hugging_face.resume_check import PARTS, agree_before_loading
@@ -27,6 +28,7 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
     saved_method,
     write_run_file,
 )
+from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.monitoring.optimizer_steps import trains
 
@@ -85,6 +87,8 @@ class _RunState:
         self.metrics = report_allreduce(accelerator, attached.state.monitor)
         self._number = len(attached_models(accelerator))
         if self._number == 0:
+            if is_sharded(accelerator):  # Otherwise a script may save on rank 0 alone.
+                accelerator.save_state = give_up_together(accelerator, Saving())
             if accelerator.is_fsdp2:
                 accelerator.save_state = files_on_every_host(accelerate.accelerator)(accelerator.save_state)
                 accelerator.load_state = files_on_every_host(accelerate.accelerator)(accelerator.load_state)

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from decent_opt._patching import replaced
 from decent_opt.checkpoint.collect import averaged_state
+from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.config import Source
 from decent_opt.config.method import with_local_steps
 from decent_opt.errors import ConfigError
@@ -104,7 +105,7 @@ class _SavedState:
         if self._first is self:
             agree_before_loading(accelerator)
             self.saving = Saving()
-            accelerator.save_state = give_up_together(accelerator, self.saving, self._discard)
+            accelerator.save_state = own_is_wanted()(give_up_together(accelerator, self.saving, self._discard))
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._note)
         accelerator.register_for_checkpointing(self)

@@ -34,7 +34,6 @@ from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP_EXPORT, FSDP_FILES
-from decent_opt.checkpoint.disk_full import is_full, raise_if_full
 from decent_opt.checkpoint.disks import begin_shards
 from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.collectives.attachment import attachment_of
@@ -112,8 +111,7 @@ def _save_model(
         _save_full(state, _file(folder, FSDP_MODEL_NAME, index))
     else:
         save = partial(fsdp_utils.save_fsdp_model, plugin, accelerator, model, folder, index, adapter_only)
-        with _failing_together(Path(folder)):
-            _save_shards(save, accelerator, Path(folder, f"{FSDP_MODEL_NAME}_{index}"))
+        _save_shards(save, accelerator, Path(folder, f"{FSDP_MODEL_NAME}_{index}"))
 
 
 def _save_optimizer(
@@ -123,8 +121,7 @@ def _save_optimizer(
         _save_full(get_optimizer_state_dict(model, unwrap_optimizer(optimizer)), _file(folder, OPTIMIZER_NAME, index))
     else:
         save = partial(fsdp_utils.save_fsdp_optimizer, plugin, accelerator, optimizer, model, folder, index)
-        with _failing_together(Path(folder)):
-            _save_shards(save, accelerator, Path(folder, f"{OPTIMIZER_NAME}_{index}"))
+        _save_shards(save, accelerator, Path(folder, f"{OPTIMIZER_NAME}_{index}"))
 
 
 def _load_model(
@@ -162,9 +159,8 @@ def _load_optimizer(
 def _save_full(state: Any, file: Path) -> None:
     writes = dist.get_rank() == min(ranks_sharing(file.parent))
     whole = gathered(state, writes)
-    with _failing_together(file.parent):
-        if writes:
-            torch.save(whole, file)
+    if writes:
+        torch.save(whole, file)
 
 
 def _save_shards(save: Callable[[], None], accelerator: Accelerator, folder: Path) -> None:
@@ -182,21 +178,6 @@ def _save_shards(save: Callable[[], None], accelerator: Accelerator, folder: Pat
     elif dist.get_rank() == min(sharing & set(dist.get_process_group_ranks(mesh.get_group(REPLICATE)))):
         with replaced(dcp, save=partial(dcp.save, process_group=group)):
             save()
-
-
-@contextmanager
-def _failing_together(folder: Path) -> Iterator[None]:
-    """Raise on all ranks if a write fills any disk, because the others would otherwise begin the next collective."""
-    failure = None
-    try:
-        yield
-    except (OSError, RuntimeError, dcp.CheckpointException) as error:
-        if not (isinstance(error, dcp.CheckpointException) or is_full(error, folder)):
-            raise
-        failure = error
-    raise_if_full(all_gather_object(failure is not None and is_full(failure, folder)), folder)
-    if failure is not None:
-        raise failure
 
 
 def _read(accelerator: Accelerator, file: Path) -> Any:

@@ -27,6 +27,7 @@ from transformers import TrainingArguments
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import RECOVERY
+from decent_opt.checkpoint.disk_full import DiskFullError
 from decent_opt.checkpoint.disks import fetch_files, fetch_matching, listed, ranks_on_disk
 from decent_opt.checkpoint.manifest import MANIFEST, Manifest, file_checksums, read_manifest
 from decent_opt.communication import Transport, agreement, control, gather_results
@@ -83,9 +84,14 @@ def recovery_for(trainer: Any) -> Recovery | None:
 
 
 class Recovery:
-    """The saves and the resume of one call of `train`. All public methods are collective."""
+    """The saves and the resume of one call of `train`. All public methods are collective.
+
+    Attributes:
+        skipped: The error of the latest save, if that was skipped.
+    """
 
     def __init__(self, trainer: Any) -> None:
+        self.skipped: DiskFullError | None = None
         self._trainer = trainer
         # The checkpoints of DeepSpeed and FSDP omit the frozen weights of adapters, like those of the base model.
         has_engine = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
@@ -140,6 +146,8 @@ class Recovery:
                     stack.enter_context(replaced(trainer, _load_from_checkpoint=lambda *_: None))
                     stack.enter_context(replaced(transformers.trainer, deepspeed_load_checkpoint=lambda *_, **__: None))
                 yield
+        if self.skipped:  # The data has ended early.
+            raise self.skipped
 
     def _assemble(self, folder: Path, transport: Transport) -> _Usable | None:
         """Verify a checkpoint and fetch this rank's files, or return None if no disk has a finished manifest."""
@@ -252,6 +260,34 @@ class Recovery:
 
     # -- Saving --------------------------------------------------------------------------------------------------
 
+    @contextmanager
+    def skipping_periodic_save(self) -> Iterator[None]:
+        """Continue if a disk is too full for the Trainer's periodic save. The error has then bypassed `on_save`."""
+        trainer = self._trainer
+        notify = trainer.callback_handler.call_event
+        is_from_callback = False
+
+        def call_event(*args: Any, **kwargs: Any) -> Any:
+            nonlocal is_from_callback
+            try:
+                return notify(*args, **kwargs)
+            except DiskFullError:
+                is_from_callback = True
+                raise
+
+        try:
+            with replaced(trainer.callback_handler, call_event=call_event):
+                yield
+        except DiskFullError as error:
+            if not all(control().gather(not is_from_callback and _is_periodic_save(trainer))):
+                raise
+            self.skipped = DiskFullError(error.errno, error.strerror, error.filename)  # Its traceback holds tensors.
+            trainer.control.should_save = False
+            self._tell(
+                f"{PREFIX}{trainer.state.global_step} was not saved because a disk is full: {error.strerror}. Training "
+                "continues, and earlier checkpoints are kept. It stops with an error unless a later save succeeds."
+            )
+
     def save(self, folder: Path, save_as_usual: Callable[[], None]) -> bool:
         """Save a checkpoint, or return False if all ranks share one disk, which leaves nothing to add."""
         transport = control(self._trainer.args.ddp_timeout)
@@ -329,6 +365,16 @@ def _check_supported(trainer: Any) -> None:
     }
     for name in filter(obstacles.get, obstacles):
         raise ConfigError(f"recovery must be False with {name}, got True.")
+
+
+def _is_periodic_save(trainer: Any) -> bool:
+    """Return whether the Trainer saves only because its interval has passed, so that a later save can replace this."""
+    state = trainer.state
+    if trainer.control.should_training_stop or state.best_global_step == state.global_step:
+        return False
+    if trainer.args.save_strategy == "steps":
+        return bool(state.save_steps > 0 and state.global_step % state.save_steps == 0)
+    return trainer.args.save_strategy == "epoch" and float(state.epoch).is_integer()
 
 
 def _can_reshard(trainer: Any) -> bool:

@@ -59,12 +59,12 @@ _INCOMPLETE = f"a folder without {STATE_FILE}"
 def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> Any:
     """Return the checkpoint to resume from for `train(resume_from_checkpoint=asked)`. This is a collective call.
 
-    True, or "true" from a command line, selects the newest checkpoint. If saving a checkpoint was interrupted, the
-    newest complete one is used instead. A machine that lacks some of the Trainer's files receives them from one that
-    has them, because transformers writes the weights on one machine only.
+    True, or "true" from a command line, selects the newest checkpoint. If the last save was interrupted, the newest
+    complete one is used instead. A machine that lacks some of the Trainer's files receives them from one that has them,
+    because transformers writes the weights on one machine only.
 
     Raises:
-        ConfigError: On every rank, if some of the checkpoint's files are on no machine.
+        ConfigError: On every rank, if the checkpoint or some of its files are on no machine.
         Disagreement: On every rank, if the checkpoints are from different steps or only some have per-rank parts.
     """
     asked = True if asked in ("true", "True") else asked
@@ -83,10 +83,17 @@ def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> A
     if not all_resume or not complete:
         _check_no_lost_host(run_dir, found, is_sharded and not all_resume, transport)
     if run_dir and all_resume and not complete:
-        steps = [step for steps in transport.gather(_complete_steps(run_dir)) for step in steps]
-        if not steps:
+        named = step_of(found) if found is not None and found.is_dir() else None
+        on_disks = transport.gather((_complete_steps(run_dir), named))
+        newest = max((step for steps, _ in on_disks for step in steps), default=-1)
+        if found is not None and not any(step is not None and step >= newest for _, step in on_disks):
+            raise ConfigError(
+                f"resume_from_checkpoint must be a complete checkpoint, got {str(found)!r}, which is missing or "
+                f"lacks {STATE_FILE} on all hosts. Name another, or pass True for the newest."
+            )
+        if newest < 0:
             return _nothing_complete(run_dir, asked, transport)
-        found = run_dir / f"{PREFIX}{max(steps)}"
+        found = run_dir / f"{PREFIX}{newest}"
         if asked is not True and transport.rank == 0:
             logger.warning("%s is incomplete, because saving it was interrupted. Resuming from %s.", asked, found)
     descriptions = transport.gather(_describe_checkpoint(found))

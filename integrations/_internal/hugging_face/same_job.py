@@ -141,7 +141,7 @@ class _SameJob(TrainerCallback):
             is_same_run = self._disk.latest is not None and self._disk.latest.run == launch.run
             export = () if is_same_run and not abandoned else self._export
             self._set_aside(() if args.save_strategy == "no" else abandoned, export)
-            with suppress(OSError):  # A full disk does not end training, and the next save records the launch too.
+            with suppress(OSError):  # The next save records the launch too, or reports the full disk.
                 self._folder.mkdir(parents=True, exist_ok=True)
                 partial = self._folder / f"{_LAUNCH_FILE}_{self._transport.rank}"
                 partial.write_text(launch.model_dump_json(), "utf-8")

@@ -8,20 +8,20 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import ModuleType
+from typing import Any
 
+import accelerate.accelerator
+from accelerate import Accelerator
 from torch import nn
+from torch.distributed.checkpoint.api import CheckpointException
 
 from decent_opt._patching import replaced
-from decent_opt.checkpoint.disk_full import DiskFullError, is_full, raise_if_full
-from decent_opt.checkpoint.mixture import own_is_wanted
+from decent_opt.checkpoint.disk_full import DiskFullError, is_full, share_outcome
 from decent_opt.communication import control
 from decent_opt.communication.connect import disconnecting_on_error
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
-
-if TYPE_CHECKING:
-    from accelerate import Accelerator
 
 
 class Saving:
@@ -56,21 +56,29 @@ class Saving:
         if self.folder is None:
             yield
             return
-        full = False
+        failure = None
         try:
             yield
         except DiskFullError:
             raise
-        except Exception as error:
-            if not is_full(error, self.folder):
-                with disconnecting_on_error():
+        except (Exception, CheckpointException) as error:
+            if not (isinstance(error, CheckpointException) or is_full(error, self.folder)):
+                with disconnecting_on_error():  # The other ranks then fail at their next vote.
                     raise
-            full = True
-        raise_if_full(control().gather(full), self.folder)
+            failure = error
+        share_outcome(control(), self.folder, failure, None)
 
 
-def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable[[Path], object]) -> Callable[..., Any]:
-    """Return a version of `accelerator.save_state` that raises on all ranks if any disk is full."""
+def fsdp_files_as_steps(module: ModuleType, saving: Saving) -> AbstractContextManager[None]:
+    """Make each of FSDP's files that `module` writes a step, because a rank that fails would miss the next gather."""
+    names = ("save_fsdp_model", "save_fsdp_optimizer")
+    return replaced(module, **{name: saving.step()(getattr(module, name)) for name in names})
+
+
+def give_up_together(
+    accelerator: Accelerator, saving: Saving, discard: Callable[[Path], object] = lambda _: None
+) -> Callable[..., Any]:
+    """Return a collective version of `accelerator.save_state` that raises on all ranks if it fails on any."""
     save = accelerator.save_state
 
     @wraps(save)
@@ -81,7 +89,7 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
         if accelerator.project_configuration.automatic_checkpoint_naming:
             requested_dir = os.path.join(accelerator.project_dir, "checkpoints")
         folder = Path(requested_dir or ".")
-        with own_is_wanted(), saving.checkpoint(folder, discard):
+        with saving.checkpoint(folder, discard), fsdp_files_as_steps(accelerate.accelerator, saving):
             with saving.step():  # Accelerate creates it just before collectives, which a failed rank would miss.
                 folder.mkdir(parents=True, exist_ok=True)
             return save(*args, **kwargs)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decent_opt.checkpoint.disk_full import is_full
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.method import resolve_method
 from decent_opt.config.switches import check_not_elastic
@@ -24,7 +23,7 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
     saved_method,
     write_run_file,
 )
-from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation
+from decent_opt.integrations._internal.hugging_face.saving import follow_rotation
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
 
 if TYPE_CHECKING:
@@ -42,7 +41,6 @@ class AllReduceHooks(TrainerHooks):
         super().__init__(trainer, config)
         self.options = options
         self._attached: AttachedModel | None = None
-        self._saving: Saving | None = None
         self._attached_to: tuple[object, object] | None = None
 
     @property
@@ -94,19 +92,14 @@ class AllReduceHooks(TrainerHooks):
         trainer: Any = self.trainer
         args = trainer.args
         earlier = self.make_folder(folder)
-        if args.should_save:
-            shutil.rmtree(folder / PARTS, ignore_errors=True)  # Left by an overwritten checkpoint of another method.
-            try:
-                write_run_file(folder, [self.options], self.metrics)
-            except OSError as error:  # The Trainer's own files then fail too, at a point where all ranks notice it.
-                if not is_full(error, folder):
-                    raise
         has_blocks = self.options.has_random_blocks and not getattr(args, "enable_jit_checkpoint", False)
-        if not (self.is_sharded or trainer.is_deepspeed_enabled or has_blocks or self.recovery):
-            yield  # Nothing here may be collective, because single ranks save just-in-time checkpoints.
-            return
-        self._saving = Saving()
-        with self._saving.checkpoint(folder, partial(shutil.rmtree, ignore_errors=True)):
+        # Otherwise nothing may be collective, because single ranks save just-in-time checkpoints.
+        votes = self.is_sharded or trainer.is_deepspeed_enabled or has_blocks or self.recovery
+        with self.saving.checkpoint(folder, partial(shutil.rmtree, ignore_errors=True)) if votes else nullcontext():
+            with self.saving.step():
+                if args.should_save:
+                    shutil.rmtree(folder / PARTS, ignore_errors=True)  # of an overwritten checkpoint of another method
+                    write_run_file(folder, [self.options], self.metrics)
             yield
         if (self.is_sharded or has_blocks) and args.save_total_limit:
             follow_rotation(earlier)
@@ -114,10 +107,7 @@ class AllReduceHooks(TrainerHooks):
     @contextmanager
     def saving_optimizer(self, folder: str) -> Iterator[None]:
         """Wait for all hosts afterward, because rank 0 then marks the checkpoint as complete and deletes older ones."""
-        with self.writing():
+        with self.saving.step():
             yield
             if self._attached is not None:
                 save_blocks(self._attached.state, folder)
-
-    def writing(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._saving is None else self._saving.step()

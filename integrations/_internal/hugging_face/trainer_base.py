@@ -30,7 +30,7 @@ from decent_opt.integrations._internal.hugging_face.recovery import Recovery
 from decent_opt.integrations._internal.hugging_face.resume_check import fetch_best_weights, step_of
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.same_schedule import check_same_schedule
-from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
+from decent_opt.integrations._internal.hugging_face.saving import Saving, written_where_asked
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.monitoring import Monitor
@@ -52,6 +52,7 @@ class TrainerHooks:
         resumed_from: The checkpoint that the Trainer has just loaded, until `begin` has handled it.
         connected: Whether the method has taken over the optimizer or the model. It cannot be replaced after that.
         recovery: Set during `train()` if that option is on.
+        saving: The votes on a checkpoint, which are active inside `saving_checkpoint`.
     """
 
     def __init__(self, trainer: Trainer, config: Source = None) -> None:
@@ -61,7 +62,7 @@ class TrainerHooks:
         self.resumed_from: str | None = None
         self.connected = False
         self.recovery: Recovery | None = None
-        self.may_skip_save = False  # True where the Trainer itself makes its periodic saves
+        self.saving = Saving()
 
     @property
     def model(self) -> nn.Module:
@@ -210,10 +211,6 @@ class TrainerHooks:
 
     def saving_optimizer(self, folder: str) -> AbstractContextManager[None]:
         """Return the context in which the Trainer writes the state of its optimizer and scheduler."""
-        return nullcontext()
-
-    def writing(self) -> AbstractContextManager[None]:
-        """Return the context in which the Trainer writes the model or the state of the random number generators."""
         return nullcontext()
 
     @contextmanager

@@ -37,7 +37,7 @@ from decent_opt.integrations._internal.hugging_face.rank_checkpoints import Rank
 from decent_opt.integrations._internal.hugging_face.resume_check import part_with_model
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
 from decent_opt.integrations._internal.hugging_face.same_flow import FlowVotes, has_own_flow, share_flags
-from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, without_tensors
+from decent_opt.integrations._internal.hugging_face.saving import follow_rotation, without_tensors
 from decent_opt.integrations._internal.hugging_face.token_average import settle_token_average
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
 from decent_opt.integrations._internal.hugging_face.workers import start_workers
@@ -63,7 +63,6 @@ class LocalStepsHooks(TrainerHooks):
         self._optimizer: Decentralized | None = None
         self._view: AveragedView | None = None  # Set while the workers' parameters may differ.
         self._synchronized_checksums: dict[str, int] = {}
-        self.saving = Saving()
         self._epochs_are_watched = False
         self._has_lost_parts = False
         self._first_step = 0
@@ -328,7 +327,7 @@ class LocalStepsHooks(TrainerHooks):
     def saving_checkpoint(self, folder: Path) -> Iterator[None]:
         """Save on all ranks or on none, and rotate the checkpoints on every machine."""
         earlier = self.make_folder(folder)
-        with self.saving.checkpoint(folder, self.discard):
+        with self.saving.checkpoint(folder, partial(shutil.rmtree, ignore_errors=True)):
             yield
         if (self.saves_parts or self.is_sharded) and self.trainer.args.save_total_limit:
             follow_rotation(earlier)
@@ -344,9 +343,6 @@ class LocalStepsHooks(TrainerHooks):
                 self.save_part(folder)
                 if self.trainer.args.should_save:
                     write_run_file(Path(folder), [], self.metrics, self.trainer.args.average_tokens_across_devices)
-
-    def writing(self) -> AbstractContextManager[None]:
-        return self.saving.step()
 
     def state_for_file(self, folder: str) -> AbstractContextManager[None]:
         """Return a context that substitutes the optimizer state that the Trainer writes.
@@ -372,10 +368,6 @@ class LocalStepsHooks(TrainerHooks):
         self._part().clear(folder)
         self.trainer.accelerator.wait_for_everyone()
         self._part().save(folder, self.exact, in_files=not (self.exact or self.trainer.is_fsdp_enabled))
-
-    def discard(self, folder: Path) -> None:
-        """Remove a checkpoint folder on this machine, for example after a disk has filled up."""
-        shutil.rmtree(folder, ignore_errors=True)
 
     def _load_part(self, checkpoint: str) -> None:
         if any(control().gather(self._part().there(checkpoint))):  # A new machine has no parts yet.

@@ -1,13 +1,18 @@
 """Checkpoints of local steps hold optimizer states that are tensor subclasses, such as torchao's low-bit moments."""
 
+import threading
+from unittest import mock
+
 import pytest
 import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 from decent_opt import checkpoint, decentralize
+from decent_opt.checkpoint import parts
+from decent_opt.checkpoint.storage import store
 from decent_opt.optim import WEIGHT_LIKE_STATE
-from decent_opt.state.checksums import checksums
+from decent_opt.state.checksums import checksums, inner_tensors
 from tests.integrations.fsdp.small_fsdp import two_by_two
 
 aten = torch.ops.aten
@@ -32,6 +37,8 @@ class Codes(torch.Tensor):
             return Codes(args[0].codes, args[0].scale)
         if function is aten.copy_.default and not isinstance(args[0], Codes):
             return args[0].copy_(args[1].codes * args[1].scale)
+        if function is aten.view.default:
+            return Codes(args[0].codes.view(args[1]), args[0].scale)
         if function is aten.is_pinned.default:
             return False
         raise NotImplementedError(function)
@@ -107,6 +114,56 @@ def test_quantized_moments_are_saved_and_loaded(ranks, tmp_path, kind, is_sharde
         other = results[rank ^ 2][0]  # the same place on the other host
         assert not torch.equal(saved, other)
         assert torch.equal(loaded, saved if exact else (saved + other) / 2)
+
+
+def continue_twice(rank, folder, kind, is_sharded):
+    with torch.compiler.set_stance("force_eager"):
+        weights = []
+        for resumes in (False, True):
+            model, optimizer = start(kind, is_sharded)
+            if resumes:
+                checkpoint.load(folder, model=model, optimizer=optimizer)
+            else:
+                train(rank, model, optimizer, range(3))
+                may_write = threading.Event()
+                with mock.patch.object(parts, "store", lambda *args: may_write.wait() and store(*args)):  # noqa: B023
+                    future = checkpoint.async_save(folder, model=model, optimizer=optimizer)
+                    train(rank, model, optimizer, range(3, 4))
+                    may_write.set()
+                    future.result()
+            assert inner_tensors(optimizer.state[optimizer.param_groups[0]["params"][0]]["exp_avg"])
+            train(rank, model, optimizer, range(3 if resumes else 4, 6))
+            weights.append(torch.cat([p.detach().flatten() for p in optimizer.param_groups[0]["params"]]))
+            optimizer.close()
+    return weights
+
+
+@pytest.mark.parametrize("is_sharded", [True, False])
+@pytest.mark.parametrize("kind", ["stand-in", "AdamW8bit", "AdamW4bit", "AdamWFp8"])
+def test_quantized_moments_stay_quantized_and_resume_exactly(ranks, tmp_path, kind, is_sharded):
+    if kind != "stand-in":
+        pytest.importorskip("torchao.optim")
+    for straight, resumed in ranks.run(continue_twice, 4, (tmp_path, kind, is_sharded)):
+        assert torch.equal(straight, resumed)
+
+
+def load_in_other_layout(rank, folder, kind, was_sharded):
+    with torch.compiler.set_stance("force_eager"):
+        model, optimizer = start(kind, was_sharded)
+        train(rank, model, optimizer, range(3))
+        checkpoint.save(folder, model=model, optimizer=optimizer)
+        saved = moments_of(optimizer)
+        optimizer.close()
+        model, optimizer = start(kind, not was_sharded)
+        checkpoint.load(folder, model=model, optimizer=optimizer)
+        optimizer.close()
+        return saved.sum(), moments_of(optimizer).sum()
+
+
+@pytest.mark.parametrize("was_sharded", [True, False])
+def test_quantized_moments_are_resharded_and_averaged(ranks, tmp_path, was_sharded):
+    saved, loaded = map(sum, zip(*ranks.run(load_in_other_layout, 4, (tmp_path, "stand-in", was_sharded)), strict=True))
+    torch.testing.assert_close(loaded, saved * 2 if was_sharded else saved / 2)  # Two shards make a replica.
 
 
 def test_a_checksum_covers_codes_and_scales():

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import torch
@@ -41,6 +43,18 @@ def launched() -> Iterator[None]:
 def on_hosts(names: str) -> AbstractContextManager[object]:
     """Inside the block rank r runs on the host `names[r]`."""
     return mock.patch("socket.gethostname", return_value=names[dist.get_rank()])
+
+
+def full_disk(is_affected: Callable[[Path], bool]) -> AbstractContextManager[object]:
+    """Inside the block `torch.save` finds no room for some files."""
+    save = torch.save
+
+    def save_or_fail(state: Any, file: Any, *args: Any, **kwargs: Any) -> None:
+        if is_affected(Path(str(getattr(file, "name", file)) if hasattr(file, "write") else file)):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        save(state, file, *args, **kwargs)
+
+    return mock.patch("torch.save", save_or_fail)
 
 
 class Points(Dataset[Tensor]):

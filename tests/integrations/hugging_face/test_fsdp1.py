@@ -18,6 +18,7 @@ from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations.accelerate import prepare
 from decent_opt.integrations.transformers import DecentTrainer
 from tests.integrations.hugging_face import sharded_trainer as small
+from tests.integrations.hugging_face.environment import full_disk
 from tests.integrations.hugging_face.small_trainer import NEW
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not NEW, reason="sharding on CPUs needs transformers 5")]
@@ -61,6 +62,17 @@ def trained(root, way, checkpoint=None, files="FULL_STATE_DICT", **options):
             assert attachment_of(trainer.ref_model).has_collectives
             assert len(attachment_of(trainer.model).allreduce.monitor.records) == (2 if checkpoint else small.STEPS)
         return weights_of(trainer.model), small.logged(trainer.state.log_history, "eval_loss")[-1]
+
+
+def fail_saves(rank, root):
+    for name in ("pytorch_model_fsdp.bin", "optimizer.bin"):  # Rank 0 writes each between two gathers.
+        with full_disk(lambda path: path.name == name), pytest.raises(OSError, match=r"No space .* \(rank 0\)"):  # noqa: B023
+            trained(root, "integration")
+
+
+def test_a_full_disk_raises_on_all_ranks(ranks, tmp_path):
+    small.save_base(tmp_path)
+    ranks.run(fail_saves, 2, (tmp_path,))
 
 
 def compare_trainers(rank, root):

@@ -7,10 +7,11 @@ from unittest import mock
 
 import pytest
 import torch
-from accelerate import Accelerator, DeepSpeedPlugin
+from accelerate import Accelerator, DeepSpeedPlugin, FullyShardedDataParallelPlugin
 
 from decent_opt.communication import time_limit
 from decent_opt.integrations.accelerate import prepare
+from tests.integrations.hugging_face.environment import full_disk
 from tests.integrations.hugging_face.sharded_trainer import BY_HOST, ONE_BIT, Setup, as_on_gpus, save_base, trainer_of
 from tests.integrations.hugging_face.small_trainer import NEW
 
@@ -30,7 +31,8 @@ def train_until_the_second_host_is_full(rank, root, kind, options):
 
     with as_on_gpus(kind), mock.patch("torch.save", save_or_fail):
         trainer = trainer_of(root, Setup(kind, options, arguments=KEEP_ONE))
-        trainer.train()
+        with pytest.raises(OSError, match=r"No space left on device \(rank 2\)"):
+            trainer.train()
         if kind == "fsdp":
             shard_group = trainer.accelerator.torch_device_mesh.get_group("dp_shard")
         else:
@@ -47,11 +49,36 @@ def train_until_the_second_host_is_full(rank, root, kind, options):
         pytest.param("zero3", ONE_BIT, marks=pytest.mark.long),
     ],
 )
-def test_a_full_disk_on_one_host_keeps_the_earlier_checkpoint_on_all(deepspeed_ranks, tmp_path, kind, options):
+def test_a_full_disk_on_one_host_raises_and_keeps_the_earlier_checkpoint_on_all(
+    deepspeed_ranks, tmp_path, kind, options
+):
     save_base(tmp_path)
     assert deepspeed_ranks.run(train_until_the_second_host_is_full, 4, (tmp_path, kind, options)) == [2] * 4
     kept = sorted(str(folder.relative_to(tmp_path)) for folder in tmp_path.glob("*/checkpoint-*"))
     assert kept == ["a/checkpoint-1", "b/checkpoint-1"]
+
+
+def fail_save_state(rank, root, kind):
+    """Fail in the shards, and in the small files that Accelerate writes after them."""
+    with as_on_gpus(kind, "ab"):
+        if kind == "fsdp":
+            accelerator = Accelerator(fsdp_plugin=FullyShardedDataParallelPlugin(2, state_dict_type="FULL_STATE_DICT"))
+        else:
+            settings = {"train_micro_batch_size_per_gpu": 2, "zero_optimization": {"stage": 2}}
+            accelerator = Accelerator(deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=settings))
+        model = torch.nn.Linear(32, 32)
+        prepare(accelerator, model, torch.optim.AdamW(model.parameters(), 0.01), config="allreduce")
+        for failing, name in [(0, "model"), (0, "optim"), (0, "random_states"), (1, "random_states")]:
+            full = full_disk(lambda path: rank == failing and name in path.name)  # noqa: B023
+            with full, pytest.raises(OSError, match=rf"No space left on device \(rank {failing}\)"):
+                accelerator.save_state(root / "lost")
+        accelerator.save_state(root / "kept")
+        accelerator.load_state(root / "kept")
+
+
+@pytest.mark.parametrize("kind", ["zero2", "fsdp"])
+def test_save_state_raises_on_all_ranks(deepspeed_ranks, tmp_path, kind):
+    deepspeed_ranks.run(fail_save_state, 2, (tmp_path, kind))
 
 
 def train_two_engines(rank):

@@ -336,54 +336,6 @@ def test_each_machine_keeps_as_many_checkpoints_as_asked(ranks: RankPool, tmp_pa
     assert ranks.run(kept, 2, (str(tmp_path),)) == [["checkpoint-4", "checkpoint-6"]] * 2
 
 
-def out_of_room(rank: int, folder: str) -> tuple[int, bool]:
-    """From step 6 on the disk is full, on the second worker alone; the run goes on, and the first checkpoint stays."""
-    import errno
-
-    from transformers import TrainerCallback
-
-    from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts
-
-    refused = []
-
-    class OwnSaves(TrainerCallback):
-        def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-            if state.global_step == 6:  # The Trainer saves in this step too.
-                with pytest.raises(OSError, match="No space left"):
-                    trainer._save_checkpoint(trainer.model, None)
-                refused.append(state.global_step)
-
-        on_log = on_save = on_step_end
-
-    with launched():
-        trainer = trainer_of(
-            folder, max_steps=9, save_strategy="steps", save_steps=3, save_total_limit=1, logging_strategy="steps",
-            logging_steps=3,
-        )  # fmt: skip
-        trainer.add_callback(OwnSaves)
-        save = RankParts.save
-
-        def full(*args: Any, **kwargs: Any) -> None:
-            save(*args, **kwargs)
-            if rank == 1 and trainer.state.global_step >= 6:
-                raise OSError(errno.ENOSPC, "No space left on device")
-
-        RankParts.save = full  # type: ignore[method-assign]
-        try:
-            trainer.train()
-            assert len(refused) == 3
-            with pytest.raises(OSError, match="No space left"):  # The script's own save must not look successful.
-                trainer._save_checkpoint(trainer.model, None)
-        finally:
-            RankParts.save = save  # type: ignore[method-assign]
-        return trainer.state.global_step, Path(folder, "checkpoint-3", "trainer_state.json").exists()
-
-
-def test_a_full_disk_on_one_worker_does_not_end_the_run(ranks: RankPool, tmp_path: Path) -> None:
-    assert ranks.run(out_of_room, 2, (str(tmp_path),)) == [(9, True)] * 2
-    assert [path.name for path in tmp_path.iterdir()] == ["checkpoint-3"]
-
-
 # -- adapters ----------------------------------------------------------------------------------------------------
 
 
