@@ -236,7 +236,10 @@ def test_a_full_disk_loses_no_checkpoint(tmp_path, monkeypatch, engine):
             run = jobs.run("train", [job.name])
             assert "a disk is full" in run.output
             assert [folder.name for folder in job.glob("disk*/[!.]*")] == ["checkpoint-2"] * 2
-            jobs.assert_exact(run, job.name, step=0)
+            for own in run.results[job.name]:  # The periodic save is skipped, and the last one raises.
+                assert "No space left" in own["error"]
+                assert own["saved"].keys() == {2}
+                assert own["losses"] == jobs.whole[engine][0]["losses"]
     with small_disk(tmp_path / engine / "new", 16384):  # A new host has no room for the checkpoint.
         lose(1)(tmp_path / engine)
         (tmp_path / engine / "disk1").symlink_to("new")

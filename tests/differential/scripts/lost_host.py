@@ -148,10 +148,10 @@ def train(scenario, disk, resumes):
         trainer.train(resume_from_checkpoint=named.get(label, get_last_checkpoint(disk)))
     except CheckpointException as error:
         return {"error": str(error)}
-    except ValueError as error:
+    except (OSError, ValueError) as error:
         if not type(error).__module__.startswith("decent_opt"):
             raise
-        return {"error": str(error)}
+        return watch.results | {"error": str(error)}
     return watch.results | {"weights": harness.weights_of(model), "frozen": harness.weights_of(frozen)}
 
 
