@@ -20,7 +20,7 @@ from decent_opt.recipes.support.rows import Row, SpelledFloat, columns_of, csv_l
 from decent_opt.recipes.support.tables import each_object, reading
 
 CSV = (".csv", ".tsv", ".tab")
-KNOWN_COLUMNS = {*CONVERSATIONS, *PROMPTS, *ANSWERS, "text"}.union(*SIDES, *PAIRS)
+KNOWN_COLUMNS = {*CONVERSATIONS, *PROMPTS, *ANSWERS, "text"}.union(*SIDES)
 MAPPABLE = ("prompt", "completion", "chosen", "rejected", "messages", "system", "context")
 _MESSAGES = re.compile(
     r"""\s*(\[\s*)?\{(?=.*["'](content|value|tool_calls)["']:)"""
@@ -78,9 +78,13 @@ def _column_names(lines: Iterator[str], known: Collection[str]) -> list[str]:
     """Return the header, which is the first row with the most known names, under any delimiter."""
     top = "".join(islice(chain.from_iterable(lines), min(csv.field_size_limit(), 2**20)))
     candidates = (cells for delimiter in ",;\t|" for _, _, cells in first_rows(top, delimiter))
-    header = max(
-        candidates, key=lambda row: len({name.strip().lower() for name in row}.intersection(known)), default=[]
-    )
+
+    def score(row: list[str]) -> int:
+        cells = {cell.strip().lower() for cell in row}
+        # A pair counts as one name, because `user` and `assistant` are also common as values.
+        return len(cells.intersection(known)) + any(map(cells.issuperset, PAIRS))
+
+    header = max(candidates, key=score, default=[])
     names = list(filter(str.strip, header))  # The index that pandas writes has no name.
     if not names:
         raise ValueError("a table must begin with a header such as prompt,completion, got none")

@@ -18,6 +18,7 @@ from datasets.packaged_modules.csv.csv import Csv
 from datasets.packaged_modules.json.json import Json
 
 from decent_opt.errors import ConfigError
+from decent_opt.recipes.support.chat_formats import PAIRS
 from decent_opt.recipes.support.chat_tables import KNOWN_COLUMNS, csv_objects
 from decent_opt.recipes.support.job_options import DatasetEntry
 from decent_opt.recipes.support.rows import Row, columns_of
@@ -93,7 +94,8 @@ def _load(entry: DatasetEntry, known: Collection[str]) -> Any:
             if isinstance(builder, Json) and "BIGINT_ERROR" in str(error.__cause__):  # an integer beyond 64 bits
                 return _own_rows(entry, builder.config.data_files, each_object)
             raise
-        types = [kind for name, kind in table.features.items() if name.strip().lower() in {*known, "context", "system"}]
+        texts = {*known, "context", "system"}.union(*PAIRS)
+        types = [kind for name, kind in table.features.items() if name.strip().lower() in texts]
         if isinstance(builder, Json) and _CHANGES_TEXT.search(str(types)):
             return _own_rows(entry, builder.config.data_files, each_object)
         return table if entry.columns is None else table.select_columns(entry.columns)

@@ -223,6 +223,14 @@ def test_a_cheaper_setting_that_finishes_sooner_on_one_host_is_named(job: str, n
         assert row["fits"] and row["seconds_to_loss"] == pytest.approx(setting["seconds"], rel=0.01)
 
 
+@pytest.mark.parametrize("engine", ["zero3", "fsdp2"])
+def test_leaving_the_engine_with_bf16_weights_names_the_loss_of_its_master_weights(engine: str) -> None:
+    line = f"--parameters 7B --pretrained --trl sft --precision bf16 --engine {engine} --gpu h100 --tokens 64K"
+    first, *_ = data_of(f"{line} --hosts 2 --bandwidth 1gbit --host-memory 32gb")["cheaper_settings"]
+    assert first["flags"] == "without --engine"
+    assert first["risk"].startswith("bf16 weights lose small updates")
+
+
 @pytest.mark.parametrize(
     ("line", "baseline"),
     [

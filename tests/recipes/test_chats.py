@@ -288,3 +288,16 @@ def test_chat_files_are_streamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("decent_opt.recipes.support.files.LARGEST", 1)  # No file may be read whole.
     (tmp_path / name).write_bytes(gzip.compress(text.encode()) if name.endswith(".gz") else text.encode())
     assert [chat.messages[-1]["content"] for chat in chats_of(tmp_path / name)] == ["b\nc", "e"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "text,from,to\nHi,user,assistant\nHello,assistant,user",
+        "text;author;editor\nAn essay;human;gpt\nA poem;human;bot",
+        "Source,our support desk\nuser,assistant\nHi,Hello\nWhat is it?,question",
+    ],
+)
+def test_cells_that_name_speakers_are_no_header(tmp_path: Path, text: str) -> None:
+    (tmp_path / "a.csv").write_text(text, "utf-8")
+    assert [next(iter(row)) in ("text", "user") for _, row in rows_in([str(tmp_path / "a.csv")])] == [True, True]

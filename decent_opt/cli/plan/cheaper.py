@@ -15,6 +15,8 @@ from decent_opt.theory.workload import ModelShape, flops_per_parameter
 
 RANK = 16
 FEWEST_TOKENS = 500  # of a smaller micro-batch, which must still hold a sequence
+SAME = "The training is the same."
+IN_BF16 = "bf16 weights lose small updates, so the loss may be higher, most of all at a low learning rate."
 
 
 class Setting(NamedTuple):
@@ -34,6 +36,7 @@ def settings(scenario: Scenario, hosts: int, with_adapters: bool) -> Iterator[Se
     job, processor = scenario.job, scenario.processor
     if not processor.is_gpu:
         return
+    has_masters = job.uses_zero or job.uses_megatron or (job.must_shard and job.trainer)
     for flags, risk, changed in _changes(scenario, with_adapters):
         engines = [None] if changed.quantized or job.uses_megatron else dict.fromkeys([job.engine, None])
         parts = [1, *(count for count in (2, 4) if job.micro_batch_tokens / count >= FEWEST_TOKENS)]
@@ -47,7 +50,9 @@ def settings(scenario: Scenario, hosts: int, with_adapters: bool) -> Iterator[Se
                 words = [flags, f"--micro-batch {tokens}" * (count > 1), "without --engine" * (engine != job.engine)]
                 words.append("without --offload" * (job.offload > changed.offload))
                 limit = f" No sequence may exceed {tokens} tokens." * (count > 1)
-                found[row] = Setting(" ".join(filter(None, words)), risk + limit, row)
+                loses_masters = has_masters and row.job.trains_in_bf16
+                own = f"{risk.removesuffix(SAME)} {IN_BF16}".strip() if loses_masters and IN_BF16 not in risk else risk
+                found[row] = Setting(" ".join(filter(None, words)), own + limit, row)
         if found:  # The first variants change the least.
             least = min(row.seconds_to_loss for row in found)
             yield next(one for row, one in found.items() if row.seconds_to_loss <= WORTH_IT * least)
@@ -73,10 +78,9 @@ def with_smaller_micro_batches(job: Job, parts: int) -> Job:
 
 def _changes(scenario: Scenario, with_adapters: bool) -> Iterator[tuple[str, str, Job]]:
     job = scenario.job
-    same = "The training is the same."
-    yield "", same, job
+    yield "", SAME, job
     if not (job.eight_bit or job.quantized):
-        yield "" if job.offload else "--offload", same, replace(job, offload=not job.offload)
+        yield "" if job.offload else "--offload", SAME, replace(job, offload=not job.offload)
     job = replace(job, offload=False)
     if not job.adapters:
         flags = ""
@@ -86,8 +90,7 @@ def _changes(scenario: Scenario, with_adapters: bool) -> Iterator[tuple[str, str
             small = replace(job, eight_bit=True)
             yield flags, "AdamW's moments are rounded to 8 bits, which may change the loss.", small
         if job.precision != "bf16":
-            risk = "bf16 weights lose small updates, so the loss may be higher, most of all at a low learning rate."
-            yield f"{flags} --precision bf16".strip(), risk, replace(small, precision="bf16")
+            yield f"{flags} --precision bf16".strip(), IN_BF16, replace(small, precision="bf16")
 
     shape = scenario.shape or ModelShape.typical(job.parameters)
     risk = ""

@@ -31,7 +31,8 @@ PORTS = 10_000
 
 _ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
 # The ranks of mpirun inherit Slurm's variables from its daemons, which srun has started.
-_NUMBERING = {"RANK": "RANK", "WORLD_SIZE": "WORLD_SIZE", "OMPI_COMM_WORLD_SIZE": "WORLD_SIZE"}
+_MPI_SIZES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE")
+_NUMBERING = {"RANK": "RANK"} | dict.fromkeys(["WORLD_SIZE", *_MPI_SIZES], "WORLD_SIZE")
 # These modules look the variables up only to connect, and fail without them.
 _CONNECTING = frozenset(
     {
@@ -71,7 +72,9 @@ def offer_variables() -> None:
     if _may_be_rank() and not _has_spare_gpus():
         _supply(*variables)
         return
-    if variables["WORLD_SIZE"] != "1":  # The nodes need a common address, whoever their ranks are.
+    # The nodes need a common address, whoever their ranks are. But the step may lack the node on which mpirun runs.
+    is_of_mpirun = any(name in os.environ for name in _MPI_SIZES) and not _may_be_rank()
+    if variables["WORLD_SIZE"] != "1" and not is_of_mpirun:
         _supply(*_ADDRESS)
     original = type(os.environ).__getitem__
 

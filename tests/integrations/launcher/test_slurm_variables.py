@@ -85,6 +85,14 @@ def test_a_rank_that_the_task_started_does_not_get_the_tasks_numbers(own: dict[s
         assert look_up("LOCAL_RANK", "accelerate.state") is None
 
 
+@pytest.mark.parametrize("size", ["OMPI_COMM_WORLD_SIZE", "PMI_SIZE"])
+def test_a_rank_of_mpirun_keeps_its_own_numbers_and_port(size: str) -> None:
+    with first_task(**{size: "8"}):
+        assert [look_up(name) for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")] == [None] * 4
+    with first_task(**{size: "2"}):  # as under `srun --mpi`
+        assert look_up("RANK") == "0"
+
+
 @pytest.mark.parametrize("module", ["torch.distributed.rendezvous", "accelerate.state", "deepspeed.comm.comm"])
 @pytest.mark.parametrize("name", ["RANK", "WORLD_SIZE"])
 def test_tasks_do_not_connect_after_the_script_has_taken_a_default_rank(name: str, module: str) -> None:
