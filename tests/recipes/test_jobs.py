@@ -100,6 +100,32 @@ def test_the_planner_follows_a_job_file_unless_a_flag_overrides_it(text: str, fl
         assert {key: job[key] for key in expected} == expected
 
 
+def advice_for(name: str, flags: str) -> str:
+    words = ["plan", "--job", str(HERE / JOBS[name].file), "--parameters", "8.2B", *flags.split()]
+    return " ".join(CliRunner().invoke(app, words, catch_exceptions=False).stdout.split())
+
+
+@pytest.mark.parametrize(
+    ("name", "flags", "advice"),
+    [
+        ("sft_8b_lora", "--qlora 8", ".yaml --lora 8 --load_in_4bit"),
+        ("sft_8b_lora", "--learning-rate 3e-5", ".yaml --learning_rate 3e-05"),
+        ("sft_8b_lora", "--micro-batch 512", "edit the job file to match `--micro-batch 512`"),
+        ("sft_8b_cpd", "--qlora 16", "edit the job file to match `without fsdp and fsdp_config`"),
+        ("sft_8b_cpd", "--gpus-per-host 8 --bandwidth 1mbit", "--gradient_accumulation_steps 8"),
+    ],
+)
+def test_the_planners_command_runs_what_it_has_planned(name: str, flags: str, advice: str) -> None:
+    link = "" if "--bandwidth" in flags else "--bandwidth 1gbit"
+    assert advice in advice_for(name, f"--gpu h100 --hosts 2 {link} {flags}")
+
+
+def test_a_job_file_fits_the_hosts_that_the_planner_names() -> None:
+    cluster = "--gpu a6000 --bandwidth 100mbit --hosts"
+    hosts = re.search(r"It would fit with (\d+) hosts", advice_for("sft_8b_cpd", f"{cluster} 2"))[1]
+    assert advice_for("sft_8b_cpd", f"{cluster} {hosts}").startswith("Use ")
+
+
 @pytest.mark.parametrize("name", JOBS)
 def test_the_header_plans_this_job_and_it_fits_and_beats_fewer_hosts(name: str) -> None:
     header = JOBS[name]

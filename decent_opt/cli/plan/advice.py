@@ -136,6 +136,8 @@ def command(row: Row, rows: Sequence[Row], scenario: Scenario) -> str:
     script = scenario.script
     if scenario.source and row.method.is_plain:  # A job file may name a method.
         script += " --decent_opt off"
+    if _sets_accumulation(row, scenario):
+        script += f" --gradient_accumulation_steps {job.accumulation}"
     if job.hosts == 1:
         return f"torchrun --standalone --nproc-per-node {job.workers} {script}"
     torchrun = f"torchrun --nnodes {job.hosts} --nproc-per-node {job.gpus_per_host}"
@@ -149,14 +151,23 @@ def command(row: Row, rows: Sequence[Row], scenario: Scenario) -> str:
     return f"decent-opt run {'--compare ' * is_close}--config {config} -- \\\n    {torchrun} {rest}"
 
 
+def _sets_accumulation(row: Row, scenario: Scenario) -> bool:
+    """Return whether a flag of the recipe keeps a job file's batch on the row's fewer hosts."""
+    hosts = scenario.job.hosts
+    return bool(scenario.source) and row.job.hosts < hosts and hosts % row.job.hosts == 0
+
+
 def notes(row: Row, scenario: Scenario) -> Iterator[str]:
     """Yield what a row requires of the script and the hosts, and what it costs."""
     job, method = scenario.job, row.method
-    if method.is_sharded:
+    if scenario.edits:
+        yield f"First edit the job file to match `{scenario.edits}` (docs/plan.md)."
+    is_hsdp = method.is_plain and method.layout is Layout.HOST_SHARDS
+    if method.is_sharded and (is_hsdp or not (scenario.source and job.engine)):
         yield _sharding(row)
     if method.algorithm == "cpd" and not job.trainer:
         yield "Unless it uses the Trainer, your script must ask for local steps (docs/local-steps.md)."
-    if row.job.hosts < job.hosts:
+    if row.job.hosts < job.hosts and not _sets_accumulation(row, scenario):
         what = "tokens per GPU and step" if job.hosts % row.job.hosts else "gradient accumulation"
         yield f"Multiply your {what} by {rounded(job.hosts / row.job.hosts, 3)} to keep the batch."
     if method.caches_weights:
@@ -227,7 +238,11 @@ def ways_to_fit(rows: Sequence[Row], scenario: Scenario, cheaper: Sequence[Setti
     def fits(changed: Job, processor: Processor = scenario.processor) -> bool:
         return any(row.fits for row in rows_of(changed, scenario.link, processor))
 
-    hosts = next((hosts for hosts in range(job.hosts + 1, MOST_HOSTS + 1) if fits(on_hosts(job, hosts))), None)
+    def on_more(hosts: int) -> Job:
+        """A job file fixes the accumulation, so its batch grows with the hosts."""
+        return replace(job, workers=hosts * job.gpus_per_host) if scenario.source else on_hosts(job, hosts)
+
+    hosts = next((hosts for hosts in range(job.hosts + 1, MOST_HOSTS + 1) if fits(on_more(hosts))), None)
     ways = [] if hosts is None else [f"{hosts} hosts at the same micro-batch size"]
     ways += [way for way, changed, processor in _ways_to_make_room(rows, scenario) if fits(changed, processor)]
     if not cheaper:  # No setting fits one host, but adapters may fit all of them.

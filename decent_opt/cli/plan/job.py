@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from decent_opt.cli import quantities as ask
-from decent_opt.cli.plan.job_file import with_job_file
+from decent_opt.cli.plan.job_file import recipe_flags, with_job_file
 from decent_opt.cli.plan.model_shape import has_peft, read_shape
 from decent_opt.cli.plan.options import Optimizer, Options, normalized, read_choice, read_gpu
 from decent_opt.cli.quantities import Quantity
@@ -37,6 +37,7 @@ class Scenario:
     Attributes:
         script: What torchrun starts.
         source: A sentence on what was read from a job file.
+        edits: The options that the user must still apply to that file.
     """
 
     job: Job
@@ -46,6 +47,7 @@ class Scenario:
     shape: ModelShape | None = None
     script: str = "train.py"
     source: str = ""
+    edits: str = ""
 
 
 def read_scenario(options: Options) -> Scenario:
@@ -67,15 +69,16 @@ def read_scenario(options: Options) -> Scenario:
     return Scenario(job, link, processor, tuple(_assumptions(options, job)), shape)
 
 
-def _read_with_job_file(options: Options, path: Path) -> Scenario:
-    options, flags = with_job_file(options, path, ranks=_cluster(options)[0])
+def _read_with_job_file(given: Options, path: Path) -> Scenario:
+    options, flags, edits = with_job_file(given, path, ranks=_cluster(given)[0])
     source = f"{path} was read as `{flags}`."
     try:
         scenario = read_scenario(replace(options, job=None))
     except ConfigError as error:  # It may name a flag that the user has not typed.
         raise ConfigError(f"{str(error).rstrip('.')}. {source}") from None
     source += " That assumes sequences of max_length" + f", and --steps {DEFAULT_STEPS}" * (options.steps is None)
-    return replace(scenario, script=f"{scenario.job.trl}.py --config {shlex.quote(str(path))}", source=f"{source}.")
+    script = f"{scenario.job.trl}.py --config {shlex.quote(str(path))}{recipe_flags(given, scenario.job)}"
+    return replace(scenario, script=script, source=f"{source}.", edits=edits)
 
 
 def _given(value: str | None, default: str) -> str:

@@ -11,10 +11,17 @@ from typing import Any
 from decent_opt.cli.plan.options import Options, read_choice
 from decent_opt.config.sources import read_mapping
 from decent_opt.errors import ConfigError
+from decent_opt.theory.job import Job
+
+# The options that change how a job trains, besides those that `recipe_flags` translates.
+_OVERRIDES = ("model", "engine", "offload", "precision", "optimizer", "micro_batch", "tokens", "no_recompute")
 
 
-def with_job_file(options: Options, path: Path, ranks: int) -> tuple[Options, str]:
-    """Return the options with the file's values where no flag is given, and those values as flags."""
+def with_job_file(options: Options, path: Path, ranks: int) -> tuple[Options, str, str]:
+    """Return the options with the file's values where no flag is given, those values as flags, and the edits it needs.
+
+    The edits make the file match the flags, as far as `recipe_flags` cannot.
+    """
     recipe, job = _parse(path, options.trl)
     found: dict[str, Any] = {"trl": recipe, "pretrained": True, "learning_rate": job.learning_rate}
     if options.parameters is None:
@@ -50,10 +57,24 @@ def with_job_file(options: Options, path: Path, ranks: int) -> tuple[Options, st
         case {"zero_optimization": {"stage": stage}} if stage:
             found["engine"] = f"zero{stage}"
 
+    given = {name: getattr(options, name) for name in _OVERRIDES}
+    edits = _as_flags({name: value for name, value in given.items() if value and str(value) != str(found.get(name))})
+    if options.qlora is not None and found.pop("engine", None):
+        found.pop("offload", None)
+        edits = f"{edits} without {'fsdp and fsdp_config' if job.fsdp else 'deepspeed'}".strip()
     taken = {name: value for name, value in found.items() if value is not False and not getattr(options, name)}
-    flags = (f"--{name.replace('_', '-')}" + f" {value}" * (value is not True) for name, value in taken.items())
     texts: dict[str, Any] = {name: value is True or str(value) for name, value in taken.items()}
-    return replace(options, **texts), " ".join(flags)
+    return replace(options, **texts), _as_flags(taken), edits
+
+
+def recipe_flags(options: Options, job: Job) -> str:
+    """Return the recipe's flags for the options that override a job file, each after a space."""
+    flags = f" --lora {job.lora_rank}" * options.has_adapters + " --load_in_4bit" * (options.qlora is not None)
+    return flags + (f" --learning_rate {job.learning_rate:g}" if options.learning_rate else "")
+
+
+def _as_flags(values: dict[str, Any]) -> str:
+    return " ".join(f"--{name.replace('_', '-')}" + f" {one}" * (one is not True) for name, one in values.items())
 
 
 def _parse(path: Path, trl: str | None) -> tuple[str, Namespace]:

@@ -19,6 +19,7 @@ from decent_opt import PDSGDM, ConfigError, Disagreement, checkpoint
 from decent_opt.recipes.support.trainer_report import run_of_trainer
 from decent_opt.testing import RankPool
 from decent_opt.worker import hosts
+from tests.helpers.reports import fresh_reports
 from tests.integrations.hugging_face.environment import flat, launched, net, on_hosts
 from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2
 
@@ -131,6 +132,7 @@ def trainer_on(folder: Path, config: Any = None, **options: Any) -> Any:
     )
 
 
+@fresh_reports()  # Otherwise an earlier test's report may count the averages.
 def trained(rank: int, config: Any = None, save: Path | None = None, load: Path | None = None) -> Result:
     trainer = trainer_on(save or load, config if load else named(config), save_strategy="steps", save_steps=4)
     trainer.add_callback(ChangesLast())

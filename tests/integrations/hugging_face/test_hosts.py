@@ -17,6 +17,7 @@ from decent_opt.integrations._internal.hugging_face.workers import start_workers
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
+from tests.helpers.reports import fresh_reports
 from tests.integrations.hugging_face.environment import flat, net
 from tests.integrations.hugging_face.host_runs import (
     AUTO,
@@ -152,6 +153,7 @@ def test_host_size_needs_all_ranks(ranks: RankPool) -> None:
         assert "host_size must be None or 1 here, got 'auto'. It applies to" in one["error"]
 
 
+@fresh_reports()
 def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
     trainer = trainer_on(folder, named(AUTO), ddp_find_unused_parameters=finds_unused)
     with mock.patch.object(trainer, "training_step", wraps=trainer.training_step) as steps:
