@@ -55,7 +55,9 @@ def mapped_rows(read: Callable[[], Iterable[Row]], mapping: dict[str, str]) -> I
             names = columns_of(list(row), list(mapping.values()))
         values = {key: row[names[name]] for key, name in mapping.items() if name in names}
         rivals = set(values).union(*(group for group in (CONVERSATIONS + PROMPTS, ANSWERS) if values.keys() & group))
-        others = {key: value for key, value in row.items() if key not in names.values() and same(key) not in rivals}
+        rest = {key: value for key, value in row.items() if key not in names.values()}
+        # Under another name, a rival is reported with the other columns that are ignored.
+        others = {f"{key} (replaced)" if same(key) in rivals else key: value for key, value in rest.items()}
         found |= values.keys()
         yield place, others | values
     if missing := [name for key, name in mapping.items() if key not in found]:

@@ -526,6 +526,12 @@ def test_any_columns_can_be_mapped(row: Any, words: str, expected: Any) -> None:
         assert list(rows) == [expected | {"tools": None}]
 
 
+def test_a_column_that_a_mapping_replaces_is_reported(caplog: Any) -> None:
+    row = {"instruction": "Translate", "input": "Hi", "output": "Salut"}
+    loaded([row], chat_tokenizer(), map_columns=["prompt=input", "completion=output"])
+    assert "Ignored these columns of the data: 'instruction (replaced)'" in caplog.text
+
+
 @pytest.mark.parametrize("words", ["prompt", "promt=question", "prompt=question prompt=answer", "prompt=qestion"])
 def test_a_wrong_mapping_is_named(words: str) -> None:
     with pytest.raises(ConfigError, match=r"^--map_columns must "):
