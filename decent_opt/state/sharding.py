@@ -76,11 +76,17 @@ class Transports(NamedTuple):
         weights = weights_of(self.inter_node)
         return sum(weights) ** 2 / sum(weight**2 for weight in weights)
 
+    def is_sharded_over(self, size: int | str | None) -> bool:
+        """Return whether a `host_size` or `shard_group_size` only describes the shards that the replica already has."""
+        return self.sharded and size in ("auto", "host", 1 if self.intra_node is None else self.intra_node.size)
+
 
 def check_layout(config: DecentConfig, replica: Replica, transports: Transports) -> None:
     """Raise `ConfigError` if an option about the ranks of a host is not supported in this setup."""
-    if config.shard_group_size is not None:
-        raise ConfigError(f"shard_group_size must be None without ZeRO, got {config.shard_group_size}")
+    if config.shard_group_size is not None and not transports.is_sharded_over(config.shard_group_size):
+        raise ConfigError(
+            f"shard_group_size must be None, or the number of ranks that shard a replica, got {config.shard_group_size}"
+        )
     if world_of(transports.inter_node) and (config.shard_state or config.message_path == "device"):
         raise ConfigError(
             'shard_state must be False and message_path must be "host" if the hosts have different numbers of ranks, '
@@ -90,7 +96,7 @@ def check_layout(config: DecentConfig, replica: Replica, transports: Transports)
     if not config.shard_state:
         return
     # `host_size` may have detected hosts with a single rank each.
-    if not transports.have_copies and config.host_size is None:
+    if transports.sharded or (not transports.have_copies and config.host_size is None):
         raise ConfigError("shard_state must be False without hosts= or host_size, got True")
     if any(map(needs_closure, replica.stepping)):
         raise ConfigError(

@@ -82,7 +82,7 @@ class HostWorkers:
         self.is_possible = can_group and self._size is None and self._world.size > 2
         copies = cast(Transport, given.intra_node).size if given.have_copies else 1
         is_settled = self._size == "auto" and (copies > 1 or self._world.size == 1)
-        if self._size not in (None, copies) and not is_settled:
+        if self._size not in (None, copies) and not (is_settled or given.is_sharded_over(self._size)):
             with agreement(self._world) as fingerprint:  # A rank without the option answers from its handshake.
                 fingerprint["host_size"] = repr(self._size)
                 if not can_group:

@@ -26,7 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt._private_api import FSDP, FSDP_LOCAL_STEPS
 from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication import ShardedHosts
-from decent_opt.config import DecentConfig, short_repr
+from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.fsdp.private_api import (
     DDPMeshInfo,
@@ -66,13 +66,6 @@ def mesh_of(model: nn.Module) -> DeviceMesh:
             "without replicas. `decent-opt run` builds that mesh if its --config names other options."
         )
     return max(meshes, key=lambda mesh: mesh.ndim)  # tensor-parallel parameters have extra dimensions
-
-
-def without_layout(options: DecentConfig, mesh: DeviceMesh) -> DecentConfig:
-    """Return merged options without those that describe the layout which this HSDP mesh already has."""
-    same = ("auto", "host", mesh.size(1))
-    layout = {name for name in ("shard_group_size", "host_size") if getattr(options, name) in same}
-    return DecentConfig.load(options, **dict.fromkeys(layout))
 
 
 def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:

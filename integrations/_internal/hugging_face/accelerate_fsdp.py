@@ -59,13 +59,11 @@ def decentralize_shards(
 ) -> Decentralized:
     """Put a `Decentralized` that steps this rank's shards inside a prepared optimizer, and return it. Collective."""
     # Imported lazily, so that runs without FSDP2 do not depend on its private classes.
-    from decent_opt.integrations._internal.fsdp.groups import without_layout
     from decent_opt.integrations.fsdp import decentralize
 
     mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
-    others = without_layout(with_local_steps(merge(config)), mesh)
     base: torch.optim.Optimizer = optimizer.optimizer
-    inner = decentralize(model, base, mesh=mesh, config=others)
+    inner = decentralize(model, base, mesh=mesh, config=with_local_steps(merge(config)))
     optimizer.optimizer = inner
     return inner
 

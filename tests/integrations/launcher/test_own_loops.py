@@ -141,6 +141,14 @@ def test_the_same_lines_work_with_sparse(own_ranks: RankPool, tmp_path: Path, ki
     assert not torch.equal(*seen["weights"])
 
 
+@pytest.mark.parametrize("layout", ['"host_size": 2', '"host_size": "auto"', '"shard_group_size": "host"'])
+def test_the_same_lines_work_with_options_for_the_layout(own_ranks: RankPool, tmp_path: Path, layout: str) -> None:
+    add_lines(tmp_path, refused(own_ranks, tmp_path, "fsdp2", "pd", "command", hosts=2))
+    options = f'{{"algorithm": "pd", {layout}}}'
+    (_, first), _, (_, second), _ = own_ranks.run(run_script, 4, (tmp_path, "fsdp2", options, "command", 2))
+    check_local_steps(first, second, "pd")
+
+
 HOOK = """
 from decent_opt.integrations.ddp import GossipState, gossip_hook
 state = GossipState(optimizer, ddp=model)
