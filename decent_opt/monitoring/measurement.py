@@ -82,7 +82,7 @@ class Measurement:
         """Count an exchange for the host, and return what it adds to a step. See `RunReport.add`."""
         self.timed_exchanges += self.steps >= UNTIMED_STEPS
         costs = costs.since(self._unrecorded)
-        process.without_record = process.without_record.since(self._unrecorded)
+        process.extra_traffic = process.extra_traffic.since(self._unrecorded)
         self._unrecorded = Costs()
         self._count_for_host(costs)
         costs.sent_bytes *= self.network.turns
@@ -97,7 +97,7 @@ class Measurement:
         """Count the costs since the last record for the host, and return the part that was not counted before."""
         new = costs.since(self._unrecorded)
         self._count_for_host(new)
-        process.without_record.include(new)
+        process.extra_traffic.include(new)
         self._unrecorded = costs
         return new
 
@@ -144,7 +144,7 @@ class Measurement:
     def count_traffic(self, nbytes: int) -> None:
         """Count bytes that are no part of a round, and leave the step in progress untimed."""
         self._count_for_host(Costs(sent_bytes=nbytes))
-        process.without_record.sent_bytes += nbytes
+        process.extra_traffic.sent_bytes += nbytes
         self.total.sent_bytes += nbytes * self.network.turns
         self.skip_timing()
 

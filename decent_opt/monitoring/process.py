@@ -59,7 +59,7 @@ class Process:
     has_recovery: bool = False  # whether a Trainer serves that option
     leader: Any = None  # the report that prints
     unrecorded: Costs = field(default_factory=Costs)  # of forward passes, which the next step of any model includes
-    without_record: Costs = field(default_factory=Costs)  # the sum of all traffic that no `RoundRecord` has
+    extra_traffic: Costs = field(default_factory=Costs)  # the sum of all traffic that no `RoundRecord` has
     training_thread: threading.Thread | None = None  # which has taken a step since `summarize_between_calls` printed
     call_summary_time: float = -math.inf
     host_bytes: int = 0  # that have left this host through decent-opt

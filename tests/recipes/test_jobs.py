@@ -111,7 +111,7 @@ def advice_for(name: str, flags: str) -> str:
         ("sft_8b_lora", "--qlora 8", ".yaml --lora 8 --load_in_4bit"),
         ("sft_8b_lora", "--learning-rate 3e-5", ".yaml --learning_rate 3e-05"),
         ("sft_8b_lora", "--micro-batch 512", "edit the job file to match `--micro-batch 512`"),
-        ("sft_8b_cpd", "--qlora 16", "edit the job file to match `without fsdp and fsdp_config`"),
+        ("sft_8b_cpd", "--qlora 16", "edit the job file to remove `fsdp` and `fsdp_config`"),
         ("sft_8b_cpd", "--gpus-per-host 8 --bandwidth 1mbit", "--gradient_accumulation_steps 8"),
     ],
 )

@@ -161,7 +161,7 @@ def notes(row: Row, scenario: Scenario) -> Iterator[str]:
     """Yield what a row requires of the script and the hosts, and what it costs."""
     job, method = scenario.job, row.method
     if scenario.edits:
-        yield f"First edit the job file to match `{scenario.edits}` (docs/plan.md)."
+        yield f"First edit the job file to {scenario.edits} (docs/plan.md)."
     is_hsdp = method.is_plain and method.layout is Layout.HOST_SHARDS
     if method.is_sharded and (is_hsdp or not (scenario.source and job.engine)):
         yield _sharding(row)

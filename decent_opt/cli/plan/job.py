@@ -37,7 +37,7 @@ class Scenario:
     Attributes:
         script: What torchrun starts.
         source: A sentence on what was read from a job file.
-        edits: The options that the user must still apply to that file.
+        edits: A phrase on what the user must still change in that file.
     """
 
     job: Job

@@ -58,13 +58,14 @@ def with_job_file(options: Options, path: Path, ranks: int) -> tuple[Options, st
             found["engine"] = f"zero{stage}"
 
     given = {name: getattr(options, name) for name in _OVERRIDES}
-    edits = _as_flags({name: value for name, value in given.items() if value and str(value) != str(found.get(name))})
+    changed = _as_flags({name: value for name, value in given.items() if value and str(value) != str(found.get(name))})
+    edits = [f"match `{changed}`"] if changed else []
     if options.qlora is not None and found.pop("engine", None):
         found.pop("offload", None)
-        edits = f"{edits} without {'fsdp and fsdp_config' if job.fsdp else 'deepspeed'}".strip()
+        edits.append("remove `fsdp` and `fsdp_config`" if job.fsdp else "remove `deepspeed`")
     taken = {name: value for name, value in found.items() if value is not False and not getattr(options, name)}
     texts: dict[str, Any] = {name: value is True or str(value) for name, value in taken.items()}
-    return replace(options, **texts), _as_flags(taken), edits
+    return replace(options, **texts), _as_flags(taken), ", and to ".join(edits)
 
 
 def recipe_flags(options: Options, job: Job) -> str:

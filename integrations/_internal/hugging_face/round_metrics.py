@@ -40,18 +40,18 @@ class RoundMetrics:
         self._of_other_ranks = 0
         self._other_ranks = 0
         # What the process has sent until now belongs to another run.
-        self._sent = -process.without_record.sent_bytes
-        self._plain = -process.without_record.plain_bytes
+        self._sent = -process.extra_traffic.sent_bytes
+        self._plain = -process.extra_traffic.plain_bytes
 
     @property
     def bytes_sent(self) -> int:
         """The bytes that this rank has sent."""
-        return self._sent + process.without_record.sent_bytes
+        return self._sent + process.extra_traffic.sent_bytes
 
     @property
     def allreduce_bytes(self) -> int:
         """The bytes that the plain engine would have sent."""
-        return self._plain + process.without_record.plain_bytes
+        return self._plain + process.extra_traffic.plain_bytes
 
     def follow(self, monitor: Monitor, usage: Usage) -> None:
         """Subscribe to a monitor's records, and adapt the advice in its report to the given `usage`."""
@@ -83,7 +83,7 @@ class RoundMetrics:
             self._of_other_ranks = round(float(mean) * host.size) - self.bytes_sent - self._shares_of_other_ranks()
 
     def _shares_of_other_ranks(self) -> int:
-        return self._other_ranks * process.without_record.sent_bytes
+        return self._other_ranks * process.extra_traffic.sent_bytes
 
     def values(self) -> dict[str, float]:
         """Return the metrics that are available so far. Reading the distance synchronizes with the device."""
@@ -101,8 +101,8 @@ class RoundMetrics:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the counters from a checkpoint."""
-        self._sent = state["bytes_sent"] - process.without_record.sent_bytes
-        self._plain = state["allreduce_bytes"] - process.without_record.plain_bytes
+        self._sent = state["bytes_sent"] - process.extra_traffic.sent_bytes
+        self._plain = state["allreduce_bytes"] - process.extra_traffic.plain_bytes
         self.step = state["step"]
         self._last = None
 
