@@ -22,7 +22,6 @@ if TYPE_CHECKING:
         AllReduce,
         compressor_flag,
         counted_all_reduce,
-        default_method,
         describe,
         is_periodic,
         method_flag,
@@ -47,7 +46,7 @@ if TYPE_CHECKING:
     from decent_opt.recipes.support.preferences import to_preference
     from decent_opt.recipes.support.progress import progress_bar
     from decent_opt.recipes.support.report import Run, report
-    from decent_opt.recipes.support.resuming import default_to_allreduce, train_resumably
+    from decent_opt.recipes.support.resuming import train_resumably
     from decent_opt.recipes.support.tables import read_columns
     from decent_opt.recipes.support.text import Corpus, load_corpus, read_text, split
     from decent_opt.recipes.support.text import batch as text_batch
@@ -64,7 +63,7 @@ _NAMES = {
     "recipes.support.job_options": "JobArguments Settings",
     "recipes.support.labelled": "Labelled labelled_batch load_images load_texts",
     "recipes.support.methods": (
-        "ALGORITHMS AllReduce compressor_flag counted_all_reduce default_method describe is_periodic "
+        "ALGORITHMS AllReduce compressor_flag counted_all_reduce describe is_periodic "
         "method_flag method_of name_of options_of order_flag period_flag topology_flag"
     ),
     "recipes.support.models": (
@@ -74,7 +73,7 @@ _NAMES = {
     "recipes.support.preferences": "to_preference",
     "recipes.support.progress": "progress_bar",
     "recipes.support.report": "Run report",
-    "recipes.support.resuming": "default_to_allreduce train_resumably",
+    "recipes.support.resuming": "train_resumably",
     "recipes.support.tables": "read_columns",
     "recipes.support.text": "Corpus load_corpus read_text split text_batch",
     "recipes.support.trainer_report": "Start parse_flags run_of_trainer",

@@ -79,16 +79,14 @@ def method_of(settings: Any) -> str:
     Raises:
         ConfigError: If an option's flag is set, but no method that could have it.
     """
-    if settings.method is None and default_method():
-        for name, value in _given_options(settings).items():
-            given = f"--{name.replace('_', '-')} {value}"
-            raise ConfigError(f"--algorithm must be cpd, pd or onebit with {given}, got none.")
-    return str(settings.method or default_method() or "auto").removesuffix("-paper")
-
-
-def default_method() -> str | None:
-    """Return "allreduce", or None if the launcher's options or DECENT_OPT_CONFIG name a method."""
-    return None if "algorithm" in merge().model_fields_set else "allreduce"
+    if settings.method is not None:
+        return str(settings.method).removesuffix("-paper")
+    if "algorithm" in merge().model_fields_set:  # from the launcher or DECENT_OPT_CONFIG
+        return "auto"
+    for name, value in _given_options(settings).items():
+        given = f"--{name.replace('_', '-')} {value}"
+        raise ConfigError(f"--algorithm must be cpd, pd or onebit with {given}, got none.")
+    return "allreduce"
 
 
 def is_periodic(settings: Any) -> bool:

@@ -39,10 +39,6 @@ def train_resumably(trainer: Any) -> None:
             trainer.train(resume_from_checkpoint=checkpoint)
 
 
-def default_to_allreduce(arguments: Any) -> None:
-    """Do nothing, because that is the Trainer's default. The recipes that were copied from 0.6.0 call it."""
-
-
 def choose_checkpoint(arguments: Any) -> None:
     """Set `resume_from_checkpoint` to True, None or a folder. Collective, because a new host has no checkpoints.
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 import re
-import sys
-from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any
 
 import pytest
 from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
 
+from decent_opt.recipes.api import with_adapters
+from decent_opt.recipes.support.catalogue import HERE
 from decent_opt.testing import RankPool, seeded
 from tests.recipes.launching import launch
 from tests.recipes.toys import frequencies, saved, score, start, texts, write_csv, write_encoder
@@ -19,7 +19,6 @@ from tests.recipes.toys import frequencies, saved, score, start, texts, write_cs
 TRAIN, TEST = texts(320, 1), texts(64, 2)
 NAMES = sorted({label for _, label in TRAIN})
 CLASSES: dict[str, Any] = {"num_labels": len(NAMES), "ignore_mismatched_sizes": True}
-RELEASED = Path(__file__).parents[1] / "released/format_1_0.7.0/recipes/lora.py"
 GOSSIP = {"algorithm": "pd", "period": 4, "topology": "ring", "warmup_steps": 8}
 
 
@@ -126,28 +125,34 @@ def test_invalid_input_is_reported(
         assert "\n" not in answer
 
 
-def test_the_quantized_all_reduce_is_reported_as_such(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:
-    ranks.run(start, 2, ("lora", sizes(toy, output_dir=tmp_path, decent_opt="allreduce", max_steps=2)))
+@pytest.mark.parametrize(
+    ("method", "name"),
+    [
+        ("allreduce", "4-bit all-reduce"),
+        pytest.param(HERE / "configs/decent_sign.yaml", "CPD sign, ring, p=8", marks=pytest.mark.long),
+    ],
+    ids=["name", "file"],
+)
+def test_the_method_is_reported(method: Any, name: str, ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:
+    ranks.run(start, 2, ("lora", sizes(toy, output_dir=tmp_path, decent_opt=method, max_steps=2)))
     numbers = saved(tmp_path)
-    assert (numbers["name"], numbers["rounds"]) == ("4-bit all-reduce", 0)
+    assert (numbers["name"], numbers["rounds"]) == (name, 0)
     assert numbers["bytes_sent"] > 0
 
 
-def start_released(rank: int, given: list[str]) -> None:
-    spec = spec_from_file_location("decent_opt.recipes.lora", RELEASED)
-    assert spec is not None and spec.loader is not None
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(sys.modules, spec.name, module_from_spec(spec))
-        spec.loader.exec_module(sys.modules[spec.name])
-        start(rank, "lora", given)
-
-
-def test_a_run_of_0_7_0_resumes_with_lora_a_frozen(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:
+def test_a_run_with_lora_a_frozen_resumes_only_so(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:
     given = sizes(toy, output_dir=tmp_path, max_steps=2, save_steps=2, resume_from_checkpoint="auto")
-    ranks.run(start_released, 2, (given,))
+    ranks.run(start, 2, ("lora", [*given, "--freeze_lora_a"]))
     given.append("--max_steps=3")
     assert "differs in the trained parameters" in ranks.run(start, 2, ("lora", given))[0]
     assert "Resuming after step 2 of 3" in ranks.run(start, 2, ("lora", [*given, "--freeze_lora_a"]))[0]
+
+
+def test_with_adapters_freezes_lora_a_by_default(toy: dict[str, str]) -> None:
+    """Copies of the recipe of 0.7.0 rely on this."""
+    model = with_adapters(AutoModelForSequenceClassification.from_pretrained(toy["model"]), 4, "SEQ_CLS")
+    trained = {name.split(".")[-3] for name, p in model.named_parameters() if p.requires_grad and "lora" in name}
+    assert trained == {"lora_B"}
 
 
 def test_one_process_trains_without_gossip(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:

@@ -48,8 +48,7 @@ def test_manual_uses_only_public_names() -> None:
     assert used - others - set(public_modules()) - exported().keys() == set()
 
 
-def test_current_version_has_copied_recipes_and_is_in_the_changelog() -> None:
-    assert list(HERE.glob(f"format_*_{__version__}/recipes"))
+def test_current_version_is_in_the_changelog() -> None:
     versions = re.findall(r"^## (\d.*)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
     assert versions[0] == __version__
 
@@ -58,5 +57,6 @@ def test_recipes_import_only_public_names_and_use_all_of_their_api() -> None:
     used = {path.replace(":", ".") for name in RECIPES for path in imported_by(ROOT / f"recipes/{name}.py")}
     public = exported().keys()
     assert used - public == set()
-    released = {path.replace(":", ".") for file in HERE.glob("*/recipes/*.py") for path in imported_by(file)}
+    lines = re.findall(r"^decent_opt\.recipes\.api (.*)$", (HERE / "manual.txt").read_text("utf-8"), re.MULTILINE)
+    released = {f"decent_opt.recipes.api{member}" for line in lines for member in line.split()}
     assert {name for name in public if ".recipes." in name} - used - released == set()
