@@ -7,6 +7,7 @@ step with a gradient of zero, which therefore shows the moments and the step cou
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -365,6 +366,6 @@ if __name__ == "__main__":
     with RankPool(timeout=300, preload=["tests.integrations.hugging_face.sharded_trainer", "deepspeed"]) as writers:
         for one in STORED:
             (FOLDER / one).mkdir(parents=True)
-            writers.run(write, 4, (one, FOLDER / one))
+            writers.run(write, 4, (one, Path(os.path.relpath(FOLDER / one))))  # torch stores the path in `.metadata`
     for unused in (*FOLDER.rglob("*.py"), *FOLDER.rglob("random_states_*")):
         unused.unlink()
