@@ -1,4 +1,4 @@
-"""Fine-tune a small pretrained model on one host, and on two with plain FSDP2, `allreduce`, `cpd` and `sparse`.
+"""Fine-tune a small pretrained model on one host, and on two with plain FSDP2, `allreduce`, `sparse` and `cpd`.
 
     python -m decent_opt.recipes.demo    # prints a table, and writes runs/demo.png and runs/demo.json
 
@@ -65,20 +65,20 @@ class Row:
 
 ONE_HOST = Row("one host", "#999999", hosts=1, is_sharded=False)
 PLAIN = Row("plain FSDP2", "#000000")
-# The slow link is only computed, so `cpd` and `sparse` cannot fit their traffic to it.
+# The slow link is only computed, so `sparse` and `cpd` cannot fit their traffic to it.
 ROWS = (
     ONE_HOST,
     PLAIN,
     Row("allreduce", "#0072B2", options={"algorithm": "allreduce"}),
-    Row("cpd", "#D55E00", is_sharded=False, options={"algorithm": "cpd", "period": 8}),
     Row("sparse", "#009E73", options={"algorithm": "sparse", "tau": 0.5, "weight_share": 0.1}),
+    Row("cpd", "#D55E00", is_sharded=False, options={"algorithm": "cpd", "period": 8}),
 )
 CAPTION = """\
 allreduce  The default. Sends 4-bit gradients, and only the weights' changes.
-cpd        For a slower network, if the model fits one host. Each host trains
-           a replica, and sends 1-bit updates of a part of it (here 1/8).
-sparse     For a slower network, if the model does not fit. Sends a part of
-           each gradient (here 1/2) at 2 bits, and moves fewer weights.
+sparse     If the link is too slow for allreduce. Sends a part of each
+           gradient (here 1/2) at 2 bits, and moves fewer weights.
+cpd        Local steps, for the slowest links or to survive lost peers. Each
+           host trains a replica, and sends 1-bit updates of a part (here 1/8).
 
 MB sent    is counted by decent-opt, without the averages that evaluate cpd.
            Plain FSDP2's is computed, for ring collectives in bf16.

@@ -1,5 +1,5 @@
 # Fine-tune all weights of Qwen3-1.7B with CPD-SGDM: local AdamW steps and 1-bit gossip
-# Cluster: 2 hosts x 1 GPU of 80 GB, 100 Mbit/s, 64 GB of RAM per host
+# Cluster: 2 hosts x 1 GPU of 80 GB, 20 Mbit/s, 64 GB of RAM per host
 #
 # Start it with Slurm:
 #     sbatch --nodes 2 --gpus-per-node 1 --cpus-per-task 8 --mem 0 launch/slurm.sh sft.py --config jobs/sft_1.7b_cpd.yaml
@@ -8,13 +8,14 @@
 #         --master-addr $MASTER_ADDR --nproc-per-node 1 sft.py --config jobs/sft_1.7b_cpd.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 1.72B --pretrained --trl sft --tokens 262144 --micro-batch 8192 \
-#         --hosts 2 --gpus-per-host 1 --gpu a100 --host-memory 64gb --bandwidth 100mbit --learning-rate 2e-5
+#         --hosts 2 --gpus-per-host 1 --gpu a100 --host-memory 64gb --bandwidth 20mbit --learning-rate 2e-5
 #
-# Each checkpoint averages the replicas, which takes a calculated 1.5 minutes, so save rarely.
-# Keep output_dir on local disks. A save may take longer than the launch scripts allow after a preemption notice.
+# Each checkpoint averages the replicas, which takes a calculated 7 minutes, so save rarely.
+# Keep output_dir on local disks. A save takes longer than the launch scripts allow after a preemption notice.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
-# On this network, allreduce would be slower than one host. cpd needs more steps for the same loss: see the planner.
+# Local steps are for the slowest links. On this one, the planner expects even sparse to wait for the network.
+# From 50 Mbit/s on, it advises sparse. Both change how the model trains.
 decent_opt: {algorithm: cpd, recovery: true}
 
 model_name_or_path: Qwen/Qwen3-1.7B  # Apache 2.0 license

@@ -1,5 +1,5 @@
 # Fine-tune all weights of Qwen3-8B with FSDP2 and CPD-SGDM: one sharded replica per host
-# Cluster: 2 hosts x 8 GPUs of 80 GB, 1 Gbit/s, 256 GB of RAM per host
+# Cluster: 2 hosts x 8 GPUs of 80 GB, 200 Mbit/s, 256 GB of RAM per host
 #
 # Start it with Slurm:
 #     sbatch --nodes 2 --gpus-per-node 8 --mem 0 launch/slurm.sh sft.py --config jobs/sft_8b_cpd.yaml
@@ -8,12 +8,14 @@
 #         --master-addr $MASTER_ADDR --nproc-per-node 8 sft.py --config jobs/sft_8b_cpd.yaml
 # Estimate its memory and time:
 #     decent-opt plan --parameters 8.2B --pretrained --trl sft --engine fsdp2 --tokens 524288 --micro-batch 8192 \
-#         --hosts 2 --gpus-per-host 8 --gpu h100 --host-memory 256gb --bandwidth 1gbit --learning-rate 1e-5
+#         --hosts 2 --gpus-per-host 8 --gpu h100 --host-memory 256gb --bandwidth 200mbit --learning-rate 1e-5
 #
-# Each checkpoint averages the replicas, which takes a calculated 40 seconds. Keep output_dir on local disks.
+# Each checkpoint averages the replicas, which takes a calculated 3.5 minutes, so save rarely.
+# Keep output_dir on local disks. A save may take longer than the launch scripts allow after a preemption notice.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
-# On this network, allreduce would be slower than one host. cpd needs more steps for the same loss: see the planner.
+# Local steps are for the slowest links. On this one, the planner expects even sparse to wait for the network.
+# From 500 Mbit/s on, it advises {algorithm: sparse, shard_group_size: host}. Both change how the model trains.
 decent_opt: {algorithm: cpd, recovery: true}
 
 model_name_or_path: Qwen/Qwen3-8B  # Apache 2.0 license
@@ -52,7 +54,7 @@ warmup_steps: 30
 output_dir: runs/sft_8b_cpd
 resume_from_checkpoint: auto  # The same command starts and resumes the job.
 logging_steps: 5
-save_steps: 100
+save_steps: 400
 save_total_limit: 2
 dataset_num_proc: 8
 ddp_timeout: 7200  # seconds; ranks wait while another downloads, tokenizes or saves

@@ -10,7 +10,8 @@
 #     decent-opt plan --parameters 8.2B --pretrained --trl sft --engine fsdp2 --tokens 262144 --micro-batch 8192 \
 #         --hosts 4 --gpus-per-host 2 --gpu a100 --host-memory 256gb --bandwidth 1gbit --learning-rate 1e-5
 #
-# The model does not fit one of these hosts. If it fits one of yours, see sft_8b_cpd.yaml.
+# This link is too slow for allreduce. The model does not fit one of these hosts, so it is sharded across them.
+# If it fits one of yours, add shard_group_size: host to decent_opt, for one replica per host.
 # This job has run only with a tiny model on emulated GPUs, so its hyperparameters are not tuned.
 
 # If the batch can grow, first try allreduce with more accumulation and a retuned learning rate.

@@ -105,7 +105,7 @@ def test_the_demo_writes_everything(
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
 
     numbers = json.loads((tmp_path / "demo.json").read_text("utf-8"))
-    alone, plain, allreduce, cpd, sparse = (numbers[row.name]["step_bytes"] for row in demo.ROWS)
+    alone, plain, allreduce, sparse, cpd = (numbers[row.name]["step_bytes"] for row in demo.ROWS)
     assert alone == 0
     assert plain == 2 * sum(parameter.numel() for parameter in demo_job.load_job()[0].parameters())
     assert 0 < cpd < sparse < allreduce < plain / 3

@@ -149,9 +149,6 @@ def test_the_header_plans_this_job_and_it_fits_and_beats_fewer_hosts(name: str) 
         return
 
     row = planned["rows"][0]
-    if method == "cpd" and row["method"] == "sparse":  # The planner prefers identical replicas unless cpd gains 10%.
-        row = next(other for other in planned["rows"] if other["method"] == "cpd")
-        assert row["seconds_to_loss"] < 1.1 * planned["rows"][0]["seconds_to_loss"]
     layout = "host shards" if method == "cpd" else "fully sharded"
     assert row["fits"] and row["config"] == {"algorithm": job["decent_opt"]["algorithm"]}
     assert row["layout"] == (layout if is_sharded else "replicated")
